@@ -839,15 +839,27 @@ pub struct NodeOptions {
 #[derive(Debug, Args)]
 pub struct InviteArgs {
     /// The name or IP address by which others reach the new node. With --mount, any label.
-    #[arg(value_name = "HOST")]
-    pub name: String,
+    #[arg(value_name = "HOST", required_unless_present_any = ["list", "revoke"])]
+    pub name: Option<String>,
+    /// Time within which the invitation must be used, such as 30m, 12h or 7d [default: 1d].
+    #[arg(long = "expires", value_name = "DURATION", value_parser = link_seconds, conflicts_with = "long")]
+    pub seconds: Option<u64>,
+    /// Print the credentials themselves, which do not expire and work repeatedly. Older versions of `join` need this.
+    #[arg(long)]
+    pub long: bool,
+    /// List the invitations.
+    #[arg(long, conflicts_with_all = ["name", "mount", "witness", "seconds", "long", "revoke"])]
+    pub list: bool,
+    /// Revoke an invitation. For a mount, this also revokes its token.
+    #[arg(long, value_name = "ID|NAME", conflicts_with_all = ["name", "mount", "witness", "seconds", "long"])]
+    pub revoke: Option<String>,
     /// Invite a node that votes but normally stores no file data.
     #[arg(long, conflicts_with = "mount")]
     pub witness: bool,
-    /// Directory of the CA, if `quorumfs tls init` created it.
+    /// Directory of the CA, if the cluster does not hold its key.
     #[arg(long, value_name = "DIR", default_value = crate::settings::CA_DIRECTORY, conflicts_with = "mount")]
     pub ca_dir: PathBuf,
-    /// Invite a machine that mounts the filesystem. This works on any node.
+    /// Invite a machine that mounts the filesystem.
     #[arg(long)]
     pub mount: bool,
     /// Confine the mount to this directory. For a mount that may write, it is created if necessary.

@@ -15,6 +15,8 @@ pub mod join;
 pub mod leave;
 mod local_node;
 mod mount;
+mod paste;
+mod redeem;
 mod service;
 mod settings_file;
 mod system;

@@ -177,7 +177,7 @@ pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
     Ok(made)
 }
 
-fn wait_until_ready(node: &Node, id: &str) -> anyhow::Result<()> {
+pub fn wait_until_ready(node: &Node, id: &str) -> anyhow::Result<()> {
     poll(POLL_INTERVAL, || {
         let tokens: Vec<TokenView> = node.get("/tokens")?;
         let token = tokens.iter().find(|token| token.id == id);

@@ -5,6 +5,7 @@
 //!
 //! Parsers that are private to their crate or program are included as source files, so that they need no public interface for this.
 
+pub mod invitations;
 pub mod log_frames;
 pub mod mount_options;
 pub mod paths_and_queries;

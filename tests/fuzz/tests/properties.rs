@@ -49,6 +49,7 @@ macro_rules! targets {
 }
 
 targets!(
+    invitations,
     log_frames,
     mount_options,
     paths_and_queries,

@@ -1,5 +1,6 @@
 //! `quorumfs init`, `invite` and `join` on four machines without systemd. Each has its own /etc, /run, /var/lib and /var/log.
 
+use quorumfs_runtime::invitation::Invitation;
 use quorumfs_tests::Sandbox;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::machines::{Machine, machines};
@@ -28,9 +29,9 @@ getent passwd quorumfs || useradd --system quorumfs
 ln -sf /run/bin/quorumfs-mount /sbin/mount.quorumfs
 "#;
 
-/// Checks that an attempt has left nothing behind.
+/// Checks that an attempt has left nothing behind, except the key with which it has used its invitation.
 const IS_UNTOUCHED: &str = r#"cmp node.toml /etc/quorumfs/node.toml
-test "$(find /etc/quorumfs /var/lib -type f)" = /etc/quorumfs/node.toml"#;
+test "$(find /etc/quorumfs /var/lib -type f ! -path '*/invitations/*')" = /etc/quorumfs/node.toml"#;
 
 #[track_caller]
 fn run(machine: &Machine, script: &str) -> String {
@@ -120,17 +121,6 @@ fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
         "cp /etc/fstab before; quorumfs join /mnt/shared <invitation; cmp before /etc/fstab
         test $(stat -c %a /etc/quorumfs/mounts/mnt-shared.token) = 600
         test $(cat /etc/fstab /proc/mounts | grep -cFf invitation) = 0",
-    );
-
-    // An invitation replaces no key, and contains no certificate that the cluster would reject.
-    run(
-        a,
-        "quorumfs tls init --dir other; echo precious >other/desk-key.pem
-        fails 'no certificate beside it' quorumfs invite desk --ca-dir other
-        grep precious other/desk-key.pem; rm other/desk-key.pem
-        fails 'valid node certificate' quorumfs invite desk --ca-dir other
-        quorumfs tls mount desk --dir /etc/quorumfs/ca
-        fails 'valid node certificate' quorumfs invite desk; cmp before /etc/quorumfs/node.toml",
     );
 
     // The first node rejoins after the loss of its disk, instead of bootstrapping another cluster.
@@ -275,5 +265,178 @@ fn init_restores_a_purged_node() {
         quorumfs init; quorumfs get kept | cmp hosts; cmp before /etc/quorumfs/node.toml
         sed -i s/10.99.0.1/10.99.0.77/ /etc/quorumfs/node.toml
         fails 'not an address of this machine' quorumfs init",
+    );
+}
+
+fn installed<const N: usize>(sandbox: &Sandbox, names: [&str; N]) -> [Machine; N] {
+    let all = machines(sandbox, &programs(), names);
+    for machine in &all {
+        machine.run_checked(INSTALL);
+    }
+    all
+}
+
+/// Puts the output of `quorumfs invite` on `node` into the file `invitation` of `guest`, and returns it.
+#[track_caller]
+fn invite(node: &Machine, words: &str, guest: &Machine) -> String {
+    let text = run(node, &format!("quorumfs invite {words}"));
+    std::fs::write(guest.home().join("invitation"), &text).expect("pass the invitation on");
+    text
+}
+
+#[track_caller]
+fn eventually(machine: &Machine, script: &str) {
+    wait_for(script, HANG, || machine.run(script).status.success());
+}
+
+#[test]
+fn the_first_node_can_be_replaced() {
+    let sandbox = Sandbox::heavy("setup-replace");
+    let [a, b, c] = &installed(&sandbox, ["a", "b", "c"]);
+    run(a, "quorumfs init a; quorumfs put hosts kept");
+    assert!(invite(a, "b", b).len() < 220);
+    run(
+        b,
+        "quorumfs join <invitation; test $(stat -c %U /etc/quorumfs/node-tls) = quorumfs",
+    );
+    assert!(invite(b, "c --long", c).starts_with("qfsnode1."));
+    run(c, "fold invitation | sed 's/^/> /' | quorumfs join");
+    eventually(b, "quorumfs --json members | grep 'failures_tolerated\":1'");
+
+    // The machine loses its disk and its CA, and its settings name only a peer that no longer exists.
+    a.kill("quorumfs-node");
+    run(
+        a,
+        "rm -r /var/lib/quorumfs/* /etc/quorumfs/ca; sed -i 's/^join = .*/join = [\"b:1\"]/' /etc/quorumfs/node.toml",
+    );
+    eventually(b, "quorumfs members remove 1 --yes");
+    invite(b, "a", a);
+    run(a, "quorumfs join <invitation; quorumfs get kept | grep 127.0.1.1");
+}
+
+#[test]
+fn a_supplied_ca_stays_on_its_machine() {
+    let sandbox = Sandbox::light("setup-own-ca");
+    let [a, desk] = &installed(&sandbox, ["a", "desk"]);
+    run(
+        a,
+        "quorumfs tls init --dir /etc/quorumfs/ca; quorumfs init a; cp /etc/quorumfs/node.toml before",
+    );
+    eventually(
+        a,
+        "quorumfs invite desk --expires 1h 2>&1 | grep 'cannot expire.*tls adopt'",
+    );
+    // An invitation replaces no key, and contains no certificate that the cluster would reject.
+    run(
+        a,
+        "quorumfs tls init --dir other; echo precious >other/desk-key.pem
+        fails 'no certificate beside it' quorumfs invite desk --ca-dir other
+        grep precious other/desk-key.pem; rm other/desk-key.pem
+        fails 'valid node certificate' quorumfs invite desk --ca-dir other
+        quorumfs tls mount desk --dir /etc/quorumfs/ca
+        fails 'valid node certificate' quorumfs invite desk; cmp before /etc/quorumfs/node.toml",
+    );
+    run(a, "rm /etc/quorumfs/ca/desk*");
+    assert!(invite(a, "desk", desk).starts_with("qfsnode1."));
+    run(desk, "quorumfs join <invitation");
+}
+
+#[test]
+fn invitations_work_once_and_end() {
+    let sandbox = Sandbox::light("setup-invitations");
+    let [a, desk] = &installed(&sandbox, ["a", "desk"]);
+    run(a, "quorumfs init a");
+    let mut forged = Invitation::decode(&invite(
+        a,
+        "desk --mount --directory home/anna --owner 1234:1235",
+        desk,
+    ))
+    .expect("an invitation");
+    forged.fingerprint[0] ^= 1;
+    run(
+        desk,
+        &format!(
+            "echo {} | fails 'another cluster' quorumfs join /run/m",
+            forged.encode()
+        ),
+    );
+    run(a, "quorumfs invite --list | grep 'open.*desk'");
+    run(
+        desk,
+        "mkdir /run/m; cp invitation copy; chown 1234 invitation
+        quorumfs-mount --token-file invitation /run/m
+        test $(stat -c %u:%g /run/m) = 1234:1235; umount /run/m
+        grep -q ^qfsmount1 invitation; test $(stat -c %u invitation) = 1234
+        fails used quorumfs-mount --token-file copy /run/m
+        quorumfs-mount --token-file invitation /run/m; umount /run/m",
+    );
+    run(a, "fails 'already used' quorumfs invite --revoke desk");
+
+    run(
+        a,
+        r#"fails 403 curl -fsS --noproxy '*' --cacert /etc/quorumfs/ca/ca.pem -X MKCOL -H 'x-quorumfs-owner: 1:1' \
+          -H "Authorization: Bearer $(quorumfs token create writer --scope write)" https://a:8081/dav/gift/"#,
+    );
+
+    invite(a, "late --mount --expires 1s", desk);
+    eventually(a, "! quorumfs invite --list | grep 'open.*late'");
+    run(desk, "fails expired quorumfs join /run/m <invitation");
+
+    invite(a, "desk", desk);
+    run(a, "quorumfs invite --revoke desk");
+    run(desk, "fails revoked quorumfs join <invitation");
+}
+
+#[test]
+fn wrapped_pastes_never_reach_the_shell() {
+    let sandbox = Sandbox::light("setup-paste");
+    let [a] = &installed(&sandbox, ["a"]);
+    run(a, "quorumfs init a");
+    for form in ["", "--long"] {
+        invite(a, &format!("desk --mount {form}"), a);
+        run(
+            a,
+            r#"rm -f screen ended
+            { until grep -qs paste screen; do sleep 0.1; done
+              fold -w 40 invitation
+              until test -e ended; do sleep 0.1; done; echo next
+            } | script -qfc 'quorumfs join /run/m; touch ended; head -n 1 >left' screen
+            test "$(cat left)" = next; umount /run/m
+            test $(grep -c 'qfs[a-z]*1' screen) = 0"#,
+        );
+    }
+}
+
+#[test]
+fn mounts_follow_a_replaced_ca() {
+    let sandbox = Sandbox::light("setup-new-ca");
+    let [a, desk] = &installed(&sandbox, ["a", "desk"]);
+    run(a, "quorumfs init a");
+    invite(a, "desk --mount --long", desk);
+    run(desk, "quorumfs join /run/m <invitation");
+    let has_saved = |count: usize| {
+        eventually(
+            a,
+            &format!("test $(quorumfs --json mounts | grep -oE '[0-9a-f]{{64}}' | wc -l) = {count}"),
+        )
+    };
+    run(
+        a,
+        "quorumfs tls init --dir new; quorumfs tls node a --dir new; cat new/ca.pem >>/etc/quorumfs/node-tls/ca.pem",
+    );
+    has_saved(2);
+    a.kill("quorumfs-node");
+    run(
+        a,
+        "t=/etc/quorumfs/node-tls; cp new/ca.pem $t; cp new/a.pem $t/node.pem; cp new/a-key.pem $t/node-key.pem; quorumfs init a",
+    );
+    has_saved(1);
+    run(
+        desk,
+        "echo new >/run/m/file; sync /run/m/file; umount /run/m
+        quorumfs join /run/m <invitation; grep new /run/m/file; umount /run/m
+        fails 'missed a replacement' quorumfs-mount --token-file invitation -o mount-timeout=2 /run/m
+        quorumfs-mount --token-file invitation -o mount-timeout=none /run/m
+        cp /etc/quorumfs/mounts/run-m.token invitation; grep new /run/m/file",
     );
 }

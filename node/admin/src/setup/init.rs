@@ -1,23 +1,32 @@
 //! `quorumfs init`: creates the CA and a cluster of one node, and invites the other nodes.
 //!
-//! Invariant: a machine that has belonged to a cluster never bootstraps another, even if its settings and its data are gone.
+//! Invariants: a machine that has belonged to a cluster never bootstraps another, even if its settings and its data are gone. The
+//! cluster gets the key of a CA only if this command has created that CA for it.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use quorumfs_api::identities::AdoptRequest;
 use quorumfs_api::status::StatusReport;
+use quorumfs_runtime::Retry;
 use serde_json::json;
 
-use super::invite::{self, Guest, SLOTS_FILE};
-use super::local_node::{self, LocalNode, TLS_DIRECTORY, query};
+use super::invite::{self, Form, Guest, SLOTS_FILE};
+use super::local_node::{self, LocalNode, POLL_INTERVAL, TLS_DIRECTORY, query};
 use super::{hosts, system};
 use crate::arguments::{Arguments, InitArgs, NodeOptions};
 use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, DEFAULT_FILE};
 use crate::{doctor, tls};
+
+/// Marks a CA that this command has created, until the cluster has its key.
+const HAND_OVER_FILE: &str = "hand-over";
+/// How long a new cluster may take to reach its feature level.
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
     system::require_local_root(arguments)?;
@@ -29,7 +38,7 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
     if let Some(address) = local.address().filter(|_| exists) {
         ensure!(
             Path::new(CA_DIRECTORY).exists(),
-            "this machine already belongs to a cluster; invite further nodes on the machine that has {CA_DIRECTORY}"
+            "this machine already belongs to a cluster; `quorumfs invite HOST` adds further nodes"
         );
         complain!("this machine is already the node {address}, and keeps its settings in {DEFAULT_FILE}");
         if local.data.identity()?.cluster.is_none() {
@@ -51,12 +60,13 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
     }
     let status: StatusReport = query(&local_node::client()?, "/status")?;
     record_cluster()?;
+    hand_over_ca().context("cannot give the cluster the key of its CA; repeat the command")?;
     if status.members.len() > 1 && !had_settings {
         // Members may have joined without an invitation from this machine.
         invite::record_peers(&status, Vec::new())?;
     }
     guests.retain(|guest| guest.slot_in(&status).is_none());
-    let invitations = invite::nodes(CA_DIRECTORY.as_ref(), &guests)?;
+    let invitations = invite::nodes(CA_DIRECTORY.as_ref(), &guests, Form::Short)?;
     local.service.warn_if_unmanaged();
     let invitations = guests.iter().map(|guest| &guest.host).zip(invitations);
     if arguments.json {
@@ -67,10 +77,15 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
         );
         return Ok(());
     }
-    say!("The cluster is running. Back up {CA_DIRECTORY}, which has the key of its CA.");
+    if invite::cluster_has_key(&local_node::client()?)? {
+        say!("The cluster is running.");
+    } else {
+        say!("The cluster is running. Back up {CA_DIRECTORY}, which has the key of its CA.");
+    }
     for (host, invitation) in invitations {
         say!(
-            "\nOn {host}, run `quorumfs join` as root, and paste this line. Keep it secret.\n\n{invitation}"
+            "\nOn {host}, run `quorumfs join` as root, and paste this line. {}\n\n{invitation}",
+            invite::caution(&invitation, Form::Short)
         );
     }
     say!(
@@ -123,7 +138,7 @@ fn bootstrap(local: &mut LocalNode, own: &str, peer: Option<&str>, wanted: &Init
         );
     }
     let started = invite::credentials(ca, own)
-        .and_then(|credentials| local.configure(settings, &credentials))
+        .and_then(|credentials| local.configure(settings, Some(&credentials)))
         .and_then(|()| local.start());
     started.map_err(|error| {
         let mut undone = local.undo(|| Ok(()));
@@ -141,8 +156,33 @@ fn create_ca(directory: &Path) -> anyhow::Result<()> {
         .permissions(fs::Permissions::from_mode(0o700))
         .tempdir_in(parent)?;
     tls::create_ca(draft.path())?;
+    system::rewrite(draft.path().join(HAND_OVER_FILE), "")?;
     fs::rename(draft.path(), directory)?;
     Ok(fs::File::open(parent)?.sync_all()?)
+}
+
+/// Lets every node issue certificates, if the CA was created for this cluster.
+fn hand_over_ca() -> anyhow::Result<()> {
+    let (ca, node) = (Path::new(CA_DIRECTORY), local_node::client()?);
+    let (marker, retry) = (
+        ca.join(HAND_OVER_FILE),
+        Retry::every(POLL_INTERVAL).within(LEVEL_TIMEOUT),
+    );
+    if marker.exists() && !invite::cluster_has_key(&node)? {
+        let request = AdoptRequest {
+            key: system::read(ca.join(tls::CA_KEY))?,
+        };
+        while let Err(error) = node.put("/authority", &request) {
+            if !retry.again_blocking() {
+                ensure!(invite::is_too_old(&error), error);
+                complain!(
+                    "only this machine can invite nodes, until you upgrade its node and run `quorumfs tls adopt`"
+                );
+                break;
+            }
+        }
+    }
+    system::remove(&marker)
 }
 
 /// The defaults of `--grpc-port` and `--http-port`. They give way to the ports with which the cluster was created.
@@ -240,9 +280,9 @@ fn reinstall(
         settings.insert("join".into(), peers.into());
     }
     // The installed files may have been renewed.
-    let credentials =
-        local_node::installed_credentials()?.map_or_else(|| invite::credentials(ca, &own), Ok)?;
-    local.configure(settings, &credentials)?;
+    let is_missing = local_node::installed_credentials()?.is_none();
+    let credentials = is_missing.then(|| invite::credentials(ca, &own)).transpose()?;
+    local.configure(settings, credentials.as_ref())?;
     local.start().map_err(|error| {
         let mut undo = || {
             ensure!(!local.service.is_running(), "the cluster may need this node");

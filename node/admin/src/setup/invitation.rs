@@ -1,4 +1,5 @@
-//! The string that invites a node: a prefix with the version, then JSON, compressed with zlib and encoded as URL-safe Base64.
+//! The texts that `join` accepts, among them the node string, which is the long form of a node's invitation: a prefix with the version,
+//! then JSON, compressed with zlib and encoded as URL-safe Base64.
 //!
 //! It contains the node's private key, so no message quotes it. zlib's checksum detects an incomplete copy.
 
@@ -8,11 +9,41 @@ use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use flate2::Compression;
 use flate2::read::{ZlibDecoder, ZlibEncoder};
+use quorumfs_runtime::invitation::Invitation;
+use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::pasted;
 use serde::{Deserialize, Serialize};
 
 pub const PREFIX: &str = "qfsnode1.";
 /// Maximum size of an invitation, both encoded and decoded.
 pub const BYTES_MAX: u64 = 1 << 20;
+
+/// Any text that `quorumfs invite` prints.
+pub enum Pasted {
+    Short(Invitation),
+    Node(NodeString),
+    Mount(MountString),
+}
+
+impl Pasted {
+    pub fn decode(text: &str) -> anyhow::Result<Pasted> {
+        let text = pasted::unwrapped(text);
+        ensure!(
+            !text.is_empty(),
+            "standard input has no invitation; `quorumfs invite` on any node prints one"
+        );
+        if let Some(encoded) = text.strip_prefix(PREFIX) {
+            NodeString::parse(encoded)
+                .ok()
+                .map(Pasted::Node)
+                .context("the invitation is incomplete or corrupt; copy all of it again")
+        } else if text.starts_with(MountString::PREFIX) {
+            MountString::decode(&text).map(Pasted::Mount)
+        } else {
+            Invitation::decode(&text).map(Pasted::Short)
+        }
+    }
+}
 
 /// A node's TLS files, in PEM format.
 #[derive(Default, Serialize, Deserialize)]
@@ -23,7 +54,7 @@ pub struct Credentials {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-pub struct Invitation {
+pub struct NodeString {
     pub cluster: String,
     pub slot: u16,
     /// The gRPC address of the invited node.
@@ -36,29 +67,21 @@ pub struct Invitation {
     pub credentials: Credentials,
 }
 
-impl Invitation {
+impl NodeString {
     pub fn encode(&self) -> anyhow::Result<String> {
         let mut bytes = Vec::new();
         ZlibEncoder::new(&serde_json::to_vec(self)?[..], Compression::best()).read_to_end(&mut bytes)?;
         Ok(format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes)))
     }
 
-    pub fn decode(text: &str) -> anyhow::Result<Invitation> {
-        let encoded = text.strip_prefix(PREFIX).context(
-            "this is not an invitation, or one of a newer version; give only the line that `quorumfs invite` printed, which begins with qfs",
-        )?;
-        let decode = || {
-            let (bytes, mut json) = (BASE64_URL_SAFE_NO_PAD.decode(encoded)?, Vec::new());
-            ZlibDecoder::new(&bytes[..])
-                .take(BYTES_MAX)
-                .read_to_end(&mut json)?;
-            let invitation: Invitation = serde_json::from_slice(&json)?;
-            ensure!(!invitation.http.is_empty());
-            Ok(invitation)
-        };
-        decode()
-            .ok()
-            .context("the invitation is incomplete or corrupt; copy it again, as one line")
+    fn parse(encoded: &str) -> anyhow::Result<NodeString> {
+        let (bytes, mut json) = (BASE64_URL_SAFE_NO_PAD.decode(encoded)?, Vec::new());
+        ZlibDecoder::new(&bytes[..])
+            .take(BYTES_MAX)
+            .read_to_end(&mut json)?;
+        let invitation: NodeString = serde_json::from_slice(&json)?;
+        ensure!(!invitation.http.is_empty());
+        Ok(invitation)
     }
 }
 
@@ -68,19 +91,22 @@ mod tests {
 
     #[test]
     fn a_truncated_or_changed_string_never_becomes_another_invitation() {
-        let invitation = Invitation {
+        let invitation = NodeString {
             slot: 7,
             http: vec!["a:8081".into()],
-            ..Invitation::default()
+            ..NodeString::default()
         };
         let text = invitation.encode().unwrap();
-        assert_eq!(Invitation::decode(&text).unwrap().slot, 7);
+        assert!(matches!(
+            Pasted::decode(&text),
+            Ok(Pasted::Node(NodeString { slot: 7, .. }))
+        ));
         for at in 0..text.len() {
             for changed in [
                 text[..at].to_string(),
                 format!("{}A{}", &text[..at], &text[at + 1..]),
             ] {
-                if let Ok(decoded) = Invitation::decode(&changed) {
+                if let Ok(Pasted::Node(decoded)) = Pasted::decode(&changed) {
                     assert_eq!(decoded.encode().unwrap(), text);
                 }
             }

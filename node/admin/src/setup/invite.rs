@@ -1,25 +1,38 @@
-//! `quorumfs invite`: issues the string with which another machine joins.
+//! `quorumfs invite`: creates, lists and revokes the invitations with which other machines join.
 //!
-//! Invariants: two hosts never get the same slot, because each slot is recorded beside the CA before its invitation is printed.
-//! No invitation contains the CA's key.
+//! The cluster issues them if it can. Otherwise they are long, and the certificate of a node comes from a CA on this machine.
+//!
+//! Invariants: this machine never gives two hosts the same slot, because the cluster or the file beside the CA records each slot before
+//! its invitation is printed. No invitation contains the CA's key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use quorumfs_api::access::{NewToken, Scope, TokenRequest};
+use quorumfs_api::files::OWNER_HEADER;
 use quorumfs_api::health::Ready;
+use quorumfs_api::identities::{
+    AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
+};
 use quorumfs_api::status::StatusReport;
+use quorumfs_proto::Sha256;
+use quorumfs_runtime::invitation::Invitation;
+use quorumfs_runtime::tls::issue::Subject;
+use rcgen::KeyPair;
+use reqwest::Method;
 use serde_json::json;
 
-use super::invitation::{Credentials, Invitation};
+use super::invitation::{Credentials, NodeString};
 use super::local_node::{self, query};
 use super::service::Service;
 use super::settings_file::SettingsFile;
-use super::{hosts, system};
+use super::{hosts, redeem, system};
 use crate::arguments::{Arguments, InviteArgs, host};
-use crate::node::{Node, decode, encoded, has_error_code};
-use crate::output::{complain, say};
+use crate::file_errors::{FileContext as _, if_exists};
+use crate::node::{Node, decode, encoded, has_error_code, present};
+use crate::output::Column::Left;
+use crate::output::{complain, print, printable, say, table};
 use crate::{files, tls, token};
 
 /// The slots of the invited hosts. The file exists, even if it is empty, once the CA has a cluster.
@@ -27,6 +40,19 @@ pub const SLOTS_FILE: &str = "slots.toml";
 const SLOT_MAX: u16 = 255;
 /// Maximum length of each list of addresses in an invitation. A terminal accepts lines of only 4,095 bytes.
 const ADDRESSES_MAX: usize = 8;
+
+/// The longest life of an invitation, for which a long one keeps its slot.
+const SECONDS_MAX: u64 = 365 * 86_400;
+
+/// The kind of invitation that is wanted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// A short one with the default expiry, or else a long one.
+    Short,
+    /// Only a short one that expires after this many seconds.
+    Expiring(u64),
+    Long,
+}
 
 /// A machine to invite as a node.
 pub struct Guest {
@@ -49,39 +75,152 @@ impl Guest {
 }
 
 pub fn run(arguments: &Arguments, wanted: &InviteArgs) -> anyhow::Result<()> {
-    let name = &wanted.name;
+    let Some(name) = &wanted.name else {
+        let node = Node::of(arguments)?;
+        return match &wanted.revoke {
+            Some(which) => revoke(&node, which),
+            None => present(&node.json("/invitations")?, arguments.json, list),
+        };
+    };
+    let form = if wanted.long {
+        Form::Long
+    } else {
+        wanted.seconds.map_or(Form::Short, Form::Expiring)
+    };
     let (invitation, command) = if wanted.mount {
-        (mount(&Node::of(arguments)?, wanted)?, "quorumfs join DIRECTORY")
+        (
+            mount(&Node::of(arguments)?, name, wanted, form)?,
+            "quorumfs join DIRECTORY",
+        )
     } else {
         let guest = Guest {
             host: host(name).map_err(|reason| anyhow!("{name:?}: {reason}"))?,
             witness: wanted.witness,
         };
         system::require_local_root(arguments)?;
-        ensure!(
-            wanted.ca_dir.join(tls::CA_KEY).exists(),
-            "the CA's key is not in {}; invite nodes on the machine that ran `quorumfs init`, or use --ca-dir",
-            wanted.ca_dir.display()
-        );
+
         let _lock = system::lock()?;
-        (nodes(&wanted.ca_dir, &[guest])?.concat(), "quorumfs join")
+        (nodes(&wanted.ca_dir, &[guest], form)?.concat(), "quorumfs join")
     };
     if arguments.json {
         say!("{}", json!({"invitation": invitation}));
     } else {
-        complain!("on {name}, run `{command}` as root, and paste this line. Keep it secret.");
+        complain!(
+            "on {name}, run `{command}` as root, and paste this line. {}",
+            caution(&invitation, form)
+        );
         say!("{invitation}");
     }
     Ok(())
 }
 
-fn mount(node: &Node, wanted: &InviteArgs) -> anyhow::Result<String> {
+/// Returns what the recipient of `invitation` must know.
+pub fn caution(invitation: &str, form: Form) -> &'static str {
+    match form {
+        Form::Expiring(_) => "It works once. Keep it secret.",
+        _ if invitation.starts_with(Invitation::PREFIX) => "It works once, within a day. Keep it secret.",
+        _ => "Keep it secret, also after it was used.",
+    }
+}
+
+fn list(invitations: Vec<InvitationView>) {
+    let rows = invitations.into_iter().map(|view| {
+        // Truncate the RFC 3339 timestamp to minutes.
+        let expires = view.expires.chars().take(16).collect();
+        let access = view.token.as_ref().map_or_else(|| "-".into(), token::access);
+        [
+            view.id,
+            view.kind,
+            view.state,
+            expires,
+            printable(&view.name),
+            printable(&access),
+        ]
+    });
+    let columns = [
+        Left("ID", 17),
+        Left("KIND", 8),
+        Left("STATE", 8),
+        Left("EXPIRES", 17),
+        Left("NAME", 20),
+        Left("ACCESS", 0),
+    ];
+    print(&table(1, columns, rows));
+}
+
+/// Revokes the invitation with the ID or name `which`. A name means an unused one, so that a working mount does not end by mistake.
+fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
+    let all: Vec<InvitationView> = node.get("/invitations")?;
+    let named = Vec::from_iter(all.iter().filter(|view| view.id == which || view.name == which));
+    let best = |state: &str| {
+        Vec::from_iter(
+            named
+                .iter()
+                .filter(|view| view.id == which || view.state == state),
+        )
+    };
+    match (&best("open")[..], &best("expired")[..], &named[..]) {
+        ([view], ..) | ([], [view], _) => node.delete(&format!("/invitations/{}", view.id)),
+        (.., []) => bail!("no invitation has this ID or name; `quorumfs invite --list` shows them"),
+        ([], [], _) => bail!(
+            "the invitation of {which} was already used; to end its access, use `quorumfs token revoke` or `quorumfs members remove`"
+        ),
+        _ => bail!("several invitations have the name {which}; give an ID from `quorumfs invite --list`"),
+    }
+}
+
+/// Whether `error` means that a node or the cluster's feature level predates invitations.
+pub fn is_too_old(error: &anyhow::Error) -> bool {
+    has_error_code(error, "no_such_endpoint") || has_error_code(error, "not_supported")
+}
+
+/// Returns the state of the CA, unless the cluster is too old for that or has no TLS.
+fn authority(node: &Node) -> anyhow::Result<Option<AuthorityView>> {
+    match node.get("/authority") {
+        Err(error) if is_too_old(&error) || has_error_code(&error, "no_authority") => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+pub fn cluster_has_key(node: &Node) -> anyhow::Result<bool> {
+    Ok(authority(node)?.is_some_and(|view| view.fingerprint.is_some()))
+}
+
+/// Has the cluster create an invitation. Returns `None` if it cannot, and a long one must do.
+fn create(node: &Node, mut request: InvitationRequest, form: Form) -> anyhow::Result<Option<NewInvitation>> {
+    request.seconds = match form {
+        Form::Short => None,
+        Form::Expiring(seconds) => Some(seconds),
+        Form::Long => Some(SECONDS_MAX),
+    };
+    let remedy = match node.post("/invitations", &request) {
+        Ok(made) => return decode(&made).map(Some),
+        Err(error) if is_too_old(&error) => "upgrade all nodes",
+        Err(error) if !has_error_code(&error, "no_authority") => return Err(error),
+        Err(_) if request.mount.is_some() => {
+            "give the nodes TLS certificates that a CA in their tls-ca has signed directly"
+        }
+        Err(_) => "give the cluster the key of its CA with `quorumfs tls adopt`",
+    };
+    match form {
+        Form::Short => complain!(
+            "this cluster has only long invitations, which stay valid; for ones that expire, {remedy}"
+        ),
+        Form::Expiring(_) => {
+            bail!("the invitations of this cluster cannot expire; omit --expires, or {remedy}")
+        }
+        Form::Long => {}
+    }
+    Ok(None)
+}
+
+fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow::Result<String> {
     let scope = match wanted.scope.as_deref() {
         Some("read") => Scope::Read,
         _ => Scope::Write,
     };
-    let request = TokenRequest {
-        name: wanted.name.clone(),
+    let request = || TokenRequest {
+        name: name.to_string(),
         scope,
         directory: wanted.directory.clone(),
         days: wanted.valid_days,
@@ -89,23 +228,60 @@ fn mount(node: &Node, wanted: &InviteArgs) -> anyhow::Result<String> {
         owner: wanted.owner.clone(),
         s3: false,
     };
-    let made = match (token::create(node, &request), &wanted.directory) {
-        (Err(error), Some(directory)) if scope == Scope::Write && has_error_code(&error, "not_found") => {
-            let directory = directory.trim_matches('/');
-            files::make_directory(node, &encoded(directory))?;
-            complain!("created the directory /{directory}");
-            if let Some(owner) = &wanted.owner {
-                complain!("it belongs to root; after mounting, run `chown {owner} DIRECTORY`");
+    let mut invite = || {
+        let short = InvitationRequest {
+            node: None,
+            mount: Some(request()),
+            seconds: None,
+        };
+        if form != Form::Long
+            && let Some(made) = create(node, short, form)?
+        {
+            if let Some(warning) = made.warning {
+                complain!("{warning}");
             }
-            token::create(node, &request)?
+            if let Some(view) = made.view.token.filter(|view| !view.ready) {
+                complain!("waiting for the nodes to count the files in the directory");
+                token::wait_until_ready(node, &view.id)?;
+            }
+            return Ok(made.invitation);
         }
-        (made, _) => made?,
+        form = Form::Long;
+        Ok(decode::<NewToken>(&token::create(node, &request())?)?.token)
     };
-    Ok(decode::<NewToken>(&made)?.token)
+    match (invite(), &wanted.directory) {
+        (Err(error), Some(directory)) if scope == Scope::Write && has_error_code(&error, "not_found") => {
+            make_directory(node, directory.trim_matches('/'), wanted.owner.as_deref())?;
+            invite()
+        }
+        (made, _) => made,
+    }
+}
+
+/// Creates `directory` for `owner`. Missing parents belong to the owner of the directory above them.
+fn make_directory(node: &Node, directory: &str, owner: Option<&str>) -> anyhow::Result<()> {
+    let path = encoded(directory);
+    if let Some(owner) = owner {
+        if let Some((parent, _)) = path.rsplit_once('/') {
+            files::make_directory(node, parent)?;
+        }
+        let made = node.send_with(
+            &Method::from_bytes(b"MKCOL")?,
+            &format!("/dav/{path}/"),
+            |request| request.header(OWNER_HEADER, owner),
+        )?;
+        if !made.headers().contains_key(OWNER_HEADER) {
+            complain!("the node is too old to set the owner; after mounting, run `chown {owner} DIRECTORY`");
+        }
+    } else {
+        files::make_directory(node, &path)?;
+    }
+    complain!("created the directory /{directory}");
+    Ok(())
 }
 
 /// Returns an invitation for each of `guests`. The caller must hold the lock.
-pub fn nodes(ca: &Path, guests: &[Guest]) -> anyhow::Result<Vec<String>> {
+pub fn nodes(ca: &Path, guests: &[Guest], mut form: Form) -> anyhow::Result<Vec<String>> {
     if guests.is_empty() {
         return Ok(Vec::new());
     }
@@ -131,43 +307,92 @@ pub fn nodes(ca: &Path, guests: &[Guest]) -> anyhow::Result<Vec<String>> {
             );
         }
         hosts::check_peer(own, &guest.host)?;
-        let invitation = Invitation {
-            cluster: cluster.clone(),
-            slot: reserve(&mut slots, &taken, &guest.host).with_context(|| {
-                format!(
-                    "no slot is free; remove unused invitations from {}",
-                    file.display()
-                )
-            })?,
-            address: address.clone(),
-            witness: guest.witness,
-            http: status
-                .members
-                .iter()
-                .take(ADDRESSES_MAX)
-                .map(|member| member.http_address.clone())
-                .collect(),
-            invited: invited.iter().take(ADDRESSES_MAX).cloned().collect(),
-            credentials: credentials(ca, &guest.host)?,
+        let others = slots.iter().filter(|(host, _)| **host != guest.host);
+        let request = InvitationRequest {
+            node: Some(InvitedNode {
+                grpc_address: address.clone(),
+                witness: guest.witness,
+                reserved_slots: others.map(|(_, slot)| *slot).collect(),
+            }),
+            mount: None,
+            seconds: None,
         };
-        // The directory may hold another CA, or a certificate that has expired or is for a mount.
-        local_node::client_with(
-            std::slice::from_ref(&status.node.http_address),
-            &invitation.credentials,
-        )
+        let mut string = if let Some(made) = create(&node, request, form)? {
+            slots.extend(made.view.slot.map(|slot| (guest.host.clone(), slot)));
+            if form != Form::Long {
+                invitations.push(made.invitation);
+                continue;
+            }
+            redeem::node_string(&Invitation::decode(&made.invitation)?, &KeyPair::generate()?)?
+        } else {
+            form = Form::Long;
+            NodeString {
+                cluster: cluster.clone(),
+                slot: reserve(&mut slots, &taken, &guest.host).with_context(|| {
+                    format!(
+                        "no slot is free; remove unused invitations from {}",
+                        file.display()
+                    )
+                })?,
+                address: address.clone(),
+                witness: guest.witness,
+                http: status
+                    .members
+                    .iter()
+                    .map(|member| member.http_address.clone())
+                    .collect(),
+                invited: invited.clone(),
+                credentials: accepted_credentials(&node, &status, ca, &guest.host)?,
+            }
+        };
+        string.http.truncate(ADDRESSES_MAX);
+        string.invited.truncate(ADDRESSES_MAX);
+        invitations.push(string.encode()?);
+    }
+    // The file also tells `init` where the peers are after a purge.
+    if ca.exists() {
+        system::rewrite(&file, &toml::to_string(&slots)?)?;
+    }
+    record_peers(&status, invited)?;
+    Ok(invitations)
+}
+
+/// Like [`credentials`], and checks that this machine's `node` accepts them.
+fn accepted_credentials(
+    node: &Node,
+    status: &StatusReport,
+    ca: &Path,
+    host: &str,
+) -> anyhow::Result<Credentials> {
+    ensure!(
+        ca.join(tls::CA_KEY).exists(),
+        "the CA's key is not in {}; invite nodes on the machine that ran `quorumfs init`, or use --ca-dir",
+        ca.display()
+    );
+    // A host that was removed needs a new key. The certificate moves last, so that an interruption is noticed.
+    let earlier = [ca.join(format!("{host}-key.pem")), ca.join(format!("{host}.pem"))];
+    if let (Ok(subject), Some(authority)) = (Subject::of(&system::read(&earlier[1])?), authority(node)?)
+        && authority
+            .revoked
+            .iter()
+            .any(|revoked| revoked.key == Sha256::of(&subject.public_key).to_string())
+    {
+        for file in earlier {
+            if_exists(std::fs::rename(&file, file.with_added_extension("revoked")))
+                .or_cannot("rename", &file)?;
+        }
+    }
+    let credentials = credentials(ca, host)?;
+    // The directory may hold another CA, or a certificate that has expired or is for a mount.
+    local_node::client_with(std::slice::from_ref(&status.node.http_address), &credentials)
         .and_then(|client| query::<serde_json::Value>(&client, "/tokens"))
         .with_context(|| {
             format!(
-                "cannot use {}.pem in {} (it must be a valid node certificate from this cluster's CA)",
-                guest.host,
+                "cannot use {host}.pem in {} (it must be a valid node certificate from this cluster's CA)",
                 ca.display()
             )
         })?;
-        invitations.push(invitation.encode()?);
-    }
-    system::rewrite(&file, &toml::to_string(&slots)?)?;
-    record_peers(&status, invited)?;
-    Ok(invitations)
+    Ok(credentials)
 }
 
 /// Returns the slot of each host that was ever invited.

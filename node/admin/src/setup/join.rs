@@ -4,7 +4,6 @@
 //! node is configured only after the cluster has confirmed its ID and that the slot is free.
 
 use std::collections::BTreeSet;
-use std::io::{IsTerminal as _, Read as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -12,44 +11,39 @@ use quorumfs_api::health::Ready;
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
 use quorumfs_runtime::Retry;
+use quorumfs_runtime::invitation::Invitation;
 use quorumfs_runtime::mount_string::MountString;
 use serde_json::json;
 
 use super::data_directory::DataDirectory;
-use super::invitation::{self, Invitation};
+use super::invitation::{self, NodeString, Pasted};
 use super::local_node::{self, LocalNode, POLL_INTERVAL, query};
-use super::{hosts, mount, system};
+use super::redeem::Record;
+use super::{hosts, mount, paste, system};
 use crate::arguments::{Arguments, JoinArgs, NodeOptions};
 use crate::members;
 use crate::node::Node;
-use crate::output::{complain, say};
+use crate::output::say;
+use crate::settings::{DEFAULT_FILE, Settings};
 
 /// How long to wait for new voters before the members are shown. With much data, they get their votes later.
 const VOTES_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn run(arguments: &Arguments, wanted: &JoinArgs) -> anyhow::Result<()> {
-    let is_secret =
-        |word: &String| word.starts_with(invitation::PREFIX) || word.starts_with(MountString::PREFIX);
+    let is_secret = |word: &String| word.starts_with(invitation::PREFIX) || MountString::is_secret(word);
     ensure!(
         !wanted.directory.as_ref().is_some_and(is_secret),
         "other users can see a command's arguments; omit the invitation, and paste it when the command asks for it"
     );
     system::require_local_root(arguments)?;
-    let text = read_invitation().context("cannot read the invitation from standard input")?;
-    ensure!(
-        !text.is_empty(),
-        "standard input has no invitation; `quorumfs invite` on the first node prints one"
-    );
-    if text.starts_with(MountString::PREFIX) {
-        let directory = wanted
-            .directory
-            .as_ref()
-            .context("this invitation is for a mount; say where, as in `quorumfs join /mnt/shared`")?;
+    let invitation =
+        Pasted::decode(&paste::read().context("cannot read the invitation from standard input")?)?;
+    if let Some(directory) = &wanted.directory {
         let flags = [
             if wanted.suid { "suid" } else { "nosuid" },
             if wanted.dev { "dev" } else { "nodev" },
         ];
-        let directory = mount::set_up(&MountString::decode(&text)?, directory, &flags)?;
+        let directory = mount::set_up(&invitation, directory, &flags)?;
         if arguments.json {
             say!("{}", json!({"directory": directory}));
         } else {
@@ -57,14 +51,9 @@ pub fn run(arguments: &Arguments, wanted: &JoinArgs) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    let invitation = Invitation::decode(&text)?;
-    ensure!(
-        wanted.directory.is_none(),
-        "this invitation is for a node; omit the directory, or get another from `quorumfs invite NAME --mount`"
-    );
-    become_node(&invitation, &wanted.options)?;
+    let slot = join_as_node(invitation, &wanted.options)?;
     if !arguments.json {
-        say!("This machine is node {} of the cluster.", invitation.slot);
+        say!("This machine is node {slot} of the cluster.");
     }
     let node = local_node::client()?;
     let retry = Retry::every(POLL_INTERVAL).within(VOTES_TIMEOUT);
@@ -72,37 +61,78 @@ pub fn run(arguments: &Arguments, wanted: &JoinArgs) -> anyhow::Result<()> {
     members::run(&node, None, arguments.json)
 }
 
-fn read_invitation() -> std::io::Result<String> {
-    let (input, mut text) = (std::io::stdin(), String::new());
-    if !input.is_terminal() {
-        input.take(invitation::BYTES_MAX).read_to_string(&mut text)?;
-    } else if console::Term::stderr().is_term() {
-        complain!("paste the invitation, and press Enter (it is not shown):");
-        text = console::Term::stderr().read_secure_line()?;
-    } else {
-        complain!("paste the invitation, and press Enter:");
-        input.read_line(&mut text)?;
-    }
-    Ok(text.split_whitespace().collect())
-}
-
 fn awaits_votes(node: &Node) -> anyhow::Result<bool> {
     let membership: MembershipView = query(node, "/membership")?;
     Ok(membership.members.len() >= 3 && membership.failures_tolerated == 0)
 }
 
-fn become_node(invitation: &Invitation, options: &NodeOptions) -> anyhow::Result<()> {
-    let (slot, (host, _)) = (invitation.slot, hosts::split(&invitation.address)?);
-    ensure!(
-        hosts::is_own(host)?,
-        "this invitation is for {host}, which is another machine; each node needs its own"
-    );
+/// Returns the node's slot.
+fn join_as_node(invitation: Pasted, options: &NodeOptions) -> anyhow::Result<u16> {
     let _lock = system::lock()?;
-    let mut local = LocalNode::find()?;
-    let identity = local.data.identity()?;
-    let path = local.data.0.display().to_string();
-    let remedy =
-        format!("if its data is no longer needed, stop the node, empty {path}, and repeat the command");
+    let find = |host: &str| {
+        ensure!(
+            hosts::is_own(host)?,
+            "this invitation is for {host}, which is another machine; each node needs its own"
+        );
+        LocalNode::find()
+    };
+    match invitation {
+        Pasted::Node(mut string) => {
+            become_node(find(hosts::split(&string.address)?.0)?, &mut string, options)?;
+            Ok(string.slot)
+        }
+        Pasted::Short(
+            ref short @ Invitation {
+                host: Some(ref host), ..
+            },
+        ) => {
+            let (local, record) = (find(host)?, Record::of(short));
+            let mut string = match record.node()? {
+                Some(string) => string,
+                None if local.data.identity()?.cluster.is_some() => bail!(
+                    "this machine has joined a cluster with another invitation; {}",
+                    how_to_clear(&local)
+                ),
+                None => record.redeem_node()?,
+            };
+            become_node(local, &mut string, options)?;
+            let slot = string.slot;
+            record.finish_node(string)?;
+            Ok(slot)
+        }
+        _ => bail!("this invitation is for a mount; say where, as in `quorumfs join /mnt/shared`"),
+    }
+}
+
+fn how_to_clear(local: &LocalNode) -> String {
+    let path = local.data.0.display();
+    format!("if its data is no longer needed, stop the node, empty {path}, and repeat the command")
+}
+
+fn become_node(
+    mut local: LocalNode,
+    invitation: &mut NodeString,
+    options: &NodeOptions,
+) -> anyhow::Result<()> {
+    let (slot, identity, remedy) = (invitation.slot, local.data.identity()?, how_to_clear(&local));
+    let is_used = invitation.credentials.key.is_empty();
+    // A member may have replaced its key and its CA since it joined.
+    let installed = local_node::installed_credentials()?.filter(|_| identity.cluster.is_some());
+    let keeps_credentials = installed.is_some();
+    ensure!(
+        keeps_credentials || !is_used,
+        "this invitation was already used, and an invitation never replaces a member; if this node has lost its data or its key, \
+         remove it with `quorumfs members remove`, and then get a new invitation"
+    );
+    if let Some(installed) = installed {
+        invitation.credentials = installed;
+        // All of the invitation's members may have been replaced too.
+        invitation
+            .http
+            .extend(Settings::read(DEFAULT_FILE.as_ref())?.and_then(|own| own.http));
+        invitation.http.dedup();
+    }
+    let invitation = &*invitation;
     if let Some(cluster) = &identity.cluster {
         ensure!(
             *cluster == invitation.cluster,
@@ -151,7 +181,8 @@ fn become_node(invitation: &Invitation, options: &NodeOptions) -> anyhow::Result
     }
     let mut attempt = || {
         if local.address().is_none() {
-            local.configure(settings(invitation, &status, options)?, &invitation.credentials)?;
+            let credentials = (!keeps_credentials).then_some(&invitation.credentials);
+            local.configure(settings(invitation, &status, options)?, credentials)?;
         }
         local.start()
     };
@@ -171,7 +202,7 @@ fn has_admitted(status: &StatusReport, data: &DataDirectory) -> anyhow::Result<b
 }
 
 fn settings(
-    invitation: &Invitation,
+    invitation: &NodeString,
     status: &StatusReport,
     options: &NodeOptions,
 ) -> anyhow::Result<toml::Table> {
@@ -188,7 +219,7 @@ fn settings(
 }
 
 /// Returns the status of a member of the invitation's cluster. With `is_current`, that member must be in touch with a majority.
-fn cluster_status(invitation: &Invitation, is_current: bool) -> anyhow::Result<StatusReport> {
+fn cluster_status(invitation: &NodeString, is_current: bool) -> anyhow::Result<StatusReport> {
     let nodes = local_node::client_with(&invitation.http, &invitation.credentials)?;
     let mut problems = Vec::new();
     for address in &invitation.http {
@@ -200,6 +231,9 @@ fn cluster_status(invitation: &Invitation, is_current: bool) -> anyhow::Result<S
         };
         problems.push(
             match ready.and_then(|()| query::<StatusReport>(&node, "/status")) {
+                Ok(status) if status.health.as_ref().is_some_and(|health| health.removed) => {
+                    format!("{address} was removed from the cluster")
+                }
                 Ok(status) if status.members.is_empty() => format!("{address} is still starting"),
                 Ok(status) if status.cluster_id.as_ref() == Some(&invitation.cluster) => return Ok(status),
                 Ok(_) => format!("{address} now belongs to another cluster, so you need a new invitation"),

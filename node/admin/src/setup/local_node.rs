@@ -193,8 +193,12 @@ impl LocalNode {
         self.file.generated.get("grpc")?.as_str()
     }
 
-    /// Writes the TLS files and the settings. The administrator's own settings take precedence.
-    pub fn configure(&mut self, mut settings: Table, credentials: &Credentials) -> anyhow::Result<()> {
+    /// Writes the settings, and the TLS files unless the installed ones are to stay. The administrator's own settings take precedence.
+    pub fn configure(
+        &mut self,
+        mut settings: Table,
+        credentials: Option<&Credentials>,
+    ) -> anyhow::Result<()> {
         for (key, value) in self.file.manual()? {
             let is_different = settings.remove(&key).is_some_and(|ours| ours != value);
             ensure!(
@@ -206,7 +210,15 @@ impl LocalNode {
         std::fs::create_dir_all(data)
             .and_then(|()| Ok(nix::unistd::chown(data, Some(user.uid), Some(user.gid))?))
             .with_context(|| format!("cannot create {} for the user quorumfs", data.display()))?;
-        write_credentials(TLS_DIRECTORY.as_ref(), credentials, user.gid.as_raw())?;
+        if let Some(credentials) = credentials {
+            write_credentials(TLS_DIRECTORY.as_ref(), credentials, user.gid.as_raw())?;
+        }
+        // The node replaces these files itself. It could also put links there, so none is followed.
+        let files = TLS_FILES.map(|(_, name)| Path::new(TLS_DIRECTORY).join(name));
+        for path in files.into_iter().chain([TLS_DIRECTORY.into()]) {
+            std::os::unix::fs::lchown(&path, Some(user.uid.as_raw()), Some(user.gid.as_raw()))
+                .with_context(|| format!("cannot give {} to the user quorumfs", path.display()))?;
+        }
         self.file.generated = settings;
         self.file.write()
     }

@@ -8,11 +8,14 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use quorumfs_client::TokenFile;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table;
 
+use super::invitation::Pasted;
+use super::redeem::Record;
 use super::system::{self, systemctl};
 use crate::doctor;
 
@@ -26,12 +29,12 @@ const OPTIONS: &str = "_netdev,nofail,x-systemd.after=quorumfs-node.service,moun
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Mounts at `directory`, now and at each boot. A new line of fstab gets the mount options `flags`. Returns its absolute path.
-pub fn set_up(invitation: &MountString, directory: &str, flags: &[&str]) -> anyhow::Result<String> {
+pub fn set_up(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::Result<String> {
     ensure!(
         Path::new(HELPER).exists(),
         "{HELPER} does not exist; install the package quorumfs-mount"
     );
-    doctor::before_mount(&invitation.addresses)?;
+
     let _lock = system::lock()?;
     let path = resolved(&std::path::absolute(directory)?)?;
     let directory = path
@@ -39,26 +42,35 @@ pub fn set_up(invitation: &MountString, directory: &str, flags: &[&str]) -> anyh
         .filter(|text| !text.contains(char::is_control))
         .context("the directory's path has characters that fstab cannot hold; choose another")?;
     let file = token_file(directory);
-    let (token, old_token) = (invitation.encode() + "\n", system::read(&file)?);
+    let old_token = system::read(&file)?;
     let old_fstab = system::read(FSTAB)?;
     let fstab = with_entry(&old_fstab, directory, &file, flags)?;
+    let finish = || {
+        if let Pasted::Short(short) = invitation {
+            Record::of(short).remove()?;
+        }
+        Ok(directory.to_string())
+    };
     match mount_table::topmost(&mount_table::read()?, &path) {
         Some(mount) if mount.kind == "autofs" && fstab.is_none() => {}
         Some(mount) => {
             ensure!(
-                mount.kind == "fuse.quorumfs" && token == old_token && fstab.is_none(),
+                mount.kind == "fuse.quorumfs"
+                    && MountString::decode(&old_token).is_ok_and(|old| is_from(&old, invitation))
+                    && fstab.is_none(),
                 "{directory} is already a mount point; unmount it first, or choose another directory"
             );
             check_usable(&path).with_context(|| {
                 format!("the mount at {directory} does not work; unmount it, and repeat the command")
             })?;
-            return Ok(directory.to_string());
+            return finish();
         }
         None => ensure!(
             !path.exists() || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none()),
             "{directory} is not an empty directory, and a mount would hide what it contains; choose another"
         ),
     }
+    let token = mount_string(invitation)?.encode() + "\n";
     let created = Vec::from_iter(path.ancestors().take_while(|directory| !directory.exists()));
     let attempt = || {
         if !created.is_empty() {
@@ -93,7 +105,40 @@ pub fn set_up(invitation: &MountString, directory: &str, flags: &[&str]) -> anyh
         }
     };
     attempt().map_err(|error| system::after_undo(&error, undo()))?;
-    Ok(directory.to_string())
+    finish()
+}
+
+/// Returns the mount string for `invitation`. An installed one comes first, because mounts keep its CA up to date.
+fn mount_string(invitation: &Pasted) -> anyhow::Result<MountString> {
+    let installed = fs::read_dir(TOKENS)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|file| {
+            let string = MountString::read(&file.path())
+                .ok()
+                .filter(|string| is_from(string, invitation))?;
+            Some((file.metadata().ok()?.modified().ok()?, string))
+        });
+    match (installed.max_by_key(|(modified, _)| *modified), invitation) {
+        (Some((_, string)), _) => Ok(string),
+        (None, Pasted::Mount(string)) => doctor::before_mount(&string.addresses).map(|()| string.clone()),
+        (None, Pasted::Short(short)) if short.host.is_none() => {
+            doctor::before_mount(&short.addresses)?;
+            Record::of(short).redeem_mount()
+        }
+        (None, _) => bail!(
+            "this invitation is for a node; omit the directory, or get another from `quorumfs invite NAME --mount`"
+        ),
+    }
+}
+
+fn is_from(string: &MountString, invitation: &Pasted) -> bool {
+    match invitation {
+        Pasted::Short(short) => TokenFile::is_from(string, short),
+        Pasted::Mount(long) => long.token == string.token,
+        Pasted::Node(_) => false,
+    }
 }
 
 fn mount(directory: &str) -> anyhow::Result<()> {

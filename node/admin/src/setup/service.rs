@@ -1,6 +1,6 @@
 //! Starts and stops this machine's node: through systemd, or else as a background process, as in a container.
 //!
-//! The node never runs as root, because it could then read the CA's key.
+//! The node never runs as root.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;

@@ -1,0 +1,105 @@
+//! Turns a short invitation into the node string or mount string with which `join` continues.
+//!
+//! Invariant: an invitation works with only one key, so that key is in the invitation's [`Record`] before it is used, and stays there
+//! until it is installed.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use quorumfs_client::TokenFile;
+use quorumfs_client::enrollment::{self, Key, label_of};
+use quorumfs_runtime::invitation::Invitation;
+use quorumfs_runtime::mount_string::MountString;
+use rcgen::{KeyPair, PublicKeyData as _};
+
+use super::invitation::{Credentials, NodeString, Pasted};
+use super::system;
+
+const RECORDS: &str = "/etc/quorumfs/invitations";
+
+/// The private file in which this machine keeps its progress with one invitation. Its users must hold the lock.
+///
+/// For a mount, it is a token file. For a node, it has the key, then the node string, and in the end that string without credentials,
+/// with which `join` can restore the settings of a member.
+pub struct Record<'a> {
+    invitation: &'a Invitation,
+    path: PathBuf,
+}
+
+impl Record<'_> {
+    pub fn of(invitation: &Invitation) -> Record<'_> {
+        Record {
+            invitation,
+            path: Path::new(RECORDS).join(label_of(invitation)),
+        }
+    }
+
+    pub fn redeem_mount(&self) -> anyhow::Result<MountString> {
+        if !self.path.exists() {
+            self.write(&self.invitation.encode())?;
+        }
+        block_on(TokenFile::read(&self.path)?.complete(&[]))
+    }
+
+    /// Removes the record of a mount whose token is installed.
+    pub fn remove(&self) -> anyhow::Result<()> {
+        system::remove(&self.path)
+    }
+
+    /// Returns the result of an earlier [`Record::redeem_node`].
+    pub fn node(&self) -> anyhow::Result<Option<NodeString>> {
+        Ok(match Pasted::decode(&system::read(&self.path)?) {
+            Ok(Pasted::Node(string)) => Some(string),
+            _ => None,
+        })
+    }
+
+    pub fn redeem_node(&self) -> anyhow::Result<NodeString> {
+        if !self.path.exists() {
+            self.write(&KeyPair::generate()?.serialize_pem())?;
+        }
+        let key = KeyPair::from_pem(&system::read(&self.path)?)
+            .with_context(|| format!("{} is corrupt; get a new invitation", self.path.display()))?;
+        let string = node_string(self.invitation, &key)?;
+        self.write(&string.encode()?)?;
+        Ok(string)
+    }
+
+    /// Removes the credentials from the record of a node that has them installed.
+    pub fn finish_node(&self, mut string: NodeString) -> anyhow::Result<()> {
+        string.credentials = Credentials::default();
+        self.write(&string.encode()?)
+    }
+
+    fn write(&self, text: &str) -> anyhow::Result<()> {
+        system::write(&self.path, text, 0o600, 0)
+    }
+}
+
+/// Redeems the invitation of a node for `key`.
+pub fn node_string(invitation: &Invitation, key: &KeyPair) -> anyhow::Result<NodeString> {
+    let reply = block_on(enrollment::redeem(
+        invitation,
+        Key::PublicKey(key.subject_public_key_info().into()),
+    ))?;
+    Ok(NodeString {
+        cluster: reply.cluster,
+        slot: reply.slot.try_into()?,
+        address: reply.address,
+        witness: reply.witness,
+        http: reply.http_addresses,
+        invited: reply.invited,
+        credentials: Credentials {
+            ca: reply.authority,
+            certificate: reply.certificate,
+            key: key.serialize_pem(),
+        },
+    })
+}
+
+fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?
+        .block_on(work)
+}
