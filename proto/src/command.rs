@@ -457,6 +457,12 @@ pub enum Operation {
     },
     /// Sets whether mounts may defer the truncation of a file that is being rewritten. Returns `Done`.
     SetDefersRewrites(bool),
+    /// Reports directories that were restored in their own place, as (original, copy). If an original is gone, its mount tokens and
+    /// their quota move to the copy, unless that has tokens. Returns `Done`.
+    RebindScopes(Vec<(InodeNumber, InodeNumber)>),
+    /// Ends the scope that revoked mount tokens have left on a directory. Returns `Done`, or fails with `NotEmpty` if there still are
+    /// tokens, and with `NoAttribute` if there is no scope.
+    EndScope(InodeNumber),
 }
 
 impl Operation {
@@ -465,6 +471,8 @@ impl Operation {
         matches!(
             self,
             Operation::AdministerSnapshots(_)
+                | Operation::RebindScopes(_)
+                | Operation::EndScope(_)
                 | Operation::SetObject { .. }
                 | Operation::Require(Condition::Restoring { .. } | Condition::Completing { .. })
         )

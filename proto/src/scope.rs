@@ -84,6 +84,8 @@ impl Scope {
             }
             Operation::Remove { .. }
             | Operation::SetQuota { .. }
+            | Operation::RebindScopes(_)
+            | Operation::EndScope(_)
             | Operation::LockPath { .. }
             | Operation::Require(Condition::Unlocked { .. } | Condition::Restoring { .. })
             | Operation::Require(

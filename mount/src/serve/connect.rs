@@ -51,7 +51,9 @@ pub(super) async fn connect(
             Ok(0) | Err(FsError::Stale)
         )
     {
-        bail!("the directory of the mount token was deleted; create a new token");
+        bail!(
+            "the directory of the mount token was deleted; an administrator can run `quorumfs restore` or create a new token"
+        );
     }
     let top = match &request.options.snapshot {
         Some(name) => resolve_snapshot(&client, top, name).await?,

@@ -658,6 +658,13 @@ pub enum TokenAction {
         #[arg(required = true)]
         ids: Vec<String>,
     },
+    /// Make a directory whose mount tokens were all revoked an ordinary one again, or list such directories.
+    ///
+    /// Until then, a new token sees the directory's earlier snapshots, and renames and hard links across its boundary can fail.
+    Forget {
+        /// The directory, as a path from the root of the filesystem.
+        directory: Option<String>,
+    },
 }
 
 /// The form in which S3 keys are printed.

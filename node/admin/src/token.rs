@@ -35,7 +35,11 @@ fn label(token: &TokenView) -> String {
     if !token.mount {
         return token.name.clone();
     }
-    let state = if token.ready { "" } else { ", not ready yet" };
+    let state = match (token.missing, token.ready) {
+        (true, _) => ", directory deleted",
+        (false, false) => ", not ready yet",
+        (false, true) => "",
+    };
     format!("{} (mount{}{state})", token.name, owner_suffix(token))
 }
 
@@ -77,6 +81,16 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             } else {
                 say!("{}", decode::<NewToken>(&made)?.token)
             }
+        }
+        TokenAction::Forget {
+            directory: Some(path),
+        } => node.delete(&format!("/scopes/{}", encoded(path.trim_end_matches('/'))))?,
+        TokenAction::Forget { directory: None } => {
+            present(&node.json("/scopes")?, json, |paths: Vec<String>| {
+                for path in paths {
+                    say!("/{path}");
+                }
+            })?
         }
         TokenAction::S3 { id, format } => {
             let token = id.as_ref().map(|name| url_of(node, name)).transpose()?;

@@ -60,6 +60,7 @@ fn routes() -> OpenApiRouter<Arc<Service>> {
     let quota = routes!(quota::show, quota::set, quota::remove).layer(limit);
     OpenApiRouter::new()
         .merge(with_empty_path(file, &["", "/"]))
+        .merge(with_empty_path(routes!(quota::end_scope), &["/"]))
         .merge(with_empty_path(quota, &["", "/"]))
         .merge(with_empty_path(routes!(download::download), &["", "/"]))
         .merge(with_empty_path(routes!(archive::archive), &["/"]))

@@ -304,7 +304,7 @@ impl LeaderCalls {
         holding: Holding,
     ) -> Option<WantedWrites> {
         let mut wanted = WantedWrites::by(command, holding);
-        let inodes = self.leases.select_writes(session, &mut wanted);
+        let inodes = self.select_writes(session, &mut wanted);
         let new_kinds = wanted.new_kinds();
         if (!new_kinds.is_empty() || !inodes.is_empty()) && command.operations.len() < COMMAND_OPERATIONS_MAX
         {
@@ -313,6 +313,18 @@ impl LeaderCalls {
                 .push(Operation::RecordWriteLeases { inodes, new_kinds });
         }
         (wanted != WantedWrites::default()).then_some(wanted)
+    }
+
+    /// Removes from `wanted` the leases that `session` cannot get. Returns the remaining inodes that the log has not recorded yet.
+    fn select_writes(&self, session: SessionId, wanted: &mut WantedWrites) -> Vec<InodeNumber> {
+        let view = self.context.view();
+        if let Some(token) = view.session_token(session) {
+            // The mount would acknowledge changes that `apply` rejects.
+            wanted
+                .files
+                .retain(|file| !view.is_shared(token, *file).unwrap_or(false));
+        }
+        self.leases.select_writes(session, wanted)
     }
 
     /// Builds the offer of write leases: the `wanted` ones that `session` already holds, plus those recorded by the log entry at

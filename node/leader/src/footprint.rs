@@ -67,7 +67,10 @@ fn removed_files(view: &View, command: &Command, directory: &Attributes) -> Opti
 /// sender's.
 pub fn changes_quotas(view: &View, command: &Command) -> bool {
     command.with_deferred().any(|(held, operation)| match operation {
-        Operation::SetQuota { .. } => true,
+        Operation::SetQuota { .. } | Operation::EndScope(_) => true,
+        Operation::RebindScopes(copies) => view
+            .restored_scopes(copies)
+            .is_ok_and(|scopes| !scopes.is_empty()),
         Operation::Rename {
             from_parent: Target::Inode(from),
             to_parent: Target::Inode(to),

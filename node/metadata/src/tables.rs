@@ -262,6 +262,7 @@ rows_of_meta! {
 }
 
 /// The key of an entry.
+#[derive(Clone)]
 pub(super) struct DirentKey {
     pub(super) directory: InodeNumber,
     pub(super) cookie: u64,

@@ -57,7 +57,7 @@ pub struct TokenView {
     pub created: String,
     /// The expiry time (RFC 3339); null if the token never expires.
     pub expires: Option<String>,
-    /// Whether this is a mount token. Its `directory` is the path at its creation; the token follows a renamed directory.
+    /// Whether this is a mount token. Its `directory` follows renames.
     #[serde(default)]
     #[schema(required)]
     pub mount: bool,
@@ -67,6 +67,11 @@ pub struct TokenView {
     #[serde(default = "yes")]
     #[schema(required)]
     pub ready: bool,
+    /// Whether the directory of a mount token was deleted; `directory` is then its path at the token's creation. An administrator's
+    /// restore revives the token.
+    #[serde(default)]
+    #[schema(required)]
+    pub missing: bool,
 }
 
 /// A new token.
@@ -74,7 +79,8 @@ pub struct TokenView {
 pub struct NewToken {
     /// The secret token; for a mount token, the mount string, which includes addresses and the CA. It cannot be retrieved again.
     pub token: String,
-    /// Present if the directory does not exist yet, or if the cluster also admits clients without the mount token.
+    /// Present if the directory does not exist yet or shares files through hard links, or if the cluster also admits clients
+    /// without the mount token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The S3 keys, if they were requested.

@@ -91,6 +91,7 @@ impl Operation {
             Operation::ReclaimLocks { .. } => it.since(level::ABSENCES),
             Operation::Accessed { .. } => it.since(level::RANGES),
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
+            Operation::RebindScopes(_) | Operation::EndScope(_) => it.since(level::IDENTITIES),
             Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),
             Operation::Require(Condition::Restoring { .. }) => it.since(level::SPACE),
             Operation::LockPath { .. } => it.grows().since(level::CONDITIONS),

@@ -172,3 +172,54 @@ fn files_that_use_parts_of_a_chunk_are_read_correctly() {
     mount.unmount();
     all.unmount();
 }
+
+#[test]
+fn hard_links_change_nothing_outside() {
+    let sandbox = Sandbox::light("confined-links");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let all = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(all.directory(), &format!("exec 2>&1; {script}")));
+    run(
+        "mkdir -p top/one; cd top; echo original >one/f; cp -al one two; cp -al one archive
+        quorumfs token create probe --mount --directory top/one 2>&1 | grep 'hard links'
+        quorumfs snapshot create linked",
+    );
+    for directory in ["top/one", "top/two"] {
+        let fields = json!({"name": "a", "directory": directory, "scope": "write"});
+        let mount = MountToken::create(&sandbox, &cluster, fields).mount(&sandbox, "");
+        let script = "grep original f; mv f g; mv g f
+            fails 'not permitted' chmod 600 f
+            fails 'not permitted' dd if=/dev/zero of=f count=1
+            cp f copy; mv copy f; echo changed >f; sync f";
+        shell(&cluster.script_in(mount.directory(), script));
+    }
+    assert_eq!(run("cat top/*/f"), "original\nchanged\nchanged\n");
+    run("quorumfs restore top --at linked; test top/one/f -ef top/two/f");
+}
+
+#[test]
+fn a_restore_revives_a_token() {
+    let sandbox = Sandbox::light("confined-restore");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let all = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(all.directory(), &format!("exec 2>&1; {script}")));
+    run("mkdir -p old/a; echo plan >old/a/f");
+    let token = MountToken::create(
+        &sandbox,
+        &cluster,
+        json!({"name": "a", "directory": "old/a", "scope": "write"}),
+    );
+    run(
+        "mv old top; quorumfs snapshot create monday; quorumfs token list | grep '/top/a .*(mount)'
+        quorumfs rm -r top; quorumfs restore top --at monday --to elsewhere
+        mkdir -p top/a; sync top; quorumfs token list | grep 'directory deleted'
+        quorumfs restore top --at monday; fails 'still has mount tokens' quorumfs token forget top/a",
+    );
+    assert_eq!(
+        fs::read(token.mount(&sandbox, "").path("f")).expect("read"),
+        b"plan\n"
+    );
+    token.revoke(&cluster);
+    assert_eq!(run("quorumfs token forget"), "/top/a\n");
+    run("fails cross-device ln top/a/f link; quorumfs token forget top/a; ln top/a/f link");
+}

@@ -100,6 +100,7 @@ impl Caller {
             has_conditions: feature_level >= level::CONDITIONS,
             has_space_level: feature_level >= level::SPACE,
             has_objects: feature_level >= level::OBJECTS,
+            has_identities: feature_level >= level::IDENTITIES,
             caller: self,
         })
     }
@@ -117,6 +118,8 @@ pub(crate) struct Access {
     pub(crate) has_space_level: bool,
     /// Whether all nodes support [`level::OBJECTS`].
     pub(crate) has_objects: bool,
+    /// Whether all nodes support [`level::IDENTITIES`].
+    pub(crate) has_identities: bool,
 }
 
 impl Access {

@@ -1,11 +1,11 @@
-//! `/quota/{path}`: reads, sets and removes directory quotas.
+//! `/quota/{path}`: reads, sets and removes directory quotas. `/scopes/{path}` removes the other kind of boundary.
 
 use axum::Json;
 use axum::http::{StatusCode, Uri};
 use quorumfs_api::errors;
 use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_proto::quota::QuotaLimits;
-use quorumfs_proto::{FsError, InodeNumber, Name};
+use quorumfs_proto::{FsError, InodeNumber, Name, Operation};
 
 use crate::files::access::{Access, Caller};
 use crate::files::error::{ApiError, CallError};
@@ -102,4 +102,40 @@ pub(crate) async fn set(caller: Caller, uri: Uri, body: ReceivedBody) -> Result<
 )]
 pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     change(caller, &uri, None).await
+}
+
+/// Forgets that a directory has had mount tokens.
+///
+/// Renames and hard links may then cross its boundary, unless it has a quota. Later tokens do not see the existing snapshots.
+#[utoipa::path(
+    delete,
+    path = "/scopes/{*path}",
+    tag = "tokens",
+    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
+    responses(
+        (status = 204, description = "The directory is an ordinary one again"),
+        (status = 400, description = "The path is invalid"),
+        (status = 404, description = "The path does not exist, or there is nothing to forget"),
+        (status = 409, description = "The directory still has mount tokens"),
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn end_scope(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
+    let (access, path, inode) = find(caller, &uri).await?;
+    let path = display_names(&path);
+    match access.apply(vec![Operation::EndScope(inode)]).await {
+        Ok(_) => Ok(StatusCode::NO_CONTENT),
+        Err(CallError::Rejected(FsError::NotEmpty)) => Err(ApiError::conflict(
+            "has_tokens",
+            format!("'/{path}' still has mount tokens"),
+        )
+        .hint("revoke them first; `quorumfs token list` shows them")),
+        // At lower feature levels, a scope ends with its last token.
+        Err(CallError::Rejected(FsError::NoAttribute | FsError::NotSupported)) => Err(ApiError::not_found(
+            "no_scope",
+            format!("there is nothing to forget about '/{path}'"),
+        )
+        .hint("`quorumfs token forget` lists the directories")),
+        Err(error) => Err(error.into()),
+    }
 }

@@ -31,10 +31,14 @@ use crate::files::path::{FilePath, encode_path};
 #[derive(Clone, Copy, Debug)]
 pub struct Unprivileged;
 
+/// Marks a request with a mount's certificate, which may set any attribute but is not an administrator's.
+#[derive(Clone, Copy, Debug)]
+pub struct MountCertificate;
+
 /// Restores a file or directory tree from a snapshot.
 ///
 /// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken. `/copies` reports the
-/// progress.
+/// progress. An administrator's restore to the original path also revives the mount tokens of deleted directories.
 #[utoipa::path(
     post,
     path = "/restore/{*path}",
@@ -55,6 +59,7 @@ pub struct Unprivileged;
 pub(crate) async fn restore(
     caller: Caller,
     unprivileged: Option<Extension<Unprivileged>>,
+    mount: Option<Extension<MountCertificate>>,
     uri: Uri,
     body: ReceivedBody,
 ) -> Result<Json<Restored>, ApiError> {
@@ -113,6 +118,7 @@ pub(crate) async fn restore(
         .service
         .copies
         .begin(&path_in(&version, &path), &to)?;
+    let rebinds = access.has_identities && to == path && unprivileged.is_none() && mount.is_none();
     let commands = RestoreCommands {
         access,
         source: version.snapshot.id,
@@ -125,6 +131,7 @@ pub(crate) async fn restore(
         is_privileged: unprivileged.is_none(),
         linked: Default::default(),
         removed: Default::default(),
+        copies: rebinds.then(Default::default),
     };
     let replaces = top.other.is_some();
     let done = quorumfs_runtime::spawn(async move {
@@ -266,6 +273,7 @@ async fn run(
                 .map_err(stopped)?;
         }
     }
+    rebuild.rebind_scopes().await.map_err(stopped)?;
     let [entries, bytes] = rebuild.listed.done();
     Ok(Restored {
         path: display_names(to),
@@ -305,6 +313,7 @@ async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Res
         if let Some(operation) = rebuild.set_object(&made.wanted, made.place) {
             rebuild.commands.apply(vec![operation]).await?;
         }
+        rebuild.note_copy(&made);
         parent = made.place;
     }
     Ok(parent)

@@ -96,7 +96,7 @@ impl LeaderCalls {
             files: numbers(inodes),
             ..WantedWrites::default()
         };
-        let unrecorded = self.leases.select_writes(session, &mut wanted);
+        let unrecorded = self.select_writes(session, &mut wanted);
         if unrecorded.is_empty() {
             return self.offer(session, &wanted, None, holding);
         }

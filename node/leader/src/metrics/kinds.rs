@@ -144,6 +144,8 @@ impl OperationKind {
             Operation::SetQuota { .. } => OperationKind::SetQuota,
             Operation::SetDurability(_)
             | Operation::SetWriteBack { .. }
+            | Operation::RebindScopes(_)
+            | Operation::EndScope(_)
             | Operation::SetDefersRewrites(_) => OperationKind::Setting,
             Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
             Operation::Deferred { .. }

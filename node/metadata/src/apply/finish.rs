@@ -10,12 +10,16 @@ use crate::apply::transaction::{Loaded, LoadedState, Transaction};
 use crate::command::{Effects, InlineChunk};
 use crate::fault::{Failure, StorageFault};
 use crate::quotas::apply::accounting::count_changes;
+use crate::quotas::apply::links::track_names;
 use crate::quotas::apply::unnamed::count_unnamed;
 use crate::tables::{ChunkRecord, Chunks, Inodes, ReservedBytes};
+use crate::tokens::apply::scopes::note_removed_scopes;
 
 impl Transaction<'_> {
     /// Writes the rows that are still in memory. On success, sets the effects of the entry and returns the outcome.
     pub(crate) fn finish(&mut self) -> Result<Outcome, Failure> {
+        track_names(self)?;
+        note_removed_scopes(self)?;
         count_changes(self)?;
         count_unnamed(self)?;
         let mut touched = Vec::with_capacity(self.inodes.len());

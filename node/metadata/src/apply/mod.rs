@@ -191,6 +191,10 @@ impl RowWriter {
         if before == level::FIRST && level >= level::SPACE {
             self.put_snapshot_settings(SnapshotSettings::NEW);
         }
+        // The hard links across the existing boundaries are not known yet.
+        if before < level::IDENTITIES && level >= level::IDENTITIES && self.has_quotas() {
+            self.begin_recount();
+        }
         if before < level::AUDITS && level >= level::AUDITS {
             self.initialize_root_times()?;
         }

@@ -24,7 +24,8 @@ use crate::sessions::apply::deferred::{
 };
 use crate::sessions::apply::write_leases::record_write_leases;
 use crate::tables::{DefaultDurability, DefersRewrites};
-use crate::tokens::apply::confinement::{require_permitted, restrict_privileges};
+use crate::tokens::apply::confinement::{require_permitted, require_unshared, restrict_privileges};
+use crate::tokens::apply::scopes::{end_scope, rebind_scopes};
 use crate::unlinked::apply::release_unlinked;
 
 /// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has far fewer components.
@@ -45,6 +46,7 @@ pub(super) fn run(
     let mut transaction = Transaction::new(writer, COMMAND_FREED_EXTENTS_MAX);
     transaction.session = Some(session);
     transaction.confinement = confinement;
+    transaction.is_restore = command.restore_source().is_some();
     require_permitted(&transaction, command)?;
     transaction.is_within_allowance =
         transaction.writer.summary.feature_level >= level::WRITE_LEASES && command.is_within_allowance();
@@ -67,6 +69,7 @@ pub(super) fn run(
             record_write_leases(&mut transaction, inodes, new_kinds)?;
             continue;
         }
+        require_unshared(&mut transaction, operation)?;
         let result = match transaction.deferred.take() {
             Some(deferred) => operate_deferred(&mut transaction, operation, deferred)?,
             None => operate(&mut transaction, operation)?,
@@ -174,6 +177,8 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         } => copy_range(transaction, (*from, *range), (*to, *to_offset), *privileges),
         Operation::Accessed { files } => note_accesses(transaction, files),
         Operation::SetQuota { directory, limits } => set_quota(transaction, *directory, *limits),
+        Operation::RebindScopes(copies) => rebind_scopes(transaction, copies),
+        Operation::EndScope(root) => end_scope(transaction, *root),
         Operation::Remove { parent, name } => remove_tree(transaction, *parent, name),
         Operation::CreateDetached { parent, inode } => create_detached(transaction, *parent, inode),
         Operation::Require(condition) => require(transaction, condition),

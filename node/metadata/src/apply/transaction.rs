@@ -19,7 +19,7 @@ use crate::command::TooFragmented;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
 use crate::quotas::queries::Counted;
-use crate::tables::{Chunks, ExtentRecord, InodeRecord, Inodes};
+use crate::tables::{Chunks, DirentKey, ExtentRecord, InodeRecord, Inodes};
 use crate::tokens::scope_index::Confinement;
 use crate::tokens::tables::DeadChunks;
 
@@ -42,6 +42,10 @@ pub(crate) struct Transaction<'w> {
     pub(crate) inodes: BTreeMap<InodeNumber, Loaded>,
     /// The names written so far, by directory.
     pub(crate) names: BTreeMap<InodeNumber, Vec<Name>>,
+    /// The names that files have gained or lost.
+    pub(crate) file_names: Vec<(InodeNumber, DirentKey)>,
+    /// Whether the command is part of a restore, which may bring back a hard link across a boundary.
+    pub(crate) is_restore: bool,
     /// For each chunk, the change of the number of extents that refer to it.
     pub(crate) references: BTreeMap<ChunkId, i64>,
     /// The change in the number of bytes reserved by fallocate.
@@ -78,6 +82,8 @@ impl<'w> Transaction<'w> {
             confinement: None,
             inodes: BTreeMap::new(),
             names: BTreeMap::new(),
+            file_names: Vec::new(),
+            is_restore: false,
             references: BTreeMap::new(),
             reserved_change: 0,
             oldest_reclaimed: None,
@@ -179,6 +185,7 @@ impl<'w> Transaction<'w> {
             version_before: 0,
             bytes_before: 0,
             counted_before: None,
+            is_hard_linked: false,
         };
         self.inodes.insert(inode, loaded);
     }
@@ -221,6 +228,8 @@ impl<'w> Transaction<'w> {
                     version_before: record.attributes.content_version,
                     bytes_before: record.attributes.allocated_bytes,
                     counted_before: Counted::of(&record),
+                    is_hard_linked: record.attributes.kind != FileKind::Directory
+                        && record.attributes.links > 1,
                     record,
                     state: LoadedState::AsStored,
                 })
@@ -261,6 +270,8 @@ pub(crate) struct Loaded {
     pub(crate) bytes_before: u64,
     /// Its quota usage before the mutation.
     pub(crate) counted_before: Option<Counted>,
+    /// Whether it had several names before the mutation, or has since got another that may be foreign.
+    pub(crate) is_hard_linked: bool,
 }
 
 impl Loaded {

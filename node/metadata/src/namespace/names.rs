@@ -195,7 +195,7 @@ impl View {
         Ok(Some(path))
     }
 
-    fn name_of_directory(
+    pub(crate) fn name_of_directory(
         &self,
         snapshot: Option<&Snapshot>,
         directory: InodeNumber,

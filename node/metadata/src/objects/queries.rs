@@ -43,7 +43,9 @@ pub(crate) enum ObjectRow {
 impl Summary {
     /// Whether the directory has a quota, a mount token or an exclusion from snapshots, which pruning it would discard.
     pub(crate) fn has_settings(&self, directory: InodeNumber) -> bool {
-        self.is_boundary(directory) || self.omissions.exclusion_of(directory, OPEN_END).is_some()
+        self.has_quota(directory)
+            || self.scopes.has_tokens(directory)
+            || self.omissions.exclusion_of(directory, OPEN_END).is_some()
     }
 }
 

@@ -1,15 +1,16 @@
 //! Looks up the quotas that apply to an inode. The accounting is in `quotas::apply::accounting` and `quotas::apply::unnamed`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorumfs_proto::quota::Quota;
-use quorumfs_proto::{FileKind, InodeNumber, Name, level};
+use quorumfs_proto::snapshot::Snapshot;
+use quorumfs_proto::{FileKind, InodeNumber, Name, codec, level};
 
 use super::tables::UnnamedBytes;
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
 use crate::store::summary::Summary;
-use crate::tables::{Dirents, InodeRecord, Inodes, Unlinked};
+use crate::tables::{Dirents, HiddenRow, InodeRecord, Inodes, Unlinked, Xattrs};
 use crate::view::View;
 
 /// The quota directory of an inode that is outside all quotas.
@@ -17,6 +18,9 @@ pub(crate) const NO_DIRECTORY: InodeNumber = InodeNumber(0);
 
 /// Maximum number of ancestors visited. A path of PATH_MAX bytes has far fewer components.
 const ANCESTORS_MAX: usize = 16_384;
+
+/// The number of names of a file, by boundary.
+pub(crate) type NameCounts = BTreeMap<InodeNumber, u32>;
 
 /// An inode's quota directory, and the bytes charged to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,12 +67,12 @@ impl Summary {
         Ok(if self.is_boundary(at) { at } else { NO_DIRECTORY })
     }
 
-    /// Whether the directory has a quota or a mount token, so that the inodes below it record it.
+    /// Whether the directory has a quota or is a scope, so that the inodes below it record it.
     pub(crate) fn is_boundary(&self, directory: InodeNumber) -> bool {
         self.has_quota(directory) || self.scopes.roots.contains_key(&directory)
     }
 
-    /// Returns the first directory with a mount token among `boundary` and the boundaries around it.
+    /// Returns the first scope among `boundary` and the boundaries around it.
     pub(crate) fn innermost_scope(&self, boundary: InodeNumber) -> Option<InodeNumber> {
         self.chain(boundary).find(|at| self.scopes.roots.contains_key(at))
     }
@@ -152,6 +156,18 @@ impl View {
             quota.used.bytes = named_bytes.max(self.unnamed_bytes(quota.directory)?);
         }
         Ok(quotas)
+    }
+
+    /// Counts the names of a file that are not within the boundary that it records.
+    pub(crate) fn foreign_names(
+        &self,
+        snapshot: Option<&Snapshot>,
+        file: InodeNumber,
+    ) -> Result<NameCounts, StorageFault> {
+        let row = self.get_at::<Xattrs>(snapshot, &HiddenRow::Links.key(file))?;
+        // Below feature level 3, clients could store anything under any name.
+        let row = row.filter(|_| self.summary.feature_level >= level::IDENTITIES);
+        Ok(row.and_then(|row| codec::decode(&row).ok()).unwrap_or_default())
     }
 
     fn unnamed_bytes(&self, directory: InodeNumber) -> Result<u64, StorageFault> {

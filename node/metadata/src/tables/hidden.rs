@@ -13,6 +13,8 @@ pub(crate) enum HiddenRow {
     Object,
     /// The parts that belong to the record.
     Parts,
+    /// The number of names of a file within each boundary other than its own.
+    Links,
 }
 
 impl HiddenRow {
@@ -20,14 +22,17 @@ impl HiddenRow {
         match self {
             HiddenRow::Object => b"\xffobject",
             HiddenRow::Parts => b"\xffparts",
+            HiddenRow::Links => b"\xfflinks",
         }
     }
 
     pub(crate) fn has_name(name: &XattrName) -> bool {
-        [HiddenRow::Object.name(), HiddenRow::Parts.name()].contains(&name.as_bytes())
+        [HiddenRow::Object, HiddenRow::Parts, HiddenRow::Links]
+            .map(HiddenRow::name)
+            .contains(&name.as_bytes())
     }
 
     pub(crate) fn key(self, inode: InodeNumber) -> (InodeNumber, XattrName) {
-        (inode, XattrName::new(self.name()).expect("both names are valid"))
+        (inode, XattrName::new(self.name()).expect("all names are valid"))
     }
 }

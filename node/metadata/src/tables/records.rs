@@ -307,10 +307,10 @@ pub(crate) struct SnapshotCounter {
     pub(crate) unchanged_since: Option<SnapshotId>,
 }
 
-/// The directory of one or more mount tokens.
+/// A directory that has or had mount tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ScopeRecord {
-    /// The number of tokens; never 0.
+    /// The number of tokens; never 0 below feature level 24.
     pub(crate) tokens: u32,
     /// The last snapshot that was created before the directory's tree had been counted, or `None` while it is being counted.
     pub(crate) hidden_through: Option<SnapshotId>,

@@ -64,6 +64,7 @@ single_layout! {
     crate::snapshots::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
+    InodeNumber, crate::tokens::tables::ScopeOrigin,
     OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>,
     (), bool, u32, u64, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,

@@ -1,5 +1,7 @@
 //! Mount tokens: random trees against a walk of each scope, and single rules. Session 1 is not confined.
 
+mod lasting;
+mod links;
 mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +71,14 @@ fn mount(node: &mut Node, id: u64, scope: Scope) {
     assert_eq!(create_token(node, id, scope), ApplyResult::Done);
     count_all(node, 2);
     assert_eq!(open(node, id, id), ApplyResult::Done);
+}
+
+/// Revokes a token, and ends all scopes without tokens except that of `kept`.
+fn revoke(node: &mut Node, id: u64, kept: InodeNumber) {
+    node.apply(LogBody::RemoveMountToken { id: TokenId(id) });
+    for root in node.view().unused_scopes().filter(|root| *root != kept) {
+        node.operate(Operation::EndScope(root)).unwrap();
+    }
 }
 
 /// Returns a node with the directories `a` and `b`, and the file `f` of each.
@@ -180,7 +190,7 @@ proptest! {
                     }
                 }
                 8 => drop(create_token(&mut node, id, writable(at))),
-                9 => drop(node.apply(LogBody::RemoveMountToken { id: TokenId(id) })),
+                9 => revoke(&mut node, id, at),
                 10 => {
                     let toggled = limits(None, None).filter(|_| !node.view().summary.has_quota(at));
                     let _rejected = node.operate(set_quota(at, toggled));
@@ -290,6 +300,7 @@ fn a_token_works_from_the_end_of_its_count_until_it_is_revoked() {
         rejected(FsError::AccessDenied)
     );
     node.apply(LogBody::RemoveMountToken { id: TOKEN });
+    node.operate(Operation::EndScope(a)).unwrap();
     count_all(&mut node, 2);
     assert!(!node.view().has_quotas());
 }
@@ -396,31 +407,6 @@ fn snapshots_are_judged_by_their_own_rows() {
     let is_inside =
         [moved, b, other].map(|inode| ask(&node, Query::attributes(inode.in_snapshot(past))).is_ok());
     assert_eq!(is_inside, [true, false, false]);
-}
-
-#[test]
-fn an_older_hard_link_stays_in_the_first_scope() {
-    let (mut node, [a, b, own, other]) = projects();
-    node.operate(link(own, (b, "shared"))).unwrap();
-    mount(&mut node, 3, writable(a));
-    mount(&mut node, 2, writable(b));
-    assert!(node.view().is_in_scope(TokenId(3), own).unwrap());
-    assert_eq!(
-        ask(&node, Query::lookup(b, name("shared"))),
-        Err(FsError::AccessDenied)
-    );
-    let page = ask(&node, Query::read_directory(b, 0, 4096, EntryDetail::Attributes)).unwrap();
-    assert!(
-        page.entries
-            .iter()
-            .all(|entry| entry.attributes.is_some() == (entry.inode == other))
-    );
-    node.operate(set_quota(ROOT, limits(None, None))).unwrap();
-    assert_eq!(
-        run(&mut node, rename((b, "shared"), (b, "mine"))),
-        Err(FsError::Stale)
-    );
-    assert_eq!(node.operate(link(other, (a, "new"))), Err(FsError::CrossesQuota));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! API tokens and mount tokens. This crate stores them, and the API layer checks their secrets.
 
 pub(crate) mod apply;
+pub(crate) mod directories;
 pub(crate) mod scope_index;
 pub(crate) mod scopes;
 pub(crate) mod tables;

@@ -65,6 +65,11 @@ impl ScopeIndex {
         })
     }
 
+    /// Whether the directory, which is not the root directory, has mount tokens.
+    pub(crate) fn has_tokens(&self, directory: InodeNumber) -> bool {
+        self.roots.get(&directory).is_some_and(|scope| scope.tokens > 0)
+    }
+
     /// Whether the token has been removed or has expired.
     pub(crate) fn is_revoked(&self, token: TokenId, now: Timestamp) -> bool {
         self.tokens.get(&token).is_none_or(|token| token.has_expired(now))

@@ -6,7 +6,8 @@
 //!
 //! Invariant: an inode outside the scope gives [`FsError::Stale`], like one that does not exist.
 //!
-//! A file that is created without a name belongs to its session's scope, and an unlinked file stays in its last scope.
+//! A file that is created without a name belongs to its session's scope, and an unlinked file stays in its last scope. A file with
+//! hard links is inside every scope that has one of its names, and is *shared* if it also has a name outside.
 
 use quorumfs_proto::query::{DirectoryPage, EntryDetail};
 use quorumfs_proto::quota::{Quota, QuotaLimits};
@@ -21,20 +22,35 @@ use super::{ClusterKey, MountToken, TokenId};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::QUOTAS_MAX;
 use crate::quotas::queries::NO_DIRECTORY;
-use crate::tables::Inodes;
+use crate::quotas::tables::ForeignNames;
+use crate::store::overlay::KeyRange;
+use crate::tables::{Inodes, Rows as _};
 use crate::view::View;
+
+/// Maximum number of names that are read in search of a shared file.
+const SEARCHED_NAMES_MAX: usize = 10_000;
 
 impl View {
     /// Whether the chain of boundaries that begins with `boundary` reaches `root`.
     pub(crate) fn reaches(
         &self,
         snapshot: Option<&Snapshot>,
-        mut boundary: InodeNumber,
+        boundary: InodeNumber,
         root: InodeNumber,
     ) -> Result<bool, StorageFault> {
+        Ok(root == InodeNumber::ROOT || self.find_boundary(snapshot, boundary, |at| at == root)? == root)
+    }
+
+    /// Returns the first wanted boundary in the chain that begins with `boundary`, or else [`NO_DIRECTORY`].
+    pub(crate) fn find_boundary(
+        &self,
+        snapshot: Option<&Snapshot>,
+        mut boundary: InodeNumber,
+        is_wanted: impl Fn(InodeNumber) -> bool,
+    ) -> Result<InodeNumber, StorageFault> {
         for _ in 0..=QUOTAS_MAX {
-            if boundary == root || root == InodeNumber::ROOT {
-                return Ok(true);
+            if is_wanted(boundary) {
+                return Ok(boundary);
             }
             if boundary == NO_DIRECTORY {
                 break;
@@ -46,6 +62,62 @@ impl View {
                     .get_at::<Inodes>(snapshot, &boundary)?
                     .map_or(NO_DIRECTORY, |directory| directory.quota_directory),
             };
+        }
+        Ok(NO_DIRECTORY)
+    }
+
+    /// Whether `inode`, which records `boundary`, has a name below `root`, or had its last name there.
+    pub(crate) fn has_name_in(
+        &self,
+        snapshot: Option<&Snapshot>,
+        inode: InodeNumber,
+        boundary: InodeNumber,
+        root: InodeNumber,
+    ) -> Result<bool, StorageFault> {
+        if self.reaches(snapshot, boundary, root)? {
+            return Ok(true);
+        }
+        for boundary in self.foreign_names(snapshot, inode)?.into_keys() {
+            if self.reaches(snapshot, boundary, root)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the live `file`, which records `boundary`, has a name that is not below `root`.
+    pub(crate) fn has_name_outside(
+        &self,
+        file: InodeNumber,
+        boundary: InodeNumber,
+        root: InodeNumber,
+    ) -> Result<bool, StorageFault> {
+        for boundary in self.foreign_names(None, file)?.into_keys().chain([boundary]) {
+            if !self.reaches(None, boundary, root)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether `file` has names both inside and outside the token's scope.
+    pub fn is_shared(&self, token: TokenId, file: InodeNumber) -> Result<bool, Failure> {
+        let (root, record) = (
+            self.summary.scopes.confinement(token)?.scope.root,
+            self.inode(file)?,
+        );
+        Ok(record.attributes.links > 1
+            && self.has_name_outside(file, record.quota_directory, root)?
+            && self.has_name_in(None, file, record.quota_directory, root)?)
+    }
+
+    /// Whether a brief search finds a shared file in the token's scope.
+    pub fn finds_shared_file(&self, token: TokenId) -> Result<bool, Failure> {
+        let names = KeyRange::prefix(ForeignNames::PREFIX);
+        for (file, _) in self.collect_keys::<ForeignNames>(names, SEARCHED_NAMES_MAX)? {
+            if self.is_shared(token, file)? {
+                return Ok(true);
+            }
         }
         Ok(false)
     }
@@ -69,7 +141,7 @@ impl View {
         let Some(record) = self.get_at::<Inodes>(snapshot, &live)? else {
             return Ok(false);
         };
-        Ok(live == root || self.reaches(snapshot, record.quota_directory, root)?)
+        Ok(live == root || self.has_name_in(snapshot, live, record.quota_directory, root)?)
     }
 
     /// Returns a mount token, even if it has expired or is not ready.
@@ -208,14 +280,15 @@ impl View {
         Ok(found)
     }
 
-    /// Whether an entry of a directory that is inside is inside too. It may be a hidden snapshot, or an older hard link to a file of
-    /// another scope.
+    /// Whether an entry of a directory that is inside is inside too. It may be a hidden snapshot, or a hard link that is not
+    /// tracked yet.
     fn is_found_inside(&self, confinement: &Confinement, found: &Attributes) -> Result<bool, StorageFault> {
         if found.inode.is_past() {
             return self.is_inside(confinement, found.inode);
         }
         // A reply has the boundary of a file in `parent`, which saves a second read for each entry of a listing.
-        Ok(found.kind == FileKind::Directory || self.reaches(None, found.parent, confinement.scope.root)?)
+        Ok(found.kind == FileKind::Directory
+            || self.has_name_in(None, found.inode, found.parent, confinement.scope.root)?)
     }
 
     fn list_inside(

@@ -1,6 +1,8 @@
 //! The tables of mount tokens, which are empty below feature level 18. [`super::scopes`] explains how they confine a session.
 
+use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::{InodeNumber, SessionId};
+use serde::{Deserialize, Serialize};
 
 use super::{ClusterKey, MountToken, TokenId};
 use crate::tables::{NumberBlock, ScopeRecord, rows, rows_of_meta};
@@ -8,7 +10,7 @@ use crate::tables::{NumberBlock, ScopeRecord, rows, rows_of_meta};
 rows! {
     /// The mount tokens.
     MountTokens(TokenId, MountToken),
-    /// The directories of mount tokens, except the root directory.
+    /// The directories that have or had mount tokens, except the root directory.
     Scopes(InodeNumber, ScopeRecord),
     /// The mount tokens with which sessions were opened. A row outlives its token, so that the session stays confined.
     SessionTokens(SessionId, TokenId),
@@ -19,10 +21,21 @@ rows! {
 rows_of_meta! {
     /// 32 random bytes that never change. The leader stores them at level 19, or earlier with the first mount token.
     ClusterKeyRow(b"cluster_key", (), ClusterKey),
+    /// By the root of a scope. Absent unless its directory has been deleted or restored.
+    ScopeOrigins(b"scope_origin", InodeNumber, ScopeOrigin),
     /// Removed mount tokens that may still have rows in [`Reservations`]. Absent if there are none.
     RemovedTokens(b"removed_tokens", (), Vec<TokenId>),
     /// The Unix time in seconds from which none of a token's [`Reservations`] counts towards its limit.
     ReservedUntil(b"reserving", TokenId, u64),
     /// The dead chunks of confined sessions whose low-water mark does not rule them out yet: (session, counter).
     DeadChunks(b"dead_chunk", (SessionId, u64), ()),
+}
+
+/// What a restore needs to know about a scope.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ScopeOrigin {
+    /// The roots before earlier restores, newest first. Older snapshots have those.
+    pub(crate) former_roots: Vec<InodeNumber>,
+    /// The quota that the directory had when it was deleted.
+    pub(crate) limits: Option<QuotaLimits>,
 }

@@ -323,6 +323,8 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         Operation::SetDurability(Durability::Close),
         Operation::SortNames(tree.root),
         Operation::SetDefersRewrites(false),
+        Operation::RebindScopes(Vec::new()),
+        Operation::EndScope(tree.root),
         Operation::SetWriteBack {
             eviction_s: Some(60),
             defers_appends: None,

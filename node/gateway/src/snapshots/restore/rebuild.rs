@@ -42,6 +42,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A new leader must hear of a restore before it begins to delete snapshots.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The number of restored directories that one command reports.
+const REPORTED_COPIES_MAX: usize = 4096;
+
 /// An entry to create or replace.
 struct Entry {
     name: Name,
@@ -72,6 +75,8 @@ pub(crate) struct Rebuild {
     pub(crate) linked: Mutex<HashMap<InodeNumber, InodeNumber>>,
     /// The number of entries removed because they are not in the snapshot.
     pub(crate) removed: AtomicU64,
+    /// The directories that have another inode than in the snapshot, as (original, copy). `None` if mount tokens must not follow.
+    pub(crate) copies: Option<parking_lot::Mutex<Vec<(InodeNumber, InodeNumber)>>>,
 }
 
 impl Rebuild {
@@ -86,6 +91,24 @@ impl Rebuild {
     /// Restores a directory recursively, but leaves the entries that are not in the snapshot.
     pub(crate) fn tree(&self, top: Directory) -> BoxFuture<'_, Result<(), CallError>> {
         Box::pin(self.fill_tree(top))
+    }
+
+    /// Remembers a directory for [`Rebuild::rebind_scopes`]. An earlier restore that was interrupted may have created it.
+    pub(crate) fn note_copy(&self, directory: &Directory) {
+        let original = directory.wanted.inode.in_present();
+        if let Some(copies) = self.copies.as_ref().filter(|_| original != directory.place) {
+            copies.lock().push((original, directory.place));
+        }
+    }
+
+    /// Moves the mount tokens of deleted directories to their copies. This comes last, so that no client sees half a tree, and
+    /// because the restore itself may delete an original that was renamed.
+    pub(crate) async fn rebind_scopes(&mut self) -> Result<(), CallError> {
+        let copies = self.copies.take().unwrap_or_default().into_inner();
+        for copies in copies.chunks(REPORTED_COPIES_MAX) {
+            self.apply(vec![Operation::RebindScopes(copies.to_vec())]).await?;
+        }
+        Ok(())
     }
 
     /// Removes the entries of the live directory `inode` that are not in `wanted`, provided that the snapshot `saved` preserves them.
@@ -340,6 +363,7 @@ impl Copier for Rebuild {
     const DIRECTORIES_MAX: usize = 4;
 
     async fn fill(&self, directory: Directory) -> Result<Vec<Directory>, CallError> {
+        self.note_copy(&directory);
         let mut pairs = directory.pairs();
         let Directory {
             place: inode,

@@ -16,11 +16,13 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult, leve
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
 use crate::objects::tables::UploadBuckets;
+use crate::quotas::apply::links::note_name;
 use crate::store::overlay::KeyRange;
 use crate::tables::{DirentKey, DirentRecord, Dirents, Unlinked};
 
 /// Writes or removes the row of a directory entry, and keeps [`UploadBuckets`] in step with it.
 pub(crate) fn write_entry(transaction: &mut Transaction, key: &DirentKey, entry: Option<DirentRecord>) {
+    note_name(transaction, key, entry);
     match entry {
         Some(entry) => transaction.writer.put::<Dirents>(key, &entry),
         None => transaction.writer.remove::<Dirents>(key),

@@ -9,8 +9,9 @@
 //! filesystem in key order. During this recount, a new or moved inode finds its quota by walking up to the root, because its
 //! parent's record may be stale.
 //!
-//! The directory of a mount token is a boundary too, with or without limits, and [`crate::tokens::scopes`] relies on these records. A file
-//! whose hard links are older than a boundary between them stays in the first scope that it enters.
+//! The directory of a mount token is a boundary too, with or without limits, and [`crate::tokens::scopes`] relies on these records.
+//! [`super::links`] tracks the hard links that are older than a boundary between them. Before it did, such a file stayed in the first
+//! scope that it entered.
 //!
 //! Invariant: a quota's `used` is the sum over all linked inodes that record its directory, plus all quotas directly inside it.
 //!
@@ -26,6 +27,7 @@ use quorumfs_proto::command::Target;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult};
 
+use super::links::{follow_names, may_have_stale_names};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::{KeptFor, RowWriter};
 use crate::fault::{Failure, StorageFault};
@@ -148,13 +150,16 @@ pub(crate) fn count_in(
     let attributes = &record.attributes;
     let (before, is_known) = (record.quota_directory, record.quota_directory == towards);
     let (kind, parent, has_entries) = (attributes.kind, attributes.parent, attributes.size > 0);
+    let has_stale_names = kind == FileKind::Directory && may_have_stale_names(transaction, inode)?;
     let summary = &transaction.writer.summary;
     // Until a recount ends, the inodes that record a directory need not be the ones below it, so they cannot move with it.
     let is_unsettled = || {
         summary.feature_level >= level::MOUNT_TOKENS
-            && summary.quotas.contains_key(&inode)
+            && (summary.quotas.contains_key(&inode) || has_stale_names)
             && (summary.counts_for_quotas || !summary.is_boundary(inode))
     };
+    let is_tracked =
+        kind != FileKind::Directory && names_left > 0 && summary.feature_level >= level::IDENTITIES;
     let takes_stale_entries =
         kind == FileKind::Directory && has_entries && !is_known && !summary.is_boundary(inode);
     let leaves_others = match kind {
@@ -162,6 +167,15 @@ pub(crate) fn count_in(
         FileKind::Directory if (!has_entries || summary.is_boundary(inode)) && !is_unsettled() => false,
         // The subtree may not have been recounted yet, so the record is not reliable.
         FileKind::Directory => quota_within(transaction, parent)? != towards,
+        _ if is_tracked && (is_known || transaction.is_restore) => false,
+        _ if is_tracked
+            && transaction
+                .writer
+                .foreign_names(None, inode)?
+                .contains_key(&towards) =>
+        {
+            false
+        }
         _ => {
             names_left > 0
                 && !is_known
@@ -177,13 +191,45 @@ pub(crate) fn count_in(
     if takes_stale_entries && !summary.counts_for_quotas && summary.innermost_scope(towards).is_some() {
         transaction.writer.begin_recount();
     }
-    if !is_known {
+    if is_tracked {
+        transaction.load(inode)?.is_hard_linked = true;
+    } else if !is_known {
         transaction.inode_mut(inode)?.quota_directory = towards;
     }
     Ok(())
 }
 
-fn quota_within(transaction: &Transaction, directory: InodeNumber) -> Result<InodeNumber, StorageFault> {
+/// Charges a file to another boundary regardless of its limits, which must not prevent the removal of a name elsewhere.
+pub(super) fn move_charge(
+    transaction: &mut Transaction,
+    file: InodeNumber,
+    towards: InodeNumber,
+) -> Result<(), Failure> {
+    transaction.inode_mut(file)?.quota_directory = towards;
+    let before = transaction.writer.summary.quotas.clone();
+    let mut ledger = Ledger {
+        before: &before,
+        changed: BTreeMap::new(),
+    };
+    if let Some(counted) = &mut transaction.load(file)?.counted_before {
+        let used = QuotaUse {
+            bytes: counted.bytes,
+            inodes: 1,
+        };
+        ledger.count(counted.towards, u64::saturating_sub, used);
+        ledger.count(towards, u64::saturating_add, used);
+        counted.towards = towards;
+    }
+    for (directory, quota) in ledger.changed {
+        transaction.writer.put_quota(directory, quota);
+    }
+    Ok(())
+}
+
+pub(super) fn quota_within(
+    transaction: &Transaction,
+    directory: InodeNumber,
+) -> Result<InodeNumber, StorageFault> {
     let summary = &transaction.writer.summary;
     summary.quota_within(directory, |inode| transaction.peek(inode))
 }
@@ -292,33 +338,43 @@ fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -
     let last = rows.last().filter(|_| rows.len() == entries_max);
     let mut last = last.map(|(key, _)| Bytes::from(key.to_key()));
     let mut known = None;
-    let ancestors = Cell::new(0u32);
+    let reads = Cell::new(0u32);
     let is_bounded = transaction.writer.summary.feature_level >= level::MOUNT_TOKENS;
     for (at, (key, entry)) in rows.iter().enumerate() {
-        if is_bounded && ancestors.get() >= COUNTED_ANCESTORS_MAX {
+        if is_bounded && reads.get() >= COUNTED_ANCESTORS_MAX {
             last = Some(Bytes::from(rows[at - 1].0.to_key()));
             break;
         }
         let towards = match known {
             Some((directory, towards)) if directory == key.directory => towards,
             _ => transaction.writer.summary.quota_within(key.directory, |inode| {
-                ancestors.set(ancestors.get().saturating_add(1));
+                reads.set(reads.get().saturating_add(1));
                 transaction.peek(inode)
             })?,
         };
         known = Some((key.directory, towards));
-        let Some(record) = transaction
-            .peek(entry.inode)?
-            .filter(|record| record.quota_directory != towards)
-        else {
+        let Some(record) = transaction.peek(entry.inode)? else {
             continue;
         };
         let has_other_names = entry.kind != FileKind::Directory && record.attributes.links > 1;
-        if !(has_other_names
-            && transaction
+        let is_elsewhere = record.quota_directory != towards;
+        if has_other_names && transaction.writer.summary.feature_level >= level::IDENTITIES {
+            if transaction
                 .writer
-                .summary
-                .leaves_scope(record.quota_directory, towards))
+                .set_foreign(entry.inode, key.clone(), is_elsewhere.then_some(towards))?
+            {
+                reads.set(
+                    reads
+                        .get()
+                        .saturating_add(follow_names(transaction, entry.inode)?),
+                );
+            }
+        } else if is_elsewhere
+            && !(has_other_names
+                && transaction
+                    .writer
+                    .summary
+                    .leaves_scope(record.quota_directory, towards))
         {
             transaction.inode_mut(entry.inode)?.quota_directory = towards;
         }

@@ -120,7 +120,7 @@ pub(crate) fn recalled_for(transaction: &Transaction, command: &Command) -> Vec<
 /// Asserts that every linked inode that `command` has used is in `recalled`. Otherwise another session could still have
 /// deferred changes to that inode.
 pub(crate) fn assert_recalled(transaction: &Transaction, command: &Command, recalled: &[InodeNumber]) {
-    // Locks and access times are never deferred, and setting a quota recalls every lease. A release frees the inodes below a
+    // Locks and access times are never deferred, and a new boundary recalls every lease. A release frees the inodes below a
     // removed tree, whose removal has recalled every lease.
     let is_exempt = |operation: &Operation| {
         matches!(
@@ -128,6 +128,7 @@ pub(crate) fn assert_recalled(transaction: &Transaction, command: &Command, reca
             Operation::Locks { .. }
                 | Operation::Accessed { .. }
                 | Operation::SetQuota { .. }
+                | Operation::RebindScopes(_)
                 | Operation::ReleaseUnlinked { .. }
         )
     };

@@ -10,21 +10,19 @@
 
 use std::sync::Arc;
 
-use quorumfs_proto::command::Target;
-use quorumfs_proto::quota::QuotaUse;
 use quorumfs_proto::{FsError, InodeNumber, SessionId, Timestamp};
 
+use super::scopes::add_scope;
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::command::{ApplyResult, Effects, SessionKey};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
-use crate::quotas::apply::accounting::put_boundary;
 use crate::store::overlay::KeyRange;
-use crate::tables::{Chunks, Inodes, OpenUntilToken, ScopeRecord, SessionKeys, Sessions, Tokens};
+use crate::tables::{Chunks, OpenUntilToken, SessionKeys, Sessions, Tokens};
 use crate::tokens::scope_index::ScopeIndex;
 use crate::tokens::tables::{
-    ClusterKeyRow, MountTokens, RemovedTokens, Reservations, ReservedUntil, Scopes, SessionTokens,
+    ClusterKeyRow, MountTokens, RemovedTokens, Reservations, ReservedUntil, SessionTokens,
 };
 use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
 
@@ -110,30 +108,7 @@ impl RowWriter {
         removed.push(id);
         self.put::<RemovedTokens>(&(), &removed);
 
-        let root = token.scope.root;
-        let Some(mut scope) = self.scopes_mut().roots.remove(&root) else {
-            return Ok(());
-        };
-        if scope.tokens > 1 {
-            scope.tokens -= 1;
-            self.put_scope(root, scope);
-            return Ok(());
-        }
-        self.remove::<Scopes>(&root);
-        if let Some(quota) = self
-            .summary
-            .quotas
-            .get(&root)
-            .filter(|quota| quota.limits.is_none())
-            .cloned()
-        {
-            self.put_quota(root, quota);
-            let directory = self.get::<Inodes>(&root)?.map(|record| record.attributes);
-            if directory.is_some_and(|directory| directory.links > 0 && directory.size > 0) {
-                self.begin_recount();
-            }
-        }
-        Ok(())
+        self.release_scope(token.scope.root)
     }
 
     /// Drops at most `work_max` reservations of a removed token. Returns the remaining budget of work.
@@ -152,18 +127,6 @@ impl RowWriter {
             self.put_or_remove::<RemovedTokens>(&(), &removed);
         }
         Ok(work_left)
-    }
-
-    /// Makes the tokens ready that were waiting for the recount which has just ended.
-    pub(crate) fn finish_scopes(&mut self) {
-        for (root, mut scope) in self.summary.scopes.roots.clone() {
-            if scope.hidden_through.is_none() {
-                scope.hidden_through = Some(self.summary.snapshot_counter.last);
-                self.put_scope(root, scope);
-                // The schedule must take a snapshot that the token can see, even if no file changes.
-                self.note_change();
-            }
-        }
     }
 
     /// Applies [`crate::LogBody::OpenScopedSession`]. `stamp` is the leader's clock.
@@ -212,38 +175,7 @@ impl RowWriter {
         }
     }
 
-    fn put_scope(&mut self, root: InodeNumber, scope: ScopeRecord) {
-        self.put::<Scopes>(&root, &scope);
-        self.scopes_mut().roots.insert(root, scope);
-    }
-
-    fn scopes_mut(&mut self) -> &mut ScopeIndex {
+    pub(super) fn scopes_mut(&mut self) -> &mut ScopeIndex {
         Arc::make_mut(&mut self.summary.scopes)
     }
-}
-
-/// Counts one more token for a directory. The first one makes the directory a boundary.
-fn add_scope(transaction: &mut Transaction, root: InodeNumber) -> Result<(), Failure> {
-    quorumfs_proto::rules::names::directory(transaction, Target::Inode(root))?;
-    if let Some(mut scope) = transaction.writer.summary.scopes.roots.get(&root).copied() {
-        scope.tokens += 1;
-        transaction.writer.put_scope(root, scope);
-        return Ok(());
-    }
-    let known = transaction.writer.summary.quotas.get(&root);
-    let (limits, used) = known.map(|quota| (quota.limits, quota.used)).unwrap_or_default();
-    // Even a directory with a quota is counted again, because its hard links may count elsewhere.
-    let is_empty = transaction.inode(root)?.attributes.size == 0 && used == QuotaUse::default();
-    let hidden_through = is_empty.then_some(transaction.writer.summary.snapshot_counter.last);
-    transaction.writer.put_scope(
-        root,
-        ScopeRecord {
-            tokens: 1,
-            hidden_through,
-        },
-    );
-    if !is_empty {
-        transaction.writer.begin_recount();
-    }
-    put_boundary(transaction, root, limits)
 }

@@ -32,7 +32,7 @@ impl RowWriter {
         let record = self.get::<Inodes>(&inode)?.ok_or(FsError::Stale)?;
         if let Some(Confinement { scope, .. }) = confinement
             && inode != scope.root
-            && !self.reaches(None, record.quota_directory, scope.root)?
+            && !self.has_name_in(None, inode, record.quota_directory, scope.root)?
         {
             return Err(FsError::Stale.into());
         }
@@ -124,6 +124,29 @@ pub(crate) fn require_permitted(transaction: &Transaction, command: &Command) ->
     } else {
         Ok(())
     }
+}
+
+/// Checks that `operation` changes neither the data nor the attributes of a file that also has a name outside the scope.
+pub(crate) fn require_unshared(transaction: &mut Transaction, operation: &Operation) -> Result<(), Failure> {
+    let Some(Confinement { scope, .. }) = transaction.confinement else {
+        return Ok(());
+    };
+    let changed = match operation {
+        _ if transaction.writer.summary.feature_level < level::IDENTITIES => None,
+        Operation::SetAttributes { inode, .. }
+        | Operation::SetXattr { inode, .. }
+        | Operation::RemoveXattr { inode, .. } => Some(*inode),
+        _ => operation.signature().content.map(|(file, _)| file),
+    };
+    if let Some(target) = changed {
+        let file = transaction.resolve(target)?;
+        let loaded = transaction.load(file)?;
+        let boundary = loaded.record.quota_directory;
+        if loaded.is_hard_linked && transaction.writer.has_name_outside(file, boundary, scope.root)? {
+            return Err(FsError::NotPermitted.into());
+        }
+    }
+    Ok(())
 }
 
 /// Whether the session is confined, and `inode` is outside its scope or does not exist.

@@ -2,3 +2,4 @@
 
 mod catalog;
 pub(crate) mod confinement;
+pub(crate) mod scopes;

@@ -101,6 +101,7 @@ fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
         .routes(routes!(shares::create))
         .routes(routes!(tokens::list, tokens::create))
         .routes(routes!(tokens::revoke))
+        .routes(routes!(tokens::unused_scopes))
         .routes(routes!(usage::snapshot_space).layer(Extension(usage::ScanLock::default())))
         .merge(with_empty_path(usage, &["", "/"]))
         .merge(with_empty_path(routes!(usage::quotas), &["", "/"]))

@@ -71,8 +71,8 @@ fn describe(
     };
     // A client chooses its description, so a confined one must not be able to hide by posing as a node.
     let token = match view.session_token(session) {
-        Some(id) => match view.mount_token(id) {
-            Some(token) => Some(mount_token_view(id, token, true)),
+        Some(id) => match mount_token_view(view, id)? {
+            Some(token) => Some(token),
             // The token was revoked, and the session is about to end.
             None => return Ok(None),
         },

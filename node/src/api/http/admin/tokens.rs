@@ -11,7 +11,7 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
 use quorumfs_api::errors;
-use quorumfs_metadata::{ClusterKey, MountToken, Token, TokenId, TokenScope};
+use quorumfs_metadata::{ClusterKey, Failure, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
 use quorumfs_proto::{FsError, InodeNumber, Name, Timestamp, codec};
@@ -20,7 +20,7 @@ use quorumfs_wire as wire;
 use quorumfs_wire::administer_mounts_request::Action;
 
 use super::leader::{administer_mounts, call_leader, confirmed_view, key_and_view, require_support};
-use super::{RequestBody, Urls, existing_directory, parts, refusal};
+use super::{RequestBody, Urls, blocking, existing_directory, parts, refusal};
 use crate::api::http::authorization::derived::{NO_SECRET, s3_secret};
 use crate::api::http::authorization::{Authorizer, scope_name};
 use crate::api::token_text::{TokenText, parse_token_id};
@@ -48,10 +48,24 @@ fn token_view(id: TokenId, token: &Token) -> TokenView {
         mount: false,
         owner: None,
         ready: true,
+        missing: false,
     }
 }
 
-pub(super) fn mount_token_view(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
+/// Describes a mount token, if it exists. This may scan directories, so it blocks.
+pub(super) fn mount_token_view(view: &View, id: TokenId) -> Result<Option<TokenView>, Failure> {
+    let Some(token) = view.mount_token(id) else {
+        return Ok(None);
+    };
+    let mut described = as_created(id, token, view.is_mount_token_ready(id));
+    match view.directory_path(token.scope.root, &token.directory)? {
+        Some(path) => described.directory = display(&joined(&path)),
+        None => described.missing = true,
+    }
+    Ok(Some(described))
+}
+
+fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
     let scope = if token.scope.is_read_only {
         TokenScope::Read
     } else {
@@ -67,6 +81,7 @@ pub(super) fn mount_token_view(id: TokenId, token: &MountToken, ready: bool) -> 
         mount: true,
         owner: token.scope.owner.map(|owner| owner.to_string()),
         ready,
+        missing: false,
     }
 }
 
@@ -82,16 +97,48 @@ pub(super) fn mount_token_view(id: TokenId, token: &MountToken, ready: bool) -> 
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
     let view = parts(&node)?.context.view();
+    blocking(move || all_tokens(&view))
+        .await?
+        .map(Json)
+        .map_err(refusal)
+}
+
+fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
     let mut tokens = Vec::new();
-    for (id, token) in view.tokens().map_err(unreadable)? {
+    for (id, token) in view.tokens()? {
         tokens.push((token.created, token_view(id, &token)));
     }
     for (id, token) in view.mount_tokens() {
-        let ready = view.is_mount_token_ready(id);
-        tokens.push((token.created, mount_token_view(id, &token, ready)));
+        tokens.extend(mount_token_view(view, id)?.map(|described| (token.created, described)));
     }
     tokens.sort_by_key(|(created, _)| *created);
-    Ok(Json(tokens.into_iter().map(|(_, token)| token).collect()))
+    Ok(tokens.into_iter().map(|(_, token)| token).collect())
+}
+
+/// Returns the directories whose mount tokens have all been revoked.
+///
+/// They remain boundaries for renames and hard links, so that a new token sees their earlier snapshots.
+#[utoipa::path(
+    get,
+    path = "/scopes",
+    tag = "tokens",
+    responses(
+        (status = 200, description = "The paths, sorted", body = Vec<String>),
+        errors::NoLeader,
+    )
+)]
+pub(super) async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>>, ApiError> {
+    let view = confirmed_view(parts(&node)?).await?;
+    blocking(move || {
+        let mut paths = Vec::new();
+        for root in view.unused_scopes() {
+            let path = view.directory_path(root, &[]).map_err(unreadable)?;
+            paths.extend(path.map(|path| display(&joined(&path))));
+        }
+        paths.sort();
+        Ok(Json(paths))
+    })
+    .await?
 }
 
 /// Creates a token.
@@ -114,6 +161,18 @@ pub(super) async fn create(
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewToken>), ApiError> {
     let request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
+    Ok((
+        StatusCode::CREATED,
+        Json(create_token(&node, urls, request).await?),
+    ))
+}
+
+/// Validates `request`, and creates an API token or a mount token.
+pub(super) async fn create_token(
+    node: &Node,
+    urls: Urls,
+    request: TokenRequest,
+) -> Result<NewToken, ApiError> {
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
         let message = format!(
             "name has {} bytes; it must have 1 to {NAME_BYTES_MAX}",
@@ -148,8 +207,7 @@ pub(super) async fn create(
         );
     }
     if request.mount {
-        let created = create_mount_token(&node, text, token, request.owner.as_deref()).await?;
-        return Ok((StatusCode::CREATED, Json(created)));
+        return create_mount_token(node, text, token, request.owner.as_deref()).await;
     }
     if request.owner.is_some() {
         return Err(
@@ -159,7 +217,7 @@ pub(super) async fn create(
     }
     let mut warning = None;
     if !token.directory.is_empty() {
-        match existing_directory(parts(&node)?, &token.directory).await {
+        match existing_directory(parts(node)?, &token.directory).await {
             Ok(_) => {}
             Err(missing) if missing.status == StatusCode::NOT_FOUND => {
                 warning = Some(format!(
@@ -172,22 +230,19 @@ pub(super) async fn create(
         }
     }
     let s3 = if request.s3 {
-        let (key, _) = key_and_view(parts(&node)?).await?;
+        let (key, _) = key_and_view(parts(node)?).await?;
         Some(credentials_of(&key, text.id, &token, urls))
     } else {
         None
     };
-    set(&node, text.id, Some(&token)).await?;
+    set(node, text.id, Some(&token)).await?;
     let view = token_view(text.id, &token);
-    Ok((
-        StatusCode::CREATED,
-        Json(NewToken {
-            token: text.to_string(),
-            warning,
-            s3,
-            view,
-        }),
-    ))
+    Ok(NewToken {
+        token: text.to_string(),
+        warning,
+        s3,
+        view,
+    })
 }
 
 /// Parses a path with or without slashes around it.
@@ -272,6 +327,9 @@ fn unreadable(fault: impl std::fmt::Display) -> ApiError {
 /// How long a request waits for the files of a new token to be counted. It is well below the timeouts of common HTTP clients.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
+const SHARED_FILES: &str = "some files also have hard links outside the directory, so this token can read, replace and delete \
+                            them, but not modify them; `find DIR -type f -links +1` lists the files to replace with copies";
+
 /// Creates a mount token with the attributes of `token`. Once the leader has stored it, the request must succeed, because only
 /// its response has the secret.
 async fn create_mount_token(
@@ -309,17 +367,23 @@ async fn create_mount_token(
     administer_mounts(node, Action::SetToken(request)).await?.map_err(|error| match error {
         FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory)
             .hint("create it first; paths begin at the root of the filesystem, and do not include a mount point"),
-        FsError::NoSpace => ApiError::conflict("too_many_tokens", "the cluster has the maximum number of mount tokens")
-            .hint("revoke one first"),
+        FsError::NoSpace => ApiError::conflict("too_many_tokens", "the cluster has the maximum number of mount tokens or quotas")
+            .hint("revoke a token, remove a quota, or run `quorumfs token forget`"),
         other => other.into(),
     })?;
     let is_ready = || parts.context.view().is_mount_token_ready(id);
     let ready = parts.context.consensus.within(READY_TIMEOUT, is_ready).await;
+    let mut warnings = Vec::from_iter(mount_warning(node, parts));
+    let view = parts.context.view();
+    if !token.scope.is_read_only && matches!(blocking(move || view.finds_shared_file(id)).await, Ok(Ok(true)))
+    {
+        warnings.push(SHARED_FILES.into());
+    }
     Ok(NewToken {
         token: mount_string(parts, text.to_string()),
-        warning: mount_warning(node, parts),
+        warning: (!warnings.is_empty()).then(|| warnings.join("\n")),
         s3: None,
-        view: mount_token_view(id, token, ready),
+        view: as_created(id, token, ready),
     })
 }
 

@@ -41,7 +41,7 @@ use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_node_gateway::snapshots::Unprivileged;
+use quorumfs_node_gateway::snapshots::{MountCertificate, Unprivileged};
 use quorumfs_node_leader::connection_info::Role;
 
 /// The name of the cookie that stores a browser's token.
@@ -232,6 +232,9 @@ async fn check(
     if let Some(role) = request.extensions().get::<Role>().copied()
         && permission_of(role).covers(&required(&request)?)
     {
+        if role == Role::Mount {
+            request.extensions_mut().insert(MountCertificate);
+        }
         request.extensions_mut().insert(Caller::Unlisted);
         return Ok(next.run(request).await);
     }

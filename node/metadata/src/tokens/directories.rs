@@ -1,0 +1,80 @@
+//! Finds out what has become of the directories of scopes: where they are now, and which a restore has brought back.
+
+use std::collections::BTreeMap;
+
+use quorumfs_proto::{InodeNumber, Name};
+
+use super::tables::ScopeOrigins;
+use crate::fault::{Failure, StorageFault};
+use crate::namespace::names::Budget;
+use crate::snapshots::presence::ancestors;
+use crate::store::overlay::KeyRange;
+use crate::tables::{Inodes, Rows as _};
+use crate::view::View;
+
+impl View {
+    /// Returns the current path of a directory, or `None` if it was deleted. Each name that is not among `earlier` costs a scan of
+    /// its parent.
+    pub fn directory_path(
+        &self,
+        directory: InodeNumber,
+        earlier: &[Name],
+    ) -> Result<Option<Vec<Name>>, StorageFault> {
+        let Some(above) = ancestors(directory, |inode| self.get::<Inodes>(&inode))? else {
+            return Ok(None);
+        };
+        let (mut path, mut at, mut earlier) = (Vec::new(), directory, earlier.iter().rev());
+        for parent in above {
+            if let Some(name) = earlier.next()
+                && Failure::split(self.lookup(parent, name))?.is_ok_and(|found| found.inode == at)
+            {
+                path.push(name.clone());
+            } else if let Some((_, name)) =
+                self.name_of_directory(None, at, &mut Budget { rows: u64::MAX })?
+            {
+                path.push(name);
+            } else {
+                return Ok(None);
+            }
+            at = parent;
+        }
+        path.reverse();
+        Ok(Some(path))
+    }
+
+    /// Returns the roots of the scopes that have no tokens.
+    pub fn unused_scopes(&self) -> impl Iterator<Item = InodeNumber> {
+        let roots = self.summary.scopes.roots.keys().copied();
+        roots.filter(|root| !self.summary.scopes.has_tokens(*root))
+    }
+
+    /// Returns the present and the new root of each scope that [`quorumfs_proto::Operation::RebindScopes`] would move.
+    pub fn restored_scopes(
+        &self,
+        copies: &[(InodeNumber, InodeNumber)],
+    ) -> Result<BTreeMap<InodeNumber, InodeNumber>, StorageFault> {
+        let (scopes, mut successors) = (&self.summary.scopes, BTreeMap::new());
+        for row in self
+            .layers
+            .scan::<ScopeOrigins>(KeyRange::prefix(ScopeOrigins::PREFIX))?
+        {
+            let (root, origin) = row?;
+            successors.extend(origin.former_roots.into_iter().map(|former| (former, root)));
+        }
+        let mut restored = BTreeMap::new();
+        for (original, copy) in copies {
+            let root = *successors.get(original).unwrap_or(original);
+            // A directory with tokens of its own has been given to somebody else, whose files and history must stay private.
+            let is_free = *copy != InodeNumber::ROOT && !scopes.has_tokens(*copy);
+            if scopes.has_tokens(root) && is_free && self.is_deleted(root)? && !self.is_deleted(*copy)? {
+                restored.insert(root, *copy);
+            }
+        }
+        Ok(restored)
+    }
+
+    /// Whether a directory, or one above it, has been removed.
+    pub(crate) fn is_deleted(&self, directory: InodeNumber) -> Result<bool, StorageFault> {
+        Ok(ancestors(directory, |inode| self.get::<Inodes>(&inode))?.is_none())
+    }
+}
