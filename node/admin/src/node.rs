@@ -190,6 +190,15 @@ impl Node {
         }
     }
 
+    /// Returns a client for the nodes at these addresses.
+    pub fn among(self, addresses: Vec<String>) -> Node {
+        Node { addresses, ..self }
+    }
+
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
     /// Returns a client for the first node that confirms a quorum, passing over nodes that are paused or partitioned.
     pub fn first_ready(&self) -> anyhow::Result<Node> {
         let mut problems = Vec::new();
@@ -367,7 +376,7 @@ fn innermost(error: reqwest::Error) -> String {
     text.split(" (os error ").next().unwrap_or_default().to_string()
 }
 
-fn is_loopback(address: &str) -> bool {
+pub fn is_loopback(address: &str) -> bool {
     // Use the URL parser, because it accepts alternative spellings such as `127.1`.
     let url = reqwest::Url::parse(&format!("http://{address}")).ok();
     let host = url.as_ref().and_then(reqwest::Url::host_str).unwrap_or_default();

@@ -5,6 +5,7 @@
 //! one volume take turns; a volume that waits for the cluster does not delay the others.
 
 mod catalog;
+mod contact;
 mod host;
 mod known;
 mod request;
@@ -30,6 +31,7 @@ use crate::node::Node;
 use crate::output::complain;
 use crate::progress::poll;
 use catalog::{Catalog, QUORUM_TIMEOUT};
+use contact::Contact;
 use host::Host;
 use known::{KnownVolumes, Names};
 use request::{Request, VolumeName};
@@ -45,7 +47,7 @@ const UNANSWERED_MAX: usize = 1_000;
 const EXIT_TEMPORARY: i32 = 1;
 
 struct Plugin {
-    arguments: &'static Arguments,
+    contact: Contact,
     directory: &'static str,
     host: Host,
     known: Mutex<KnownVolumes>,
@@ -92,11 +94,12 @@ fn serve(
     let host = Host::open(&options.state, options.mount_options.clone())?;
     let listener =
         listen(&options.socket).with_context(|| format!("cannot listen on {}", options.socket.display()))?;
+    let location = host::durable_location(&options.state);
     let plugin = Arc::new(Plugin {
-        arguments,
+        contact: Contact::new(arguments, location.clone()),
         directory,
         host,
-        known: Mutex::new(KnownVolumes::load(&options.state, directory)),
+        known: Mutex::new(KnownVolumes::load(location, directory)),
         outage: Mutex::default(),
         unanswered: Mutex::default(),
         turns: Mutex::default(),
@@ -105,7 +108,11 @@ fn serve(
     std::thread::Builder::new().spawn(move || {
         poll::<()>(REFRESH_INTERVAL, || {
             // `query` logs the start of an outage.
-            let _ = refreshed.query(Duration::ZERO, Plugin::fetch_names);
+            let _ = refreshed.query(Duration::ZERO, |plugin, catalog| {
+                // An older node does not report its CA, and the next query meets any other error too.
+                let _ = plugin.contact.learn(&catalog.node);
+                plugin.fetch_names(catalog)
+            });
             Ok(None)
         })
     })?;
@@ -182,9 +189,8 @@ impl Plugin {
         turn
     }
 
-    /// Reads the credentials again, because they may have been renewed, or created after this process started.
     fn catalog(&self, timeout: Duration) -> anyhow::Result<Catalog> {
-        Catalog::connect(&Node::of(self.arguments)?, self.directory, timeout)
+        Catalog::connect(&self.contact.nodes(&self.host)?, self.directory, timeout)
     }
 
     /// Runs `query`, waiting up to `timeout` for a quorum. A query that takes too long continues in the background.
@@ -317,6 +323,17 @@ impl Plugin {
     }
 
     fn mount(&self, request: &Request) -> anyhow::Result<()> {
+        let name = &request.name;
+        // A mount follows its directory, and another volume may have taken the name.
+        if let Some(string) = self.host.token_of(name)?
+            && let Some(path) = self.catalog(QUORUM_TIMEOUT)?.moved_to(name, &string)?
+        {
+            self.host.unmount_if_unused(name)?;
+            ensure!(
+                self.host.mounted_at(name)?.is_none(),
+                "the directory that this machine has mounted as the volume {name} is now /{path}; move it back, or stop its containers first"
+            );
+        }
         self.host.acquire(&request.name, &request.user, || {
             let catalog = self.catalog(QUORUM_TIMEOUT)?;
             catalog.require(&request.name)?;

@@ -12,6 +12,7 @@ pub mod paths_and_queries;
 pub mod s3_requests;
 pub mod segment_records;
 pub mod tar_intake;
+pub mod volume_requests;
 pub mod webdav;
 pub mod wire_messages;
 

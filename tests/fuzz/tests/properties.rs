@@ -56,6 +56,7 @@ targets!(
     s3_requests,
     segment_records,
     tar_intake,
+    volume_requests,
     webdav,
     wire_messages
 );

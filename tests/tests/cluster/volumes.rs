@@ -199,3 +199,59 @@ fn missed_volume_is_reported() {
         "{warning}"
     );
 }
+
+#[test]
+fn volumes_follow_their_directories() {
+    let sandbox = Sandbox::light("volumes-renamed");
+    let program = binary("quorumfs");
+    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
+    start_node(&sandbox, a);
+    for machine in [a, b] {
+        machine.run_checked(ISOLATE);
+        start_plugin(&sandbox, machine);
+    }
+    run(
+        b,
+        "call Create data; call Mount data one; echo kept >$data/file; sync $data/file",
+    );
+    run(
+        a,
+        r#"curl -sSf --noproxy '*' -X MOVE -H "Authorization: Bearer $(cat $QUORUMFS_TOKEN_FILE)" -H 'Destination: /dav/volumes/db/' \
+            http://$QUORUMFS_NODE/dav/volumes/data/
+        call Create db; fails 'in use on b' call Remove db
+        call Create data; call Remove data; call Create data"#,
+    );
+    run(
+        b,
+        "fails 'is now /volumes/db' call Mount data two; grep kept $data/file
+        call Unmount data one; call Mount data two; test ! -e $data/file",
+    );
+    // The tokens and mounts of a deleted volume have nothing to do with its successor.
+    run(
+        a,
+        "quorumfs rm -r volumes/data; quorumfs put node.pid volumes/data/new; fails 'has no token' call Remove data",
+    );
+    run(b, "call Mount data three; test -e $data/new");
+}
+
+#[test]
+fn the_plugin_outlives_its_configured_address() {
+    let sandbox = Sandbox::light("volumes-members");
+    let program = binary("quorumfs");
+    let [a] = &machines(&sandbox, program.parent().expect("a directory"), ["a"]);
+    start_node(&sandbox, a);
+    a.run_checked(&format!(
+        "{ISOLATE} echo '10.99.0.1 first' >/run/hosts; mount --bind /run/hosts /etc/hosts"
+    ));
+    let command = format!(
+        "env {ENVIRONMENT} NO_PROXY='*' sh -c 'echo $$ >plugin.pid; exec quorumfs --node first:8081 volume-plugin'"
+    );
+    let wait_for = |script: &str| wait_until(script, HANG, || a.run(script).status.success().then_some(()));
+    a.start(&sandbox, "plugin", &command);
+    wait_for("ls /var/lib/quorumfs-volumes/.known.json");
+    a.run_checked(
+        "kill -9 $(cat plugin.pid); flock /run/quorumfs-volumes true; echo '127.0.0.9 first' >/run/hosts",
+    );
+    a.start(&sandbox, "plugin", &command);
+    wait_for(&format!("{CALL}; call Create data"));
+}

@@ -2,6 +2,9 @@
 //!
 //! A volume never appears without its quota. No secret is stored in the filesystem, where a read token would reveal it, so each
 //! machine has its own token for a volume. Every step can be repeated after a failure.
+//!
+//! A token belongs to a directory and not to a name: the nodes list it under that directory's current path. The token of a deleted
+//! directory neither protects a later volume of the same name, nor permits deleting it.
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +12,7 @@ use anyhow::{Context as _, bail, ensure};
 use backon::{BlockingRetryable as _, ExponentialBuilder};
 use quorumfs_api::access::{MountView, NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::files::{FileEntry, QuotaRequest, QuotaView};
+use quorumfs_runtime::mount_string::MountString;
 use reqwest::Method;
 
 use super::known::Names;
@@ -29,7 +33,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const TOKEN_PREFIX: &str = "volume on ";
 
 pub struct Catalog {
-    node: Node,
+    pub node: Node,
     directory: &'static str,
 }
 
@@ -122,11 +126,11 @@ impl Catalog {
     /// Replaces this machine's token for a volume, and returns the new mount string.
     ///
     /// A stored string would go out of date when the members or the CA change, or when another directory takes the volume's name.
-    /// The old token is revoked last, because a directory that loses its last token must be counted again.
+    /// The old token is revoked last, because it keeps other machines from deleting the volume.
     pub fn renew_token(&self, name: &VolumeName) -> anyhow::Result<String> {
         let own = own_token_name()?;
         let mut old = self.tokens(name)?;
-        old.retain(|token| token.name == own);
+        old.retain(|token| token.name == own && token.directory == self.path(name));
         let wanted = TokenRequest {
             name: own,
             scope: Scope::Write,
@@ -152,10 +156,12 @@ impl Catalog {
     ///
     /// An engine prunes every volume that its own containers do not need, so its request cannot speak for other machines.
     pub fn remove(&self, name: &VolumeName) -> anyhow::Result<()> {
-        let tokens = retry(SESSION_TIMEOUT, || {
+        let (exists, mut tokens) = retry(SESSION_TIMEOUT, || {
+            // This comes first, because it commits a rename that a mount has deferred.
+            let exists = self.exists(name)?;
             // Listing the mounts makes a lagging node catch up, so that it knows all tokens.
             let (used, tokens) = (self.tokens_in_use()?, self.tokens(name)?);
-            for token in &tokens {
+            for token in tokens.iter().filter(|token| !token.missing) {
                 let Some(host) = token.name.strip_prefix(TOKEN_PREFIX) else {
                     bail!(
                         "the mount token {:?} gives access to the volume {name}; run `quorumfs token revoke {}` first",
@@ -168,15 +174,21 @@ impl Catalog {
                     "the volume {name} is in use on {host}; stop its containers there first"
                 );
             }
-            Ok(tokens)
+            Ok((exists, tokens))
         })?;
-        if !self.exists(name)? {
+        tokens.retain(|token| token.name.starts_with(TOKEN_PREFIX));
+        if !exists {
+            // Another machine may have just created the volume, and the tokens would then be its own.
+            ensure!(
+                !self.exists(name)?,
+                "the volume {name} was created during its removal; try again"
+            );
             return self.revoke(&tokens);
         }
         let (path, own_name) = (self.path(name), own_token_name()?);
         let (own, others): (Vec<TokenView>, Vec<TokenView>) =
             tokens.into_iter().partition(|token| token.name == own_name);
-        if let Some(other) = others.first() {
+        if let Some(other) = others.iter().find(|token| !token.missing) {
             self.revoke(&own)?;
             bail!(
                 "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {path}`",
@@ -184,7 +196,7 @@ impl Catalog {
             );
         }
         ensure!(
-            !own.is_empty(),
+            own.iter().any(|token| !token.missing && token.directory == path),
             "this machine has no token for the volume {name}, so its files are kept; to delete them, run `quorumfs rm -r {path}`"
         );
         // The token goes last, so that an interrupted removal can be repeated.
@@ -192,7 +204,23 @@ impl Catalog {
         self.revoke(&own)
     }
 
-    /// Returns the mount tokens for a volume and for the directories in it.
+    /// Returns the path of the directory that `string` mounts, if that exists but is no longer the volume `name`.
+    pub fn moved_to(&self, name: &VolumeName, string: &MountString) -> anyhow::Result<Option<String>> {
+        // As in `remove`, these requests make the list current.
+        self.exists(name)?;
+        self.tokens_in_use()?;
+        let tokens: Vec<TokenView> = self.node.get("/tokens")?;
+        // The text of a token is `qfs_ID_SECRET`.
+        let id = string.token.split('_').nth(1);
+        let token = tokens
+            .into_iter()
+            .find(|token| Some(token.id.as_str()) == id && !token.missing);
+        Ok(token
+            .map(|token| token.directory)
+            .filter(|path| *path != self.path(name)))
+    }
+
+    /// Returns the mount tokens for a volume and for the directories in it, including deleted ones that had such a path.
     fn tokens(&self, name: &VolumeName) -> anyhow::Result<Vec<TokenView>> {
         let mut tokens: Vec<TokenView> = self
             .node

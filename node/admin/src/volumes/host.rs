@@ -7,13 +7,16 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 use anyhow::{Context as _, ensure};
 use nix::mount::{MntFlags, umount2};
 use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
+use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table;
 
 use super::request::VolumeName;
@@ -25,7 +28,6 @@ const PROGRAM: &str = "quorumfs-mount";
 const MOUNT_POINT: &str = "mount";
 const TOKEN: &str = "token";
 const USERS: &str = "users";
-const NEW_USERS: &str = "users.new";
 
 /// The arguments of `systemd-run` that move a mount out of the plugin's service, whose processes end with it. At shutdown, the
 /// mount stops after the engines, and while it can still reach the cluster.
@@ -81,6 +83,24 @@ impl Host {
         let path = self.path(name, MOUNT_POINT);
         let mounts = mount_table::read().context("cannot read the mount table")?;
         Ok(mount_table::topmost(&mounts, &path).is_some().then_some(path))
+    }
+
+    /// Returns the mount string of a volume that is mounted.
+    pub fn token_of(&self, name: &VolumeName) -> anyhow::Result<Option<MountString>> {
+        self.mounted_at(name)?
+            .map(|_| MountString::read(&self.path(name, TOKEN)))
+            .transpose()
+    }
+
+    /// Returns the mount string that was written last, if that was after `time`. Mounts keep the CA in theirs up to date.
+    pub fn token_newer_than(&self, time: SystemTime) -> Option<MountString> {
+        let files = fs::read_dir(&self.state)
+            .ok()?
+            .flatten()
+            .map(|volume| volume.path().join(TOKEN));
+        let dated = files.filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file)));
+        let (_, newest) = dated.max().filter(|(written, _)| *written > time)?;
+        MountString::read(&newest).ok()
     }
 
     /// Adds a user. Unless the volume has a working mount, mounts it with the mount string that `token` returns.
@@ -142,10 +162,11 @@ impl Host {
         run(command.arg(name.to_string()).arg(path).args(["-o", &options]))
     }
 
-    /// Detaches a mount whose process has died or whose token was revoked. A mount without a quorum waits instead of failing.
+    /// Detaches a mount whose process has died, whose token was revoked or whose directory was deleted. A mount without a quorum
+    /// waits instead of failing.
     fn detach_if_broken(&self, name: &VolumeName) -> anyhow::Result<()> {
         if let Some(path) = self.mounted_at(name)?
-            && let Err(error) = rustix::fs::statfs(&path)
+            && let Err(error) = check_mount(&path)
         {
             complain!("detaching the failed mount of the volume {name}: {error}");
             umount2(&path, MntFlags::MNT_DETACH).or_cannot("detach", &path)?;
@@ -155,8 +176,18 @@ impl Host {
 
     fn clean_up(&self, name: &VolumeName) -> io::Result<()> {
         if_exists(remove_mount_point(&self.path(name, MOUNT_POINT)))?;
-        for file in [TOKEN, USERS, NEW_USERS] {
-            if_exists(fs::remove_file(self.path(name, file)))?;
+        // A process that was killed may have left drafts beside the token and the users.
+        for entry in if_exists(fs::read_dir(self.path(name, "")))?
+            .into_iter()
+            .flatten()
+        {
+            let path = entry?.path();
+            if path
+                .file_stem()
+                .is_some_and(|stem| stem == TOKEN || stem == USERS)
+            {
+                if_exists(fs::remove_file(path))?;
+            }
         }
         if_exists(fs::remove_dir(self.path(name, ""))).map(drop)
     }
@@ -175,6 +206,20 @@ impl Host {
         atomic_file::replace(&file, &serde_json::to_vec(users)?, ORDINARY, Flush::Nothing)
             .or_cannot("write", &file)
     }
+}
+
+fn check_mount(path: &Path) -> anyhow::Result<()> {
+    rustix::fs::statfs(path)?;
+    ensure!(path.metadata()?.nlink() > 0, "its directory was deleted");
+    Ok(())
+}
+
+/// Returns the `state` directory, or its counterpart in /var/lib if a reboot empties it.
+pub fn durable_location(state: &Path) -> PathBuf {
+    let volatile = state
+        .strip_prefix("/run")
+        .or_else(|_| state.strip_prefix("/var/run"));
+    volatile.map_or_else(|_| state.into(), |rest| Path::new("/var/lib").join(rest))
 }
 
 /// Removes a directory, even if a mount with `mount-timeout=none` has made it immutable.

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
@@ -34,12 +34,8 @@ pub struct KnownVolumes {
 }
 
 impl KnownVolumes {
-    /// Loads the list from the `state` directory, or from its counterpart in /var/lib if a reboot empties it.
-    pub fn load(state: &Path, directory: &'static str) -> KnownVolumes {
-        let volatile = state
-            .strip_prefix("/run")
-            .or_else(|_| state.strip_prefix("/var/run"));
-        let location = volatile.map_or_else(|_| state.into(), |rest| Path::new("/var/lib").join(rest));
+    /// Loads the list from the local directory `location`.
+    pub fn load(location: PathBuf, directory: &'static str) -> KnownVolumes {
         let bytes = fs::read(location.join(FILE)).unwrap_or_default();
         let stored = serde_json::from_slice::<(String, Names)>(&bytes).ok();
         KnownVolumes {
