@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::attributes::{Attributes, FileKind};
 use crate::ids::InodeNumber;
 use crate::lock::LockResult;
-use crate::snapshot::{Snapshot, SnapshotId};
+use crate::snapshot::{Snapshot, SnapshotId, UnfinishedMount};
 
 /// The result of a whole command. It has the new attributes of every inode that the command changed, so that the client
 /// needs no further round trip for them.
@@ -24,7 +24,7 @@ impl Outcome {
     /// `.snapshots` directories.
     pub fn changed_snapshots(&self) -> impl Iterator<Item = InodeNumber> + use<> {
         let changed = match &self.results[..] {
-            [OperationResult::Snapshot(snapshot)] => vec![snapshot.id, SnapshotId::LIST],
+            [.., OperationResult::Snapshot(snapshot)] => vec![snapshot.id, SnapshotId::LIST],
             [OperationResult::Purged(ids)] => [&ids[..], &[SnapshotId::LIST]].concat(),
             _ => Vec::new(),
         };
@@ -107,6 +107,8 @@ pub enum OperationResult {
     },
     /// A path was purged from these snapshots.
     Purged(Vec<SnapshotId>),
+    /// An extra result before an administrator's new snapshot, from `level::IDENTITIES` on. The leader adds it; it is never stored.
+    Unfinished(Vec<UnfinishedMount>),
 }
 
 impl OperationResult {

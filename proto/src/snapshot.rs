@@ -326,3 +326,12 @@ pub struct DeletedEntries {
     /// The total number of deleted entries, including those not listed.
     pub total: u64,
 }
+
+/// A confined mount that had not committed its deferred changes when a snapshot was taken.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UnfinishedMount {
+    /// The name of its token.
+    pub token: String,
+    /// The token's directory, followed by its ancestors. The list is complete only if it ends with the root.
+    pub directories: Vec<InodeNumber>,
+}

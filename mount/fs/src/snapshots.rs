@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotAction, SnapshotId};
+use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotAction, SnapshotId, UnfinishedMount};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Operation, OperationResult, Query};
 
 use crate::Cluster;
@@ -153,18 +153,34 @@ impl<C: Cluster> Snapshots<C> {
 
     /// Changes the snapshots of the whole cluster, with the rights of a mount. Returns the one that was made or deleted.
     pub async fn change_snapshots(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
-        self.change(Operation::Snapshot(action)).await
+        Ok(self.change(Operation::Snapshot(action)).await?.0)
     }
 
     /// Like [`Snapshots::change_snapshots`], with the rights of an administrator. All nodes must support `level::SPACE`.
     pub async fn administer(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
+        Ok(self.administer_reporting(action).await?.0)
+    }
+
+    /// Like [`Snapshots::administer`], but also returns the mounts whose deferred changes a new snapshot lacks.
+    pub async fn administer_reporting(
+        &self,
+        action: SnapshotAction,
+    ) -> Result<(Option<Snapshot>, Vec<UnfinishedMount>), FsError> {
         self.change(Operation::AdministerSnapshots(action)).await
     }
 
-    async fn change(&self, operation: Operation) -> Result<Option<Snapshot>, FsError> {
-        Ok(match self.metadata.mutate(operation).await?.results.pop() {
-            Some(OperationResult::Snapshot(snapshot)) => Some(*snapshot),
-            _ => None,
-        })
+    async fn change(
+        &self,
+        operation: Operation,
+    ) -> Result<(Option<Snapshot>, Vec<UnfinishedMount>), FsError> {
+        let (mut snapshot, mut unfinished) = (None, Vec::new());
+        for result in self.metadata.mutate(operation).await?.results {
+            match result {
+                OperationResult::Snapshot(changed) => snapshot = Some(*changed),
+                OperationResult::Unfinished(mounts) => unfinished = mounts,
+                _ => {}
+            }
+        }
+        Ok((snapshot, unfinished))
     }
 }

@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal as _};
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::snapshots::{
-    NewSnapshot, NewSnapshotLock, NewSnapshotSettings, ScheduleView, SnapshotView, SnapshotsView,
+    CreatedSnapshot, NewSnapshot, NewSnapshotLock, NewSnapshotSettings, ScheduleView, SnapshotsView,
 };
 use reqwest::Method;
 use serde_json::json;
@@ -30,7 +30,14 @@ pub fn run(
     match action.unwrap_or(&SnapshotAction::List { long: false }) {
         SnapshotAction::Create { name } => {
             let made = node()?.post("/snapshots", &NewSnapshot { name: name.clone() })?;
-            present(&made, json, |made: SnapshotView| say!("{}", made.name))?;
+            present(&made, json, |made: CreatedSnapshot| {
+                for token in made.unfinished_tokens {
+                    complain!(
+                        "the snapshot lacks changes that a mount with the token '{token}' is still committing; take another one later to include them"
+                    );
+                }
+                say!("{}", made.snapshot.name);
+            })?;
         }
         SnapshotAction::List { long } => {
             present(&node()?.json("/snapshots")?, json, |all: SnapshotsView| {

@@ -12,6 +12,7 @@
 mod prefetch;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
@@ -21,14 +22,16 @@ use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{Failure, LogBody, TokenId, View, level};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
-use quorumfs_proto::snapshot::SnapshotAction;
+use quorumfs_proto::snapshot::{SnapshotAction, UnfinishedMount};
 use quorumfs_proto::{
-    ClientResponse, Command, FsError, InodeNumber, Name, Operation, Query, Refusal, Reply, SessionId,
+    ClientResponse, Command, FsError, InodeNumber, Name, Operation, OperationResult, Query, Refusal, Reply,
+    SessionId,
 };
 use quorumfs_wire::{CallRequest, LeaseGrant};
-use tracing::{debug, info, instrument};
+use tracing::{debug, info, instrument, warn};
 
 use super::footprint;
 use super::leases::{Admission, LeaseCall, Leases, WriteOffer};
@@ -142,12 +145,17 @@ impl LeaderCalls {
         }
         let _piggyback = self.admit_piggyback(session, &mut mutation.command);
         let command = &mutation.command;
-        if let [Operation::Snapshot(action) | Operation::AdministerSnapshots(action)] =
-            &command.operations[..]
-            && matches!(action, SnapshotAction::Create(..))
-        {
-            leases.have_all_commit(Occasion::Commit).await;
-        }
+        let unfinished = match &command.operations[..] {
+            [Operation::AdministerSnapshots(SnapshotAction::Create(name, _))] => {
+                self.commit_for_snapshot(name).await?
+            }
+            [Operation::Snapshot(SnapshotAction::Create(name, _))] => {
+                // `mkdir` cannot report them, and an older mount could not decode them.
+                self.commit_for_snapshot(name).await?;
+                Vec::new()
+            }
+            _ => Vec::new(),
+        };
         if let Some(source) = command.restore_source() {
             self.snapshots.note_restore(source);
         }
@@ -168,15 +176,18 @@ impl LeaderCalls {
             Admission::InTurn
         };
         let _needed = leases
-            .admit(session, admission, || self.concerned_by(command))
+            .admit(session, admission, || self.concerned_by(session, command))
             .await;
         let reserved_bytes = footprint::reserved_bytes(command);
         let outdates_allowances = footprint::changes_quotas(&self.context.view(), command)
             || (reserved_bytes > 0 && !self.read_path.space.has_space_for_write_back(reserved_bytes));
         let all_needed = if outdates_allowances {
             let needed = || match command.operations[..] {
-                [Operation::SetQuota { directory, .. }] => {
-                    leases.needed_for_boundary(&self.context.view(), directory, &[])
+                [Operation::SetQuota { directory, .. } | Operation::EndScope(directory)] => {
+                    let view = self.context.view();
+                    leases.needed_for_trees(&[], |holder| {
+                        footprint::is_confined_elsewhere(&view, holder, directory, &[])
+                    })
                 }
                 _ => ShownInodes::Any,
             };
@@ -198,9 +209,9 @@ impl LeaderCalls {
         let holding = self.holding(&self.context.view(), request);
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
-        let mut work = leases.begin_work(session, request.call.len() as u64);
+        let mut work = leases.begin_work(session);
         let is_safe = OptionFuture::from(late.as_mut().map(|late| Box::pin(late.is_safe())));
-        let reply = if is_safe.await == Some(false) {
+        let mut reply = if is_safe.await == Some(false) {
             info!(%session, "rejected a late removal, because another mount uses the file or does not respond");
             Box::pin(self.write_path.reject(mutation.request, FsError::Stale)).await
         } else {
@@ -232,9 +243,44 @@ impl LeaderCalls {
         } else {
             shown
         };
+        if let ClientResponse::Outcome(Ok(outcome)) = &mut reply
+            && !unfinished.is_empty()
+        {
+            outcome.results.insert(0, OperationResult::Unfinished(unfinished));
+        }
         let wanted = wanted.filter(|_| work.has_succeeded);
         let offer = wanted.and_then(|wanted| self.offer(session, &wanted, Some(as_of), holding));
         Ok((reply, call.map(|call| leases.grant(&call, &shown, as_of, offer))))
+    }
+
+    /// Has the mounts commit before a snapshot, and returns the confined ones that did not finish in time. A modified client can
+    /// feign progress forever, and looks just like a slow one, so such a mount is neither awaited nor evicted.
+    async fn commit_for_snapshot(&self, snapshot: &Name) -> Result<Vec<UnfinishedMount>, Refusal> {
+        let settings = self.context.view().write_back().map_err(Refusal::unavailable)?;
+        // Long enough to outlast a silent holder that the mount waits for. Callers allow for the longest eviction time.
+        let confined_s = (2 * settings.eviction_s).min(*WriteBackSettings::EVICTION_S.end());
+        let patience = |session| {
+            let view = self.context.view();
+            if view.feature_level() >= level::IDENTITIES && view.session_token(session).is_some() {
+                Duration::from_secs(confined_s.into())
+            } else {
+                Duration::MAX
+            }
+        };
+        let sessions = self.leases.have_all_commit(Occasion::Commit, patience).await;
+        let (view, mut unfinished) = (self.context.view(), Vec::new());
+        for session in sessions {
+            if let Some(token) = view.session_token(session).and_then(|id| view.mount_token(id)) {
+                warn!(%snapshot, %session, token = token.name, "the snapshot lacks changes that a mount has yet to commit");
+                unfinished.push(UnfinishedMount {
+                    token: token.name.clone(),
+                    directories: footprint::ancestors(&view, token.scope.root),
+                });
+            }
+        }
+        unfinished.sort();
+        unfinished.dedup();
+        Ok(unfinished)
     }
 
     /// Acquires the name locks and lease admission for the piggybacked operation of `command`, if it has one. The operation is
@@ -256,7 +302,7 @@ impl LeaderCalls {
             (
                 used,
                 self.leases
-                    .admit(session, Admission::InTurn, || self.concerned_by(command))
+                    .admit(session, Admission::InTurn, || self.concerned_by(session, command))
                     .await,
             )
         };
@@ -268,9 +314,9 @@ impl LeaderCalls {
     }
 
     /// Returns the inodes that `command` reads or writes in the current state.
-    fn concerned_by(&self, command: &Command) -> ShownInodes {
+    fn concerned_by(&self, session: SessionId, command: &Command) -> ShownInodes {
         // The fallback is harmless: a node with corrupt metadata stops and applies nothing more.
-        footprint::concerned_inodes(&self.context.view(), command)
+        footprint::concerned_inodes(&self.context.view(), &self.leases, session, command)
     }
 
     /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart upload that has just

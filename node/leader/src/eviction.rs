@@ -8,8 +8,6 @@
 //! Idle leases are recalled about twice a second, and a recall of write leases that has been open for 2 s is repeated. A successful
 //! put or command, and a response to such a recall, count as progress; a keep-alive does not. Silence does not count while the leader
 //! is processing a request of the holder.
-//!
-//! A confined holder is also evicted if it shows progress but never finishes (`leases::debts`). Time on full disks does not count.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,9 +31,6 @@ const CHECKS_PER_TRIM: u64 = 2;
 /// Eviction timeout for a holder whose host has closed the connection. A running mount never closes its active connection, so either
 /// the process has exited, or something else reset the connection and the mount will reconnect.
 const CLOSED_TIME_MAX: Duration = Duration::from_millis(LEASE_MS as u64);
-/// The time in which a confined holder must respond to a recall, apart from the time for its data. It covers a pause of its own, and
-/// the wait for other holders that are silent.
-const EVICTION_TIMES_PER_RECALL: u32 = 4;
 
 /// Starts to check the holders while this node leads.
 pub fn start(leader: &Arc<LeaderCalls>) {
@@ -79,19 +74,9 @@ async fn check(leader: &LeaderCalls, step: Duration, trims: bool) -> Result<(), 
         leader.leases.recall_all_writes();
     }
     let eviction_time = Duration::from_secs(view.write_back()?.eviction_s.into());
-    let mut confined = Vec::from_iter(holders.iter().map(|(session, _)| *session));
-    confined.retain(|session| view.session_token(*session).is_some());
-    let can_commit = !confined.is_empty() && leader.read_path.space.quorum_keeps_free(0);
-    let counted = if can_commit { step } else { Duration::ZERO };
-    let overdue = leader
-        .leases
-        .overdue(&confined, counted, eviction_time * EVICTION_TIMES_PER_RECALL);
     for (session, silence) in holders {
         let closed_for = leader.sessions.closed_for(session).unwrap_or_default();
-        if silence >= eviction_time
-            || silence.min(closed_for) >= CLOSED_TIME_MAX
-            || overdue.contains(&session)
-        {
+        if silence >= eviction_time || silence.min(closed_for) >= CLOSED_TIME_MAX {
             evict(leader, &view, session, silence).await?;
         }
     }

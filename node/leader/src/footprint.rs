@@ -1,4 +1,4 @@
-//! Computes the inodes, quotas and disk space that a command affects, for write-lease decisions. Only reads the given view.
+//! Computes the inodes, quotas and disk space that a command affects, for write-lease decisions. Changes nothing.
 
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::table::QuotaSpace;
@@ -8,13 +8,15 @@ use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::{Attributes, Command, FileKind, InodeNumber, Name, Operation, SessionId};
 
+use crate::leases::Leases;
+
 /// Maximum number of entries of a removed directory whose leases are recalled individually. A multipart upload has no more parts.
 const REMOVED_FILES_MAX: u64 = 10_000;
 /// Maximum number of ancestors that are read to compare two trees.
 const ANCESTORS_MAX: usize = 256;
 
-/// Returns the inodes that `command` reads or writes.
-pub fn concerned_inodes(view: &View, command: &Command) -> ShownInodes {
+/// Returns the inodes that a command of `session` reads or writes.
+pub fn concerned_inodes(view: &View, leases: &Leases, session: SessionId, command: &Command) -> ShownInodes {
     let lookup = |parent, name: &_| Some(view.lookup(parent, name).ok()?.inode);
     let mut inodes = command.concerned_inodes(lookup);
     let trees = command
@@ -23,13 +25,16 @@ pub fn concerned_inodes(view: &View, command: &Command) -> ShownInodes {
         .filter(|operation| matches!(operation, Operation::Remove { .. }))
         .flat_map(|operation| found_by(view, operation))
         .filter(|found| found.kind == FileKind::Directory && found.size > 0);
-    for (index, tree) in trees.enumerate() {
+    let trees = Vec::from_iter(trees);
+    for (index, tree) in trees.iter().enumerate() {
         // Reading at most one directory bounds the work.
-        let Some(files) = (index == 0)
-            .then(|| removed_files(view, command, &tree))
-            .flatten()
-        else {
-            return ShownInodes::Any;
+        let Some(files) = (index == 0).then(|| removed_files(view, command, tree)).flatten() else {
+            return leases.needed_for_trees(&inodes, |holder| {
+                holder == session
+                    || trees
+                        .iter()
+                        .all(|tree| is_confined_elsewhere(view, holder, tree.inode, &[]))
+            });
         };
         inodes.extend(files);
         inodes.sort_unstable();
@@ -105,11 +110,23 @@ pub fn is_confined_elsewhere(view: &View, session: SessionId, from: InodeNumber,
 
 /// Returns false if the directory `inner` is known to be outside the tree of `outer`.
 fn may_contain(view: &View, outer: InodeNumber, inner: InodeNumber) -> bool {
-    let ancestors = std::iter::successors(Some(inner), |at| Some(view.attributes(*at).ok()?.parent));
-    !ancestors
+    let ancestors = ancestors(view, inner);
+    ancestors.contains(&outer) || !ancestors.contains(&InodeNumber::ROOT)
+}
+
+/// Returns `directory` and its ancestors. The list is complete only if it ends with the root.
+pub fn ancestors(view: &View, directory: InodeNumber) -> Vec<InodeNumber> {
+    let parent = |at: &InodeNumber| {
+        Some(
+            view.attributes(*at)
+                .ok()
+                .filter(|_| *at != InodeNumber::ROOT)?
+                .parent,
+        )
+    };
+    std::iter::successors(Some(directory), parent)
         .take(ANCESTORS_MAX)
-        .take_while(|at| *at != outer)
-        .any(|at| at == InodeNumber::ROOT)
+        .collect()
 }
 
 /// Returns the bytes that `command` reserves on the disks without writing them.

@@ -11,7 +11,6 @@
 //!
 //! The module also notifies sessions when the locks on a file change. Its mutex is never held across an await.
 
-mod debts;
 mod late_removals;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -27,12 +26,11 @@ use quorumfs_metadata::{Failure, RecordedLeases, View};
 use quorumfs_proto::lease::{Allowance, ChangedInode, Recall};
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::query::{DirectoryPage, Guessed};
-use quorumfs_proto::{Attributes, InodeNumber, Name, SessionId};
+use quorumfs_proto::{Attributes, InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tokio::sync::{Notify, mpsc};
 use tracing::{debug, warn};
 
-use self::debts::Debts;
 use self::late_removals::Question;
 use super::footprint;
 use crate::call_stream::{CallStream, Notice, Occasion};
@@ -79,12 +77,11 @@ struct State {
     round_trips: HashMap<SessionId, u32>,
     /// The number of attempts to send a recall, including repeated and failed ones.
     recalls: u64,
-    /// The sequence numbers of unacknowledged commit requests.
-    committing: HashSet<u64>,
+    /// The recipients and numbers of unacknowledged commit requests.
+    committing: HashSet<(SessionId, u64)>,
     /// The files of the late removals that are being decided, and the questions about them by number.
     removing: Vec<InodeNumber>,
     questions: HashMap<u64, Question>,
-    debts: Debts,
 }
 
 /// A call of a session that takes leases.
@@ -120,7 +117,6 @@ impl Default for Leases {
                 committing: HashSet::new(),
                 removing: Vec::new(),
                 questions: HashMap::new(),
-                debts: Debts::default(),
             }),
             returned: Notify::new(),
             began: Instant::now(),
@@ -226,7 +222,7 @@ impl Leases {
     pub fn returned(&self, session: SessionId, number: u64, released: &[InodeNumber]) {
         {
             let state = &mut *self.state.lock();
-            state.committing.remove(&number);
+            state.committing.remove(&(session, number));
             match state.questions.get_mut(&number) {
                 Some(question) if question.session == session => {
                     question.is_used = Some(!released.is_empty())
@@ -240,44 +236,58 @@ impl Leases {
     /// Makes every mount commit its buffered writes, without blocking other calls.
     ///
     /// A holder of write leases may have closed files in its queue, and any other call would see those files, so the holder is
-    /// awaited until it responds or is evicted. Other mounts buffer only open files, and are awaited for at most 4 s.
-    pub async fn have_all_commit(&self, occasion: Occasion) {
+    /// awaited until it responds, is evicted, or has used up its `patience`. Other mounts buffer only open files, and are awaited for
+    /// at most 4 s. Returns the holders that have not finished; they keep their leases.
+    pub async fn have_all_commit(
+        &self,
+        occasion: Occasion,
+        patience: impl Fn(SessionId) -> Duration,
+    ) -> Vec<SessionId> {
         // Repeat if the term changes, because that invalidates the requests.
         loop {
             let term = self.state.lock().table.term();
-            self.request_commits(&occasion).await;
+            let unfinished = self.request_commits(&occasion, &patience).await;
             if self.state.lock().table.term() == term {
-                return;
+                return unfinished;
             }
         }
     }
 
-    async fn request_commits(&self, occasion: &Occasion) {
+    async fn request_commits(
+        &self,
+        occasion: &Occasion,
+        patience: impl Fn(SessionId) -> Duration,
+    ) -> Vec<SessionId> {
         // After this wait, a new leader knows all connected mounts.
         self.settle(SessionId(0), &ShownInodes::These(Vec::new()), 0)
             .await;
-        let asked = self.state.lock().request_commits(occasion, self.now());
-        let until = self.now() + COMMIT_TIME_MAX;
-        self.wait(|state| {
-            let now = self.now();
-            let is_awaited = |(session, number): &(SessionId, u64)| {
-                (now < until && state.committing.contains(number))
-                    || state.table.owes_commit(*session, *number)
-            };
-            let next = if now < until { until } else { now + OPTIONS.length };
-            asked.iter().any(is_awaited).then_some(next)
-        })
-        .await;
-        let mounts = asked
-            .iter()
-            .filter(|(_, number)| self.state.lock().committing.remove(number))
-            .count();
-        if mounts > 0 {
+        let began = self.now();
+        let mut asked = self.state.lock().request_commits(occasion, began);
+        for &(session, number) in &asked {
+            let patience = patience(session);
+            self.wait(|state| {
+                let limit = if state.table.owes_commit(session, number) {
+                    patience
+                } else if state.committing.contains(&(session, number)) {
+                    COMMIT_TIME_MAX
+                } else {
+                    return None;
+                };
+                let (now, until) = (self.now(), began.saturating_add(limit));
+                (now < until).then(|| until.min(now + OPTIONS.length))
+            })
+            .await;
+        }
+        let mut state = self.state.lock();
+        asked.retain(|request| state.committing.remove(request));
+        if !asked.is_empty() {
             warn!(
-                mounts,
+                mounts = asked.len(),
                 "continuing without the latest writes of mounts that did not commit them in time"
             );
         }
+        asked.retain(|(session, number)| state.table.owes_commit(*session, *number));
+        asked.into_iter().map(|(session, _)| session).collect()
     }
 
     /// Waits until no other session can serve a state of the `shown` inodes older than index `as_of`. Returns immediately unless a
@@ -530,12 +540,11 @@ impl Leases {
             .await;
     }
 
-    /// Records that a put or a command of `session` with a size of `bytes` is in progress.
-    pub fn begin_work(&self, session: SessionId, bytes: u64) -> Work<'_> {
+    /// Records that a put or a command of `session` is in progress.
+    pub fn begin_work(&self, session: SessionId) -> Work<'_> {
         let is_holder = self.state.lock().table.begin_work(session);
         Work {
             holder: is_holder.then_some((self, session)),
-            bytes,
             has_succeeded: false,
         }
     }
@@ -576,24 +585,20 @@ impl Leases {
         holders
     }
 
-    /// Adds `step` to the age of the open recalls of the `confined` holders. Returns those with a recall that is older than `grace`
-    /// plus the time for their data.
-    pub fn overdue(&self, confined: &[SessionId], step: Duration, grace: Duration) -> Vec<SessionId> {
-        let State { table, debts, .. } = &mut *self.state.lock();
-        let owed = confined
-            .iter()
-            .flat_map(|&session| table.owed_recalls(session).map(move |number| (session, number)));
-        debts.pass_time(owed, step, grace)
-    }
-
-    /// Returns what a call needs that makes `path`, below the directory `from`, a boundary or changes its quota: all write leases,
-    /// except those of sessions that are confined to other trees.
-    pub fn needed_for_boundary(&self, view: &View, from: InodeNumber, path: &[Name]) -> ShownInodes {
+    /// Returns what a call needs that affects whole trees: `inodes`, and all write leases except those of unaffected sessions.
+    pub fn needed_for_trees(
+        &self,
+        inodes: &[InodeNumber],
+        is_unaffected: impl Fn(SessionId) -> bool,
+    ) -> ShownInodes {
         let mut writers = self.writers();
-        writers.retain(|session| !footprint::is_confined_elsewhere(view, *session, from, path));
+        writers.retain(|session| !is_unaffected(*session));
+        let mut needed = [&[ANY_DIRECTORY], inodes].concat();
         let table = &self.state.lock().table;
-        let written = writers.into_iter().flat_map(|session| table.writes_of(session));
-        ShownInodes::These(std::iter::once(ANY_DIRECTORY).chain(written).collect())
+        needed.extend(writers.into_iter().flat_map(|session| table.writes_of(session)));
+        needed.sort_unstable();
+        needed.dedup();
+        ShownInodes::These(needed)
     }
 
     /// Ends the write leases of `session`, whose eviction has been applied as of log index `as_of`.
@@ -671,7 +676,7 @@ impl State {
             if self.tell(session, Notice::Request(request, occasion.clone()))
                 || self.table.owes_commit(session, number)
             {
-                self.committing.insert(number);
+                self.committing.insert((session, number));
                 asked.push((session, number));
             }
         }
@@ -800,7 +805,6 @@ impl Drop for NeededInodes<'_> {
 pub struct Work<'a> {
     /// `None` if the sender is not a holder of write leases.
     holder: Option<(&'a Leases, SessionId)>,
-    bytes: u64,
     /// Whether the request counts as progress by its sender.
     pub has_succeeded: bool,
 }
@@ -808,11 +812,7 @@ pub struct Work<'a> {
 impl Drop for Work<'_> {
     fn drop(&mut self) {
         if let Some((leases, session)) = self.holder {
-            let mut state = leases.state.lock();
-            state.table.end_work(session, self.has_succeeded);
-            if self.has_succeeded {
-                state.debts.note_stored(session, self.bytes);
-            }
+            leases.state.lock().table.end_work(session, self.has_succeeded);
         }
     }
 }

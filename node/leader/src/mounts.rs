@@ -17,6 +17,7 @@ use quorumfs_runtime::ToEnd;
 use tracing::warn;
 
 use super::calls::LeaderCalls;
+use super::footprint::is_confined_elsewhere;
 use super::leases::Admission;
 use crate::call_stream::Occasion;
 
@@ -39,9 +40,9 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
             .leases
             .admit(SessionId(0), Admission::InTurn, || {
                 let view = leader.context.view();
-                leader
-                    .leases
-                    .needed_for_boundary(&view, InodeNumber::ROOT, &token.directory)
+                leader.leases.needed_for_trees(&[], |holder| {
+                    is_confined_elsewhere(&view, holder, InodeNumber::ROOT, &token.directory)
+                })
             })
             .await;
         leader.read_path.barrier().await?;
@@ -102,7 +103,7 @@ pub async fn prepare_for_stop(leader: &LeaderCalls) {
 
 async fn let_mounts_commit(leader: &LeaderCalls, occasion: Occasion, grace: Duration) {
     let leases = leader.leases.clone();
-    let committing = ToEnd::new(async move { leases.have_all_commit(occasion).await });
+    let committing = ToEnd::new(async move { leases.have_all_commit(occasion, |_| grace).await });
     // A mount that does not respond must not prevent its own eviction, or a shutdown.
     let _ = tokio::time::timeout(grace, committing).await;
 }

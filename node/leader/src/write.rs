@@ -112,7 +112,7 @@ impl WritePath {
     /// members when this returns, and the remaining replicas are completed in the background.
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
         // A session must not be evicted while it waits for space.
-        let mut work = self.leases.begin_work(chunk.id().session, chunk.length().into());
+        let mut work = self.leases.begin_work(chunk.id().session);
         for _ in 0..PUT_ATTEMPTS_MAX {
             self.admit(chunk.id(), chunk.length(), place).await?;
             let put = self.put_admitted(chunk.clone()).await;
@@ -157,8 +157,7 @@ impl WritePath {
         place: Option<FilePlace>,
         claimed: &[NodeId],
     ) -> Result<bool, PutError> {
-        let stored_bytes = if claimed.is_empty() { 0 } else { length };
-        let mut work = self.leases.begin_work(id.session, stored_bytes.into());
+        let mut work = self.leases.begin_work(id.session);
         self.context.peers.note_foreground_work(length as usize);
         if claimed.is_empty() {
             work.has_succeeded = true;

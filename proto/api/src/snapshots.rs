@@ -34,6 +34,17 @@ impl From<&Snapshot> for SnapshotView {
     }
 }
 
+/// A new snapshot.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct CreatedSnapshot {
+    /// The name, time and kind.
+    #[serde(flatten)]
+    pub snapshot: SnapshotView,
+    /// The names of the mount tokens whose mounts were still committing. The snapshot lacks their latest changes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unfinished_tokens: Vec<String>,
+}
+
 /// A snapshot with its lock and space. These are null until all nodes support them.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct DetailedSnapshot {

@@ -11,7 +11,7 @@ use quorumfs_fs::Filesystem;
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::snapshot::{
     SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotDetails, SnapshotId,
-    SnapshotKind,
+    SnapshotKind, UnfinishedMount,
 };
 use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 
@@ -49,15 +49,15 @@ async fn administer(
     filesystem: Arc<Filesystem<Client>>,
     action: SnapshotAction,
     has_space_level: bool,
-) -> Result<Option<Snapshot>, FsError> {
+) -> Result<(Option<Snapshot>, Vec<UnfinishedMount>), FsError> {
     if !has_space_level {
         match filesystem.snapshots().change_snapshots(action.clone()).await {
             // The level has been raised, and this node has not applied that entry yet.
             Err(FsError::NotPermitted) => {}
-            changed => return changed,
+            changed => return Ok((changed?, Vec::new())),
         }
     }
-    filesystem.snapshots().administer(action).await
+    filesystem.snapshots().administer_reporting(action).await
 }
 
 impl Access {
@@ -68,7 +68,8 @@ impl Access {
     ) -> Result<Result<Option<Snapshot>, FsError>, ApiError> {
         fs_result(
             self.change(|filesystem| administer(filesystem, action, self.has_space_level))
-                .await,
+                .await
+                .map(|(snapshot, _)| snapshot),
         )
     }
 
@@ -108,7 +109,11 @@ impl Access {
             .hint("nobody can delete a locked snapshot or shorten its lock; wait until the lock ends")
     }
 
-    pub(crate) async fn create_snapshot(&self, name: Name, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
+    pub(crate) async fn create_snapshot(
+        &self,
+        name: Name,
+        kind: SnapshotKind,
+    ) -> Result<(Snapshot, Vec<UnfinishedMount>), ApiError> {
         // Extend the timeout, because the leader may have to evict an unresponsive mount first. `access_to_snapshots` has just
         // confirmed a quorum within the normal timeout.
         let patient = Access {
@@ -128,12 +133,18 @@ impl Access {
                 Err(ApiError::conflict("too_many_snapshots", message)
                     .hint("delete some with `quorumfs snapshot delete`"))
             }
-            made => made?.ok_or_else(|| ApiError::internal("the command returned no snapshot")),
+            Err(error) => Err(error.into()),
+            Ok((Some(made), unfinished)) => Ok((made, unfinished)),
+            Ok((None, _)) => Err(ApiError::internal("the command returned no snapshot")),
         }
     }
 
     /// Creates a snapshot whose name is the current time in the schedule's time zone, followed by `ending`.
-    pub(crate) async fn create_dated(&self, ending: &str, kind: SnapshotKind) -> Result<Snapshot, ApiError> {
+    pub(crate) async fn create_dated(
+        &self,
+        ending: &str,
+        kind: SnapshotKind,
+    ) -> Result<(Snapshot, Vec<UnfinishedMount>), ApiError> {
         let zone = self.query(Query::snapshots()).await?.schedule.time_zone;
         let zone = zone
             .and_then(|name| TimeZone::get(&name).ok())

@@ -12,8 +12,8 @@ use axum::http::{StatusCode, Uri};
 use jiff::tz::TimeZone;
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{
-    DetailedSnapshot, NewSnapshot, NewSnapshotLock, NewSnapshotSettings, ScheduleView, SnapshotSettingsView,
-    SnapshotView, SnapshotsView,
+    CreatedSnapshot, DetailedSnapshot, NewSnapshot, NewSnapshotLock, NewSnapshotSettings, ScheduleView,
+    SnapshotSettingsView, SnapshotsView,
 };
 use quorumfs_proto::snapshot::{
     LOCK_DAYS_MAX, Schedule, SettingsChange, SnapshotAction, SnapshotKind, SnapshotSettings,
@@ -60,7 +60,7 @@ pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError
     tag = "snapshots",
     request_body = NewSnapshot,
     responses(
-        (status = 201, description = "The snapshot was created", body = SnapshotView),
+        (status = 201, description = "The snapshot was created", body = CreatedSnapshot),
         errors::InvalidRequest,
         (status = 409, description = "The name is taken, or the limit of 4,096 snapshots has been reached"),
         errors::SnapshotsUnsupported,
@@ -70,10 +70,10 @@ pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError
 pub(crate) async fn create(
     caller: Caller,
     body: ReceivedBody,
-) -> Result<(StatusCode, Json<SnapshotView>), ApiError> {
+) -> Result<(StatusCode, Json<CreatedSnapshot>), ApiError> {
     let NewSnapshot { name } = json_body_or_none(body, r#"{"name": "before-upgrade"}"#)?;
     let access = caller.access_to_snapshots().await?;
-    let made = match name {
+    let (made, unfinished) = match name {
         Some(name) => {
             access
                 .create_snapshot(snapshot_name(name.as_bytes())?, SnapshotKind::Manual)
@@ -81,7 +81,11 @@ pub(crate) async fn create(
         }
         None => access.create_dated("", SnapshotKind::Manual).await?,
     };
-    Ok((StatusCode::CREATED, Json((&made).into())))
+    let created = CreatedSnapshot {
+        snapshot: (&made).into(),
+        unfinished_tokens: unfinished.into_iter().map(|mount| mount.token).collect(),
+    };
+    Ok((StatusCode::CREATED, Json(created)))
 }
 
 /// Returns one snapshot.

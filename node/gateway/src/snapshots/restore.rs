@@ -9,7 +9,7 @@ use axum::{Extension, Json};
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{RestoreRequest, Restored, SnapshotView};
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, Version};
+use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, UnfinishedMount, Version};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use self::rebuild::{Rebuild, RestoreCommands};
@@ -17,7 +17,7 @@ use self::spared::Spared;
 use self::survey::{Preview, QuotaForecast, Survey};
 use super::catalog::{no_snapshot, snapshot_name};
 use super::versions::{in_no_snapshot, is_same_version, path_in};
-use crate::files::access::{Caller, fs_result};
+use crate::files::access::{Access, Caller, fs_result};
 use crate::files::conditional::unlocked;
 use crate::files::error::{ApiError, CallError};
 use crate::files::json_body::{ReceivedBody, json_body_or_none};
@@ -49,7 +49,7 @@ pub struct MountCertificate;
         (status = 200, description = "The result of the restore or dry run", body = Restored),
         errors::InvalidRequest,
         (status = 404, description = "No matching snapshot contains the path"),
-        (status = 409, description = "The destination conflicts with an existing entry, or a version must be specified"),
+        (status = 409, description = "The destination conflicts with an existing entry or has uncommitted changes, or a version must be specified"),
         (status = 423, description = "The path is locked by a WebDAV client"),
         errors::SnapshotsUnsupported,
         errors::NoQuorum,
@@ -215,6 +215,27 @@ fn nominal_time_s(snapshot: &Snapshot) -> i64 {
     }
 }
 
+/// Fails if one of the `unfinished` mounts may have changed `to`, because the restore would destroy what no snapshot has.
+async fn require_saved(access: &Access, to: &[Name], unfinished: &[UnfinishedMount]) -> Result<(), ApiError> {
+    for UnfinishedMount { token, directories } in unfinished {
+        for depth in 0..=to.len() {
+            let Ok(found) = fs_result(access.resolve(&to[..depth]).await)? else {
+                break;
+            };
+            let may_contain_mount =
+                directories.contains(&found.inode) || !directories.contains(&InodeNumber::ROOT);
+            if directories.first() == Some(&found.inode) || (depth == to.len() && may_contain_mount) {
+                let message = format!(
+                    "a mount with the token '{token}' is still committing changes, so nothing was restored"
+                );
+                return Err(ApiError::conflict("uncommitted_changes", message)
+                    .hint("try again later, restore to another path, or revoke the token"));
+            }
+        }
+    }
+    Ok(())
+}
+
 async fn run(
     mut rebuild: Rebuild,
     version: Version,
@@ -230,7 +251,9 @@ async fn run(
     let (mut replaced_in, mut other) = (None, None);
     if replaces {
         let saved = access.create_dated("-before-restore", SnapshotKind::BeforeRestore);
-        replaced_in = Some(saved.await?);
+        let (saved, unfinished) = saved.await?;
+        require_saved(&access, to, &unfinished).await?;
+        replaced_in = Some(saved);
         other = fs_result(access.resolve(to).await)?.ok();
     }
     let stopped = |error| stopped(error, &version.snapshot, replaced_in.as_ref());

@@ -309,14 +309,6 @@ impl LeaseTable {
         holder.is_some_and(|holder| !holder.leases.is_empty() && holder.open.contains_key(&number))
     }
 
-    /// Returns the numbers of the open recalls of `session` for which a call may be waiting.
-    pub fn owed_recalls(&self, session: SessionId) -> impl Iterator<Item = u64> {
-        let recalls = self.writes.open_recalls(session).map(|open| &open.recall);
-        recalls
-            .filter(|recall| matches!(recall.scope, RecallScope::Writes(_)))
-            .map(|recall| recall.number)
-    }
-
     fn new_recall(&mut self, scope: RecallScope) -> Recall {
         self.next_recall += 1;
         Recall {

@@ -94,7 +94,7 @@ fn others_deleted_files_are_freed() {
 }
 
 #[test]
-fn write_leases_cannot_be_kept() {
+fn kept_leases_block_no_neighbor() {
     let sandbox = Sandbox::light("kept-leases");
     let setting = Setting::start(&sandbox);
     let rest = setting.cluster.http(1);
@@ -118,21 +118,22 @@ fn write_leases_cannot_be_kept() {
 
     set_eviction(3);
     std::thread::scope(|scope| {
-        let waiting = [
-            scope.spawn(|| {
-                rest.ask("POST", "/snapshots", r#"{"name": "now"}"#)
-                    .expect(&[201]);
-            }),
-            scope.spawn(|| {
-                rest.ask("PUT", "/quota/a", r#"{"inodes": 1000}"#)
-                    .expect(&[200, 204]);
-            }),
-        ];
-        wait_for("the client is evicted", HANG, || {
+        let administrator = scope.spawn(|| {
+            let made: serde_json::Value = rest
+                .ask("POST", "/snapshots", r#"{"name": "now"}"#)
+                .expect(&[201])
+                .json();
+            assert_eq!(made["unfinished_tokens"][0], "a");
+            for (path, status) in [("b/file", 200), ("a/file", 409)] {
+                rest.ask("POST", &format!("/upload/{path}"), "changed")
+                    .expect(&[200, 201, 204]);
+                rest.ask("POST", &format!("/restore/{path}"), r#"{"snapshot": "now"}"#)
+                    .expect(&[status]);
+            }
+        });
+        wait_for("the requests end", HANG, || {
             stall(&mut client);
-            waiting.iter().all(|request| request.is_finished())
+            administrator.is_finished()
         });
     });
-    stall(&mut client);
-    assert!(client.recalls.iter().any(|sent| sent.scope == recall));
 }
