@@ -94,5 +94,6 @@
 //! [`ReadPath::chunk`]: quorumfs_node_leader::read::ReadPath::chunk
 
 pub mod api;
+mod identities;
 pub mod node;
 pub mod server;

@@ -51,6 +51,9 @@ use quorumfs_runtime::tls::ending;
 pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster predates tokens: anyone who can reach the port can read \
  and modify every file; run `quorumfs token create` to require tokens";
 
+const ROTATION_NOTICE: &str =
+    "the CA is being replaced; `quorumfs tls rotate` shows the progress and continues";
+
 /// The state of a node that its gRPC and HTTP services share.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Node {
@@ -226,6 +229,15 @@ impl Node {
             notices: open
                 .into_iter()
                 .chain(self.snapshot_recommendation())
+                .chain(
+                    parts
+                        .context
+                        .view()
+                        .identities()
+                        .rotation
+                        .as_ref()
+                        .map(|_| ROTATION_NOTICE.to_string()),
+                )
                 .chain(parts.rebalancer.notices())
                 .chain(self.notifier().and_then(Notifier::notice))
                 .chain(parts.snapshots.why_paused())

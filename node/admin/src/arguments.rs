@@ -133,7 +133,7 @@ pub enum Command {
         #[command(subcommand)]
         action: TokenAction,
     },
-    /// Create a certificate authority (CA), and issue certificates for nodes, mounts and administrators.
+    /// Create or replace the certificate authority (CA), and issue or revoke certificates.
     ///
     /// To renew a certificate, repeat the command that issued it with --renew, then copy the new NAME.pem over the old one. The
     /// private key does not change. Nodes and mounts reload the certificate within seconds, without a restart.
@@ -257,17 +257,31 @@ pub enum Command {
 
 #[derive(Debug, Args)]
 pub struct TlsArgs {
-    /// Directory for the CA and the certificates it issues.
-    #[arg(long, default_value = "quorumfs-tls", value_name = "DIR", global = true)]
-    pub dir: PathBuf,
+    /// Directory for the CA and the certificates it issues. Defaults to quorumfs-tls; if that has no CA, the cluster's is used.
+    #[arg(long, value_name = "DIR", global = true)]
+    pub dir: Option<PathBuf>,
     /// Validity period of the certificate, in days.
-    #[arg(long, default_value_t = crate::settings::CERTIFICATE_DAYS, global = true, value_parser = value_parser!(u32).range(1..=36_500))]
+    #[arg(long, default_value_t = quorumfs_runtime::tls::issue::CERTIFICATE_DAYS, global = true, value_parser = value_parser!(u32).range(1..=36_500))]
     pub days: u32,
     /// Renew an existing certificate, keeping its key and host names.
     #[arg(long, global = true)]
     pub renew: bool,
     #[command(subcommand)]
     pub action: TlsAction,
+}
+
+#[derive(Debug, Args)]
+pub struct RotateArgs {
+    /// When a node was stolen, such as `yesterday 18:00`. Also replaces all S3 keys, ends all share links, and lists the credentials
+    /// created since. Remove the node first.
+    #[arg(long, value_name = "TIME")]
+    pub stolen_at: Option<String>,
+    /// Switch without asking, even if clients lose access.
+    #[arg(long)]
+    pub yes: bool,
+    /// Keep the old CA. This is possible until the switch.
+    #[arg(long, conflicts_with_all = ["stolen_at", "yes"])]
+    pub cancel: bool,
 }
 
 #[derive(Debug, Args)]
@@ -519,6 +533,22 @@ pub enum TlsAction {
     Admin {
         /// Name of the administrator.
         name: String,
+    },
+    /// Show the cluster's CA, its rotation and the revoked keys.
+    Status,
+    /// Copy the CA's key to every node, so that each can invite nodes and renews its own certificate.
+    Adopt,
+    /// Replace the CA and the nodes' keys, or continue doing so. Every node holds the new CA's key.
+    ///
+    /// Nodes and connected mounts first save the new CA. The command then lists who would lose access, and asks before it switches.
+    Rotate(RotateArgs),
+    /// Make the nodes reject a certificate, and all others with its key.
+    Revoke {
+        /// The certificate.
+        file: PathBuf,
+        /// Accept the key again.
+        #[arg(long)]
+        undo: bool,
     },
 }
 

@@ -128,7 +128,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Durability(change) => durability::run(&node()?, change, json)?,
         Command::Mounts { action } => mounts::run(&node()?, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,
-        Command::Tls(options) => tls::run(options)?,
+        Command::Tls(options) => tls::run(arguments, options)?,
         Command::Verify { path } => return verify::run(&node()?, path, json),
         Command::Ls(wanted) => listing::list(&node()?, wanted, json)?,
         Command::Du { directory, fresh } => listing::usage(&node()?, directory, *fresh, json)?,

@@ -10,8 +10,6 @@ use serde::Deserialize;
 pub const DEFAULT_FILE: &str = "/etc/quorumfs/node.toml";
 /// The directory in which `quorumfs init` creates the CA.
 pub const CA_DIRECTORY: &str = "/etc/quorumfs/ca";
-/// The default validity period of a certificate.
-pub const CERTIFICATE_DAYS: u32 = 3650;
 
 /// The subset of the node's settings that this command uses.
 #[derive(Debug, Default, Deserialize)]

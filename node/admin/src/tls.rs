@@ -1,6 +1,8 @@
-//! `quorumfs tls`: creates a cluster's certificate authority (CA), and issues and renews certificates.
+//! `quorumfs tls`: creates a certificate authority (CA), and issues, renews and revokes certificates.
 //!
-//! Each certificate carries its holder's role as a URI in the subject alternative names, which nodes check when they accept a connection.
+//! Invariant: a CA that a rotation has replaced issues nothing more, because the cluster would reject those certificates.
+
+mod rotation;
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -8,19 +10,21 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_runtime::atomic_file::{self, PRIVATE};
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType, SubjectPublicKeyInfo,
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorumfs_api::identities::{
+    AdoptRequest, AuthorityView, CertificateRequest, NewCertificate, RevokeRequest,
 };
-use time::{Duration, OffsetDateTime};
-use x509_parser::extensions::GeneralName;
-use x509_parser::pem::Pem;
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
+use quorumfs_runtime::tls::certificates_in;
+use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject, new_authority, new_key};
 
-use crate::arguments::{TlsAction, TlsArgs};
+use crate::arguments::{Arguments, TlsAction, TlsArgs};
 use crate::file_errors::FileContext as _;
+use crate::node::{Node, decode, json_of, present};
 use crate::output::say;
+use crate::settings::{CA_DIRECTORY, Settings};
 
+const DEFAULT_DIRECTORY: &str = "quorumfs-tls";
 /// The mode of a certificate, which the daemon must read too.
 const PUBLIC: u32 = 0o644;
 /// The file names of the CA's certificate and private key.
@@ -29,61 +33,234 @@ pub const CA_KEY: &str = "ca-key.pem";
 /// The host list of certificates that do not identify a server.
 const NO_HOSTS: &[String] = &[];
 
-/// Creates the CA, or issues a certificate.
-pub fn run(options: &TlsArgs) -> anyhow::Result<()> {
-    let (name, role, hosts) = match &options.action {
+/// Runs a subcommand.
+pub fn run(arguments: &Arguments, options: &TlsArgs) -> anyhow::Result<()> {
+    let given = options.dir.as_deref().unwrap_or(DEFAULT_DIRECTORY.as_ref());
+    let uses_init = options.dir.is_none() && !given.exists() && Path::new(CA_DIRECTORY).exists();
+    let dir = if uses_init { Path::new(CA_DIRECTORY) } else { given };
+    let issue = |subject| issue(arguments, options, dir, subject);
+    let state = match &options.action {
         TlsAction::Init if options.renew => {
             bail!("a CA created by this command does not expire, so it needs no renewal")
         }
-        TlsAction::Init => return init(&options.dir),
-        TlsAction::Node { hosts } => (&hosts[0], "quorumfs:node", &hosts[..]),
-        TlsAction::Mount { name } => (name, "quorumfs:mount", NO_HOSTS),
-        TlsAction::Admin { name } => (name, "quorumfs:admin", NO_HOSTS),
-    };
-    sign(options, name, role, hosts)?;
-    let copy = format!("Copy {CA_CERT}, {name}.pem and {name}-key.pem to");
-    let flags = format!("--tls-ca {CA_CERT} --tls-cert {name}.pem --tls-key {name}-key.pem");
-    match &options.action {
-        _ if options.renew => {
-            say!("Copy {name}.pem over the old certificate. The key is unchanged, and no restart is needed.")
+        TlsAction::Init => return init(given),
+        TlsAction::Node { hosts } => return issue(subject(&hosts[0], "node", hosts)?),
+        TlsAction::Mount { name } => return issue(subject(name, "mount", NO_HOSTS)?),
+        TlsAction::Admin { name } => return issue(subject(name, "admin", NO_HOSTS)?),
+        TlsAction::Rotate(wanted) => return rotation::run(arguments, wanted),
+        TlsAction::Status => Node::of(arguments)?.json("/authority")?,
+        TlsAction::Adopt => {
+            let node = Node::of(arguments)?;
+            ensure!(
+                node.ca_file.is_some(),
+                "the CA's key is sent only over TLS; run this on a node with TLS, or pass --tls-ca"
+            );
+            let key = read(&dir.join(CA_KEY)).context(
+                "name the CA's directory with --dir; if its key is lost, run `quorumfs tls rotate`",
+            )?;
+            json_of(node.put("/authority", &AdoptRequest { key })?)?
         }
-        TlsAction::Node { .. } => say!("{copy} the node, and start it with\n  {flags}"),
-        TlsAction::Mount { .. } => {
+        TlsAction::Revoke { file, undo } => {
+            let certificate = read(file)?;
+            Subject::of(&certificate).or_cannot("use", file)?;
+            Node::of(arguments)?.post(
+                "/certificates/revoke",
+                &RevokeRequest {
+                    certificate,
+                    undo: *undo,
+                },
+            )?
+        }
+    };
+    present(&state, arguments.json, show)
+}
+
+fn show(state: AuthorityView) {
+    match state.fingerprint {
+        Some(fingerprint) => say!("Every node holds the key of the CA {fingerprint}."),
+        None => say!("The nodes do not hold the key of their CA; `quorumfs tls adopt` gives it to them."),
+    }
+    if let Some(rotation) = state.rotation {
+        say!(
+            "The rotation to the CA {} is at the stage `{}`.",
+            rotation.fingerprint,
+            rotation.stage
+        );
+        for node in rotation.waiting_for {
+            say!("  Waiting for {node}");
+        }
+    }
+    for revoked in state.revoked {
+        say!("Revoked: {} (key {})", revoked.holder, revoked.key);
+    }
+}
+
+fn subject(name: &str, role: &str, hosts: &[String]) -> anyhow::Result<Subject> {
+    ensure!(
+        !name.is_empty() && !name.starts_with('.') && !name.contains(['/', ',']),
+        "{name:?} cannot be used as a file name: it must not be empty, start with '.', or contain '/' or ','"
+    );
+    Ok(Subject {
+        name: name.into(),
+        role: role.into(),
+        hosts: hosts.to_vec(),
+        ..Subject::default()
+    })
+}
+
+/// Who signs certificates.
+enum Signer<'a> {
+    Directory(&'a Path),
+    Cluster(Node),
+}
+
+impl<'a> Signer<'a> {
+    /// Prefers the CA in `dir`, which also works while the cluster is down.
+    fn find(arguments: &Arguments, dir: &'a Path, settings: &Settings) -> anyhow::Result<Signer<'a>> {
+        let listed = |file: &Path| certificates_in(&read(file).unwrap_or_default());
+        let (own, trusted) = (listed(&dir.join(CA_CERT)), settings.tls_ca.as_deref().map(listed));
+        let may_be_outdated =
+            dir == Path::new(CA_DIRECTORY) && trusted.as_ref().is_some_and(|trusted| *trusted != own);
+        let has_cluster = trusted.is_some() || !arguments.node.is_empty();
+        if !has_cluster || (dir.join(CA_KEY).exists() && !may_be_outdated) {
+            return Ok(Signer::Directory(dir));
+        }
+        let node = Node::of(arguments)?;
+        let state: AuthorityView = node.get("/authority").with_context(|| {
+            format!(
+                "{} has no current CA, and the cluster's is not available",
+                dir.display()
+            )
+        })?;
+        let is_trusted = own
+            .first()
+            .is_some_and(|own| certificates_in(&state.certificates).contains(own));
+        Ok(
+            if is_trusted && state.fingerprint.is_none() && state.rotation.is_none() {
+                Signer::Directory(dir)
+            } else {
+                Signer::Cluster(node)
+            },
+        )
+    }
+
+    fn certify(&self, subject: Subject, days: u32) -> anyhow::Result<String> {
+        match self {
+            Signer::Directory(dir) => {
+                let file = dir.join(CA_KEY);
+                let key = std::fs::read_to_string(&file).with_context(|| {
+                    format!(
+                        "cannot read {} (create a CA with `quorumfs tls init`)",
+                        file.display()
+                    )
+                })?;
+                subject
+                    .certify(days, &read(&dir.join(CA_CERT))?, &key)
+                    .or_cannot("sign with", &file)
+            }
+            Signer::Cluster(node) => {
+                let Subject {
+                    name,
+                    role,
+                    hosts,
+                    public_key,
+                    ..
+                } = subject;
+                let request = CertificateRequest {
+                    name,
+                    role,
+                    hosts,
+                    public_key: BASE64_STANDARD.encode(public_key),
+                    days,
+                };
+                Ok(decode::<NewCertificate>(&node.post("/certificates", &request)?)?.certificate)
+            }
+        }
+    }
+}
+
+/// Issues or renews a certificate, and says what to do with it.
+fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, subject: Subject) -> anyhow::Result<()> {
+    let settings = Settings::read(&arguments.config)
+        .ok()
+        .flatten()
+        .unwrap_or_default();
+    let signer = Signer::find(arguments, dir, &settings)?;
+    let (name, is_node) = (subject.name.clone(), subject.role == "node");
+    let file = dir.join(format!("{name}.pem"));
+    if options.renew {
+        let is_of_cluster =
+            is_node && (dir == Path::new(CA_DIRECTORY) || matches!(signer, Signer::Cluster(_)));
+        let is_named = |file: &&Path| {
+            read(file)
+                .and_then(|pem| Subject::of(&pem))
+                .is_ok_and(|own| own.hosts.contains(&name))
+        };
+        if let Some(installed) = settings
+            .tls_cert
+            .as_deref()
+            .filter(|_| is_of_cluster)
+            .filter(is_named)
+        {
+            let renewed = renew(installed, subject, options.days, &signer).or_cannot("renew", installed)?;
+            // Scripts copy this file over the installed one.
+            if file.exists() {
+                replace(&file, &renewed)?;
+            }
+            say!("{} is renewed. No restart is needed.", installed.display());
+        } else {
+            // Such a node has made its own key, when it joined or in a rotation.
+            ensure!(
+                !is_of_cluster || (file.exists() && matches!(signer, Signer::Directory(_))),
+                "run this command on {name}, which has its current certificate"
+            );
+            renew(&file, subject, options.days, &signer).or_cannot("renew", &file)?;
             say!(
-                "{copy} the machine, and mount with\n  -o tls-ca={CA_CERT},tls-cert={name}.pem,tls-key={name}-key.pem"
+                "Copy {} over the old certificate. The key is unchanged, and no restart is needed.",
+                file.display()
             );
         }
-        _ => say!("quorumfs {flags} status"),
+        return Ok(());
+    }
+    create(dir, subject, options.days, &signer)?;
+    let ca = match signer {
+        Signer::Cluster(Node {
+            ca_file: Some(file), ..
+        }) => file,
+        _ => dir.join(CA_CERT),
+    };
+    let copy = format!(
+        "Copy {}, {} and {name}-key.pem beside it to",
+        ca.display(),
+        file.display()
+    );
+    let flags = format!("--tls-ca {CA_CERT} --tls-cert {name}.pem --tls-key {name}-key.pem");
+    match options.action {
+        TlsAction::Node { .. } => say!("{copy} the node, and start it with\n  {flags}"),
+        TlsAction::Mount { .. } => say!(
+            "{copy} the machine, and mount with\n  -o tls-ca={CA_CERT},tls-cert={name}.pem,tls-key={name}-key.pem"
+        ),
+        _ => say!("{copy} the administrator, who can then run\n  quorumfs {flags} status"),
     }
     Ok(())
 }
 
 /// Issues a certificate and a key for the node on `host`, in the CA's directory.
 pub fn issue_for_node(dir: &Path, host: &str) -> anyhow::Result<()> {
-    let hosts = [host.to_string()];
-    let options = TlsArgs {
-        dir: dir.into(),
-        days: crate::settings::CERTIFICATE_DAYS,
-        renew: false,
-        action: TlsAction::Node {
-            hosts: hosts.to_vec(),
-        },
-    };
-    sign(&options, host, "quorumfs:node", &hosts)
+    create(
+        dir,
+        subject(host, "node", &[host.to_string()])?,
+        CERTIFICATE_DAYS,
+        &Signer::Directory(dir),
+    )
 }
 
 /// Creates a CA's key and certificate in `dir`.
 pub fn create_ca(dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir).or_cannot("create the directory", dir)?;
-    let key = KeyPair::generate()?;
-    let mut ca = CertificateParams::new(NO_HOSTS)?;
-    ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    ca.distinguished_name
-        .push(DnType::CommonName, "QuorumFS authority");
-    let certificate = ca.self_signed(&key)?;
-    write(dir, CA_KEY, &key.serialize_pem(), PRIVATE)?;
-    write(dir, CA_CERT, &certificate.pem(), PUBLIC)
+    let (certificate, key) = new_authority()?;
+    write(dir, CA_KEY, &key, PRIVATE)?;
+    write(dir, CA_CERT, &certificate, PUBLIC)
 }
 
 fn init(dir: &Path) -> anyhow::Result<()> {
@@ -96,90 +273,62 @@ fn init(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Issues a certificate with a new key, or renews an existing one.
-fn sign(options: &TlsArgs, name: &str, role: &str, hosts: &[String]) -> anyhow::Result<()> {
-    let dir = &options.dir;
-    ensure!(
-        !name.is_empty() && !name.starts_with('.') && !name.contains(['/', ',']),
-        "{name:?} cannot be used as a file name: it must not be empty, start with '.', or contain '/' or ','"
+/// Issues a certificate with a new key.
+fn create(dir: &Path, subject: Subject, days: u32, signer: &Signer<'_>) -> anyhow::Result<()> {
+    let (own, own_key) = (
+        format!("{}.pem", subject.name),
+        format!("{}-key.pem", subject.name),
     );
-    let file = dir.join(CA_KEY);
-    let ca_key = std::fs::read_to_string(&file).with_context(|| {
-        format!(
-            "cannot read {} (create a CA with `quorumfs tls init`)",
-            file.display()
-        )
-    })?;
-    let ca_key =
-        KeyPair::from_pem(&ca_key).with_context(|| format!("{} is not a private key", file.display()))?;
-    // Read the issuer's name from the CA certificate, because users may supply their own CA.
-    let file = dir.join(CA_CERT);
-    let ca = std::fs::read_to_string(&file).or_cannot("read the CA certificate", &file)?;
-    let ca = Issuer::from_ca_cert_pem(&ca, ca_key)
-        .with_context(|| format!("{} is not a CA certificate", file.display()))?;
-    let mut certificate = CertificateParams::new(hosts).context("invalid host name or IP address")?;
-    certificate.distinguished_name.push(DnType::CommonName, name);
-    certificate.subject_alt_names.push(SanType::URI(role.try_into()?));
-    certificate.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    // Only node certificates allow server authentication; otherwise a client certificate with a node's name could impersonate that node.
-    if !hosts.is_empty() {
-        certificate
-            .extended_key_usages
-            .push(ExtendedKeyUsagePurpose::ServerAuth);
-    }
-    let now = OffsetDateTime::now_utc();
-    // Backdate the certificate to allow for clock skew.
-    certificate.not_before = now - Duration::days(1);
-    certificate.not_after = now + Duration::days(options.days.into());
-    let (own, own_key) = (format!("{name}.pem"), format!("{name}-key.pem"));
     let file = dir.join(&own);
-    if options.renew {
-        let renewed = renew(&file, certificate, role, &ca);
-        return renewed.or_cannot("renew", &file);
-    }
     ensure!(
         !file.exists(),
         "{} already exists; use --renew to replace it",
         file.display()
     );
-    let key = KeyPair::generate()?;
-    let certificate = certificate.signed_by(&key, &ca)?;
-    write(dir, &own_key, &key.serialize_pem(), PRIVATE)?;
-    write(dir, &own, &certificate.pem(), PUBLIC)
+    let (key, public_key) = new_key()?;
+    let certificate = signer.certify(
+        Subject {
+            public_key,
+            ..subject
+        },
+        days,
+    )?;
+    std::fs::create_dir_all(dir).or_cannot("create the directory", dir)?;
+    write(dir, &own_key, &key, PRIVATE)?;
+    write(dir, &own, &certificate, PUBLIC)
 }
 
-/// Replaces the certificate in `file` with `next`, keeping its public key and host names. The private key is not needed.
-fn renew(
-    file: &Path,
-    mut next: CertificateParams,
-    role: &str,
-    ca: &Issuer<'_, KeyPair>,
-) -> anyhow::Result<()> {
-    let (pem, _) = Pem::read(std::io::Cursor::new(std::fs::read(file)?))?;
-    let old = pem.parse_x509()?;
-    for name in old
-        .subject_alternative_name()?
-        .iter()
-        .flat_map(|names| &names.value.general_names)
-    {
-        let kept = match *name {
-            GeneralName::DNSName(host) => SanType::DnsName(host.try_into()?),
-            GeneralName::IPAddress(&[a, b, c, d]) => SanType::IpAddress([a, b, c, d].into()),
-            GeneralName::IPAddress(octets) => SanType::IpAddress(<[u8; 16]>::try_from(octets)?.into()),
-            GeneralName::URI(other) if other != role && other.starts_with("quorumfs:") => {
-                bail!("its role is {other}, not {role}")
-            }
-            _ => continue,
-        };
-        if !next.subject_alt_names.contains(&kept) {
-            next.subject_alt_names.push(kept);
-        }
-    }
-    // The default serial number is derived from the key, and browsers reject two certificates with the same serial number.
-    next.serial_number = Some(rand::random::<u64>().into());
-    let next = next.signed_by(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, ca)?;
-    let mode = file.metadata()?.mode();
-    Ok(atomic_file::install(file, next.pem().as_bytes(), mode, None)?)
+/// Replaces the certificate in `file`, keeping its public key and host names, and returns the new one. The private key is not needed.
+fn renew(file: &Path, mut next: Subject, days: u32, signer: &Signer<'_>) -> anyhow::Result<String> {
+    let text = std::fs::read_to_string(file)?;
+    ensure!(
+        !text.contains("PRIVATE KEY"),
+        "it also has a private key; give that a file of its own"
+    );
+    let mut old = Subject::of(&text)?;
+    ensure!(
+        old.role.is_empty() || old.role == next.role,
+        "its role is quorumfs:{}, not quorumfs:{}",
+        old.role,
+        next.role
+    );
+    old.hosts.retain(|host| !next.hosts.contains(host));
+    next.hosts.extend(old.hosts);
+    next.public_key = old.public_key;
+    let renewed = signer.certify(next, days)?;
+    replace(file, &renewed)?;
+    Ok(renewed)
+}
+
+fn replace(file: &Path, certificate: &str) -> std::io::Result<()> {
+    let old = file.metadata()?;
+    // A node reads its installed certificate through the group.
+    let group = nix::unistd::geteuid().is_root().then(|| old.gid());
+    atomic_file::install(file, certificate.as_bytes(), old.mode(), group)
+}
+
+fn read(file: &Path) -> anyhow::Result<String> {
+    std::fs::read_to_string(file).or_cannot("read", file)
 }
 
 /// Creates a file. Fails if it already exists, because it may be in use.

@@ -38,6 +38,7 @@ fn label(token: &TokenView) -> String {
     let state = match (token.missing, token.ready) {
         (true, _) => ", directory deleted",
         (false, false) => ", not ready yet",
+        (false, true) if token.invited => ", not joined yet",
         (false, true) => "",
     };
     format!("{} (mount{}{state})", token.name, owner_suffix(token))

@@ -30,7 +30,7 @@ use tracing::warn;
 
 use self::slots::{NEWCOMERS_MAX, Slot, Slots, User};
 use quorumfs_node_cluster::logging::RecentMessages;
-use quorumfs_runtime::tls::{Certificates, IdentityFiles, Port, uris_of};
+use quorumfs_runtime::tls::{Certificates, ClientCertificate, IdentityFiles, Port, REVOKED, uris_of};
 use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
 
 /// The URI in the certificate of a node.
@@ -96,6 +96,8 @@ pub struct Connection {
     ended: Arc<AtomicBool>,
     arrivals: Activity,
     slot: Arc<Slot>,
+    /// Whether the client has connected with a revoked certificate. It is then anonymous, so that it can be told why.
+    is_revoked: bool,
 }
 
 impl Connection {
@@ -133,6 +135,7 @@ impl Connection {
     pub fn for_tests(ended: Arc<AtomicBool>) -> Connection {
         Connection {
             peer: None,
+            is_revoked: false,
             ended,
             slot: Slots::new(1).admit(Activity::default()),
             arrivals: Activity::default(),
@@ -164,7 +167,15 @@ pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
     let Some(tls) = extensions.get::<TlsConnectInfo<Connection>>() else {
         return Some(Role::Node);
     };
-    tls.peer_certs()?.first().map(role_of)
+    tls.peer_certs()
+        .filter(|_| !tls.get_ref().is_revoked)?
+        .first()
+        .map(role_of)
+}
+
+/// Whether the client of a request has presented a revoked certificate.
+pub fn is_revoked(extensions: &Extensions) -> bool {
+    connection_of(extensions).is_some_and(|connection| connection.is_revoked)
 }
 
 /// Rejects a TLS request unless the client has a node certificate.
@@ -172,6 +183,8 @@ pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     if role_of_client(request.extensions()) == Some(Role::Node) {
         note_user(&request, User::Peer);
         Ok(request)
+    } else if is_revoked(request.extensions()) {
+        Err(Status::permission_denied(REVOKED))
     } else {
         Err(Status::permission_denied(format!(
             "this is not a node certificate: it must have the URI {NODE_URI} among its subject alternative names"
@@ -204,6 +217,7 @@ pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<It
             let connection = Connection {
                 peer: stream.peer_addr().ok(),
                 ended: Arc::default(),
+                is_revoked: false,
                 arrivals: arrivals.clone(),
                 slot: slots.admit(arrivals.clone()),
             };
@@ -211,6 +225,7 @@ pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<It
                 stream: Watched::new(stream, SILENCE_MAX, arrivals),
                 connection,
                 token_due: None,
+                certificate: None,
                 _socket: socket,
             };
             Some((incoming, (listener, slots)))
@@ -242,6 +257,7 @@ pub fn protected(
     incoming: impl Stream<Item = Incoming>,
     certificates: Arc<Certificates>,
 ) -> impl Stream<Item = io::Result<TlsStream<Incoming>>> {
+    let server = certificates.clone();
     let handshake = move |stream: Incoming| {
         let (peer, accepting) = (
             stream.connection.peer,
@@ -255,7 +271,10 @@ pub fn protected(
         std::future::ready(match result {
             Ok(Ok(mut stream)) => {
                 let (incoming, tls) = stream.get_mut();
-                if tls.peer_certificates().is_none() {
+                incoming.certificate = server.of_client(tls);
+                incoming.connection.is_revoked =
+                    incoming.certificate.take_if(|shown| shown.is_revoked()).is_some();
+                if incoming.certificate.is_none() {
                     incoming.token_due = Some(Instant::now() + ANONYMOUS_TIME_MAX);
                 }
                 Some(Ok(stream))
@@ -282,6 +301,8 @@ pub struct Incoming {
     connection: Connection,
     /// The deadline for a client without a certificate. It needs no timer, because the replies to pings cause reads.
     token_due: Option<Instant>,
+    /// The connection ends when this is no longer accepted.
+    certificate: Option<ClientCertificate>,
     _socket: OwnedSemaphorePermit,
 }
 
@@ -317,6 +338,10 @@ impl AsyncRead for Incoming {
         if self
             .token_due
             .is_some_and(|due| !self.connection.slot.has_user() && due <= Instant::now())
+            || self
+                .certificate
+                .as_ref()
+                .is_some_and(|shown| !shown.is_accepted())
         {
             return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
         }

@@ -108,7 +108,8 @@ async fn let_mounts_commit(leader: &LeaderCalls, occasion: Occasion, grace: Dura
     let _ = tokio::time::timeout(grace, committing).await;
 }
 
-async fn commit(leader: &LeaderCalls, body: LogBody) -> Decision {
+/// Commits `body`, and returns its verdict.
+pub async fn commit(leader: &LeaderCalls, body: LogBody) -> Decision {
     match leader.write_path.housekeep(body).await? {
         ApplyResult::Outcome(Err(error)) => Ok(Err(error)),
         _ => Ok(Ok(())),

@@ -15,6 +15,7 @@ use quorumfs_proto::{
 use serde::{Deserialize, Serialize};
 
 use super::tokens::{ClusterKey, MountToken, Token, TokenId};
+use crate::identities::Identities;
 use crate::snapshots::retention::{ClockReading, ScheduleState};
 
 /// The payload of one log entry.
@@ -63,6 +64,7 @@ impl LogCommand {
             | LogBody::RemoveMountToken { .. }
             | LogBody::OpenScopedSession { .. }
             | LogBody::SetClusterKey(_)
+            | LogBody::ChangeIdentities(_)
             | LogBody::SetToken { .. } => false,
         }
     }
@@ -311,6 +313,9 @@ pub enum LogBody {
         /// The session.
         session: SessionId,
     },
+    /// Replaces the identities. Fails with [`FsError::Stale`] unless their epoch is the next one.
+    #[display("change the identities")]
+    ChangeIdentities(Box<Identities>),
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.

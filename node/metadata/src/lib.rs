@@ -34,6 +34,7 @@ mod command;
 mod compaction;
 mod content;
 mod fault;
+pub mod identities;
 mod limits;
 mod locks;
 mod namespace;

@@ -21,8 +21,10 @@ use super::tables::{
     Sessions, Symlinks, Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
+use crate::identities::Identities;
 use crate::store::overlay::{KeyRange, Layers};
 use crate::store::summary::{NamedChange, Summary};
+use crate::tokens::ClusterKey;
 
 /// Bytes of an entry in a reply, without its name and attributes.
 const ENTRY_BYTES: usize = 24;
@@ -40,6 +42,19 @@ pub struct View {
 }
 
 impl View {
+    /// Returns the CA, the nodes' keys and the invitations.
+    pub fn identities(&self) -> std::sync::Arc<Identities> {
+        self.summary.identities.clone()
+    }
+
+    /// Returns the key from which S3 keys and share links are derived.
+    pub fn signing_key(&self) -> Option<ClusterKey> {
+        self.summary
+            .identities
+            .signing_key
+            .or(self.summary.scopes.cluster_key)
+    }
+
     /// Executes a query. [`Query::Space`] and [`Query::SpaceAdvice`] depend on the disks, and [`Query::Prefetch`] on the leases, so
     /// they fail here with [`FsError::NotSupported`].
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {

@@ -107,6 +107,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         snapshots: snapshots.clone(),
     });
     eviction::start(&calls);
+    crate::identities::keeper::start(&calls);
 
     Components {
         auditor: start_auditor(context, config, node.clone()),

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use axum::http::Extensions;
 use axum::{Extension, Router};
 use futures::StreamExt as _;
 use nix::sys::socket::{setsockopt, sockopt};
 use quorumfs_api::aliases::with_aliases;
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
+use quorumfs_wire::enrollment_server::EnrollmentServer;
 use quorumfs_wire::file_system_server::FileSystemServer;
 use quorumfs_wire::peer_server::PeerServer;
 use tokio::net::TcpListener;
@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
+use crate::api::grpc::enrollment::EnrollmentService;
 use crate::api::grpc::filesystem::FileSystemService;
 use crate::api::grpc::peer::PeerService;
 use crate::api::http::authorization::own_token::OwnToken;
@@ -37,7 +38,7 @@ use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::{ClientHandle, Gateway, RestState};
 use quorumfs_node_gateway::s3::S3Options;
 use quorumfs_node_gateway::s3::syntax::error::S3Error;
-use quorumfs_node_leader::connection_info::{incoming, note_client, only_from_nodes, protected, role_of};
+use quorumfs_node_leader::connection_info::{incoming, note_client, only_from_nodes, protected};
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput (measured). A client's stream
@@ -49,6 +50,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// does not soon follow the last byte. A buffer that grew automatically would accept whole parts long before a slow cluster stores them.
 const S3_RECEIVE_BUFFER_BYTES: usize = 192 << 10;
 
+/// The size limit of a request that needs no credential.
+const ENROLLMENT_BYTES_MAX: usize = 4 << 10;
 /// The number of connections of a port that no limit of open files restricts.
 const CONNECTIONS_MAX: usize = 1 << 20;
 
@@ -147,6 +150,8 @@ pub async fn serve_grpc(
     let filesystem = FileSystemServer::new(FileSystemService::new(node.clone(), !config.data_through_leader))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let enrollment = EnrollmentServer::new(EnrollmentService::new(node.clone()))
+        .max_decoding_message_size(ENROLLMENT_BYTES_MAX);
     let peer = PeerServer::new(PeerService::new(node))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -154,7 +159,10 @@ pub async fn serve_grpc(
     let filesystem = InterceptedService::new(filesystem, note_client);
     let incoming = incoming(port.listener, port.connections_max);
     let stop = becomes_true(stopped);
-    let router = server.add_service(filesystem).add_service(peer);
+    let router = server
+        .add_service(filesystem)
+        .add_service(peer)
+        .add_service(enrollment);
     match tls {
         None => {
             router
@@ -179,7 +187,7 @@ pub async fn serve_http(
     stopping: watch::Receiver<bool>,
     stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    let tls = tls.map(https);
+    let tls = tls.map(Tls::new);
     let limits = Limits::within(port.connections_max);
     let (for_status, for_level, for_purge) = (node.clone(), node.clone(), node.clone());
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -247,15 +255,6 @@ pub async fn serve_http(
 
 async fn becomes_true(mut flag: watch::Receiver<bool>) {
     let _ = flag.wait_for(|flag| *flag).await;
-}
-
-/// Configures HTTPS. If a client presents a certificate, its role is attached to its requests.
-fn https(certificates: Arc<Certificates>) -> Tls {
-    Tls::new(certificates, |certificate| {
-        let mut introduced = Extensions::new();
-        introduced.insert(role_of(certificate));
-        introduced
-    })
 }
 
 /// Describes why a service ended although the node was not told to stop.

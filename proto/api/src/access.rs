@@ -72,6 +72,10 @@ pub struct TokenView {
     #[serde(default)]
     #[schema(required)]
     pub missing: bool,
+    /// Whether this mount token belongs to an invitation that nobody has redeemed.
+    #[serde(default)]
+    #[schema(required)]
+    pub invited: bool,
 }
 
 /// A new token.

@@ -58,7 +58,7 @@ pub struct InvitationView {
 pub struct NewInvitation {
     /// The secret text for `quorumfs join`. It cannot be retrieved again.
     pub invitation: String,
-    /// Present if the cluster also admits clients without the mount token.
+    /// A risk that the administrator should know.
     pub warning: Option<String>,
     /// The invitation's stored attributes.
     #[serde(flatten)]

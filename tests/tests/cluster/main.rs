@@ -8,6 +8,7 @@ mod authorization;
 mod bad_day;
 mod bad_disk;
 mod bad_input;
+mod certificates;
 mod clocks;
 mod confined_mounts;
 mod confinement;

@@ -34,7 +34,7 @@ const IS_UNTOUCHED: &str = r#"cmp node.toml /etc/quorumfs/node.toml
 test "$(find /etc/quorumfs /var/lib -type f ! -path '*/invitations/*')" = /etc/quorumfs/node.toml"#;
 
 #[track_caller]
-fn run(machine: &Machine, script: &str) -> String {
+pub fn run(machine: &Machine, script: &str) -> String {
     machine.run_checked(&format!("PATH=/run/bin:$PATH\n{FAILS}\n{script}"))
 }
 
@@ -268,7 +268,7 @@ fn init_restores_a_purged_node() {
     );
 }
 
-fn installed<const N: usize>(sandbox: &Sandbox, names: [&str; N]) -> [Machine; N] {
+pub fn installed<const N: usize>(sandbox: &Sandbox, names: [&str; N]) -> [Machine; N] {
     let all = machines(sandbox, &programs(), names);
     for machine in &all {
         machine.run_checked(INSTALL);
@@ -278,14 +278,14 @@ fn installed<const N: usize>(sandbox: &Sandbox, names: [&str; N]) -> [Machine; N
 
 /// Puts the output of `quorumfs invite` on `node` into the file `invitation` of `guest`, and returns it.
 #[track_caller]
-fn invite(node: &Machine, words: &str, guest: &Machine) -> String {
+pub fn invite(node: &Machine, words: &str, guest: &Machine) -> String {
     let text = run(node, &format!("quorumfs invite {words}"));
     std::fs::write(guest.home().join("invitation"), &text).expect("pass the invitation on");
     text
 }
 
 #[track_caller]
-fn eventually(machine: &Machine, script: &str) {
+pub fn eventually(machine: &Machine, script: &str) {
     wait_for(script, HANG, || machine.run(script).status.success());
 }
 

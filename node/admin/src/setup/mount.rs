@@ -4,7 +4,7 @@
 //! restores the previous token.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -17,10 +17,9 @@ use quorumfs_runtime::mount_table;
 use super::invitation::Pasted;
 use super::redeem::Record;
 use super::system::{self, systemctl};
+use crate::client::{FSTAB, TOKENS, resolved};
 use crate::doctor;
 
-const FSTAB: &str = "/etc/fstab";
-const TOKENS: &str = "/etc/quorumfs/mounts";
 const HELPER: &str = "/sbin/mount.quorumfs";
 /// The manual's page on mounting explains these options.
 const OPTIONS: &str = "_netdev,nofail,x-systemd.after=quorumfs-node.service,mount-timeout=none";
@@ -169,14 +168,6 @@ fn check_usable(path: &Path) -> anyhow::Result<()> {
         )
     };
     Ok(listed.recv_timeout(CLUSTER_TIMEOUT).map_err(silent)??)
-}
-
-/// Resolves the symbolic links in an absolute path whose end may not exist.
-fn resolved(path: &Path) -> anyhow::Result<PathBuf> {
-    match (path.canonicalize(), path.parent().zip(path.file_name())) {
-        (Err(_), Some((parent, name))) => Ok(resolved(parent)?.join(name)),
-        (found, _) => found.with_context(|| format!("cannot resolve {}", path.display())),
-    }
 }
 
 /// Returns a path that differs for each mount point, and needs no escaping in fstab or in a unit.

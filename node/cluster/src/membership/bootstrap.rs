@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_proto::{ClusterId, Member};
+use quorumfs_runtime::tls::REVOKED;
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use sha2::Digest as _;
@@ -160,7 +161,10 @@ async fn poll_members(
     let twin = relocations.settle(found).await;
     // Only the leader can confirm a removal, and it may have joined after this node left.
     let leaders = Vec::from_iter(heard().filter_map(|answer| answer.leader.clone()));
-    let is_confirmed = heard().any(|answer| answer.confirms_removal);
+    let is_confirmed = heard().any(|answer| answer.confirms_removal)
+        || answers
+            .iter()
+            .any(|answer| answer.as_ref().is_err_and(|reason| reason.contains(REVOKED)));
     let removed = (is_confirmed || (relocations.is_removed() && !relocations.is_settled())).then(|| {
             format!("this node was removed from its cluster {cluster}: stop it; its data directory is no longer needed")
         });

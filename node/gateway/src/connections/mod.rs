@@ -20,7 +20,7 @@ pub use isolated::serve_isolated;
 pub use progress::{ClientProgress, ClientTimeouts, monitored_body};
 pub use request_body::BodyTimeout;
 pub(crate) use request_body::lingering;
-pub use tls::{IdentifyClient, Tls};
+pub use tls::Tls;
 
 use std::convert::Infallible;
 use std::io::Write as _;

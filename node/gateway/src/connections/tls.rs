@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use axum::http::Extensions;
 use quorumfs_runtime::tls::{Certificates, Port};
-use rustls::pki_types::CertificateDer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -21,23 +20,16 @@ const NOT_HTTP: &[u8] =
     content-length: 89\r\n\r\n\
     {\"code\":\"https_required\",\"message\":\"this port speaks HTTPS\",\"hint\":\"begin with https://\"}";
 
-/// Maps a client certificate to the extensions that are attached to each of that client's requests.
-pub type IdentifyClient = fn(&CertificateDer<'_>) -> Extensions;
-
 /// Accepts TLS connections.
 #[derive(Clone)]
 pub struct Tls {
     certificates: Arc<Certificates>,
-    identify: IdentifyClient,
 }
 
 impl Tls {
-    /// Creates an acceptor that passes each client certificate to `identify`.
-    pub fn new(certificates: Arc<Certificates>, identify: IdentifyClient) -> Tls {
-        Tls {
-            certificates,
-            identify,
-        }
+    /// Creates an acceptor. The requests of a client with a certificate have an `Arc<ClientCertificate>` as an extension.
+    pub fn new(certificates: Arc<Certificates>) -> Tls {
+        Tls { certificates }
     }
 
     /// Performs the handshake, and returns the stream and the extensions for the client's requests.
@@ -59,9 +51,10 @@ impl Tls {
         }
         let stream = Metered::new(stream, activity);
         let stream = self.certificates.acceptor(Port::Http).accept(stream).await?;
-        let certificates = stream.get_ref().1.peer_certificates();
-        let shown = certificates.and_then(|shown| shown.first());
-        let identity = shown.map(self.identify).unwrap_or_default();
+        let mut identity = Extensions::new();
+        if let Some(shown) = self.certificates.of_client(stream.get_ref().1) {
+            identity.insert(Arc::new(shown));
+        }
         Ok(Some((stream, identity)))
     }
 }

@@ -10,6 +10,8 @@ use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use super::overlay::{KeyRange, Layers};
 use crate::fault::StorageFault;
+use crate::identities::Identities;
+use crate::identities::tables::IdentitiesRow;
 use crate::limits::check_feature_level;
 use crate::omissions::index::OmissionIndex;
 use crate::omissions::tables::Omissions;
@@ -44,6 +46,7 @@ pub(crate) struct Summary {
     pub(crate) feature_level: u32,
     pub(crate) replicas: Replicas,
     pub(crate) layout: Option<Arc<LayoutTable>>,
+    pub(crate) identities: Arc<Identities>,
     pub(crate) next_inode: u64,
     pub(crate) inode_count: u64,
     /// Sessions that have not ended, with their chunks' low-water marks.
@@ -95,6 +98,7 @@ impl Summary {
             feature_level: meta.feature_level,
             replicas: meta.replicas,
             layout: layers.get::<LayoutRow>(&())?.map(Arc::new),
+            identities: Arc::new(layers.get::<IdentitiesRow>(&())?.unwrap_or_default()),
             next_inode: meta.next_inode,
             inode_count: meta.inode_count,
             living,

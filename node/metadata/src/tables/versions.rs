@@ -61,6 +61,7 @@ macro_rules! single_layout {
 }
 
 single_layout! {
+    crate::identities::Identities,
     crate::snapshots::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),

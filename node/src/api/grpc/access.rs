@@ -19,9 +19,10 @@ use std::sync::Arc;
 use crate::node::{Components, NodeHandle};
 use futures::{Stream, StreamExt as _, stream};
 use quorumfs_metadata::{MountToken, TokenId, View};
-use quorumfs_node_leader::connection_info::{Role, connection_of, role_of_client};
+use quorumfs_node_leader::connection_info::{Role, connection_of, is_revoked, role_of_client};
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
+use quorumfs_runtime::tls::REVOKED;
 use quorumfs_wire::calls::ReplyStream;
 use quorumfs_wire::{MountGrant, Owner, mount_token};
 use ring::hmac;
@@ -55,14 +56,15 @@ pub(super) fn admit<T>(
 ) -> impl Future<Output = Result<Arc<Caller>, Status>> + use<T> {
     let header = request.metadata().get(mount_token::HEADER).cloned();
     let role = role_of_client(request.extensions());
+    let refusal = if is_revoked(request.extensions()) {
+        REVOKED
+    } else {
+        "this node requires a client certificate (tls-cert and tls-key) or a mount token (token-file)"
+    };
     let connection = connection_of(request.extensions());
     async move {
         let Some(header) = header else {
-            let role = role.ok_or_else(|| {
-                Status::unauthenticated(
-                    "this node requires a client certificate (tls-cert and tls-key) or a mount token (token-file)",
-                )
-            })?;
+            let role = role.ok_or_else(|| Status::unauthenticated(refusal))?;
             return Ok(Arc::new(Caller {
                 node,
                 role,
@@ -100,7 +102,12 @@ pub(super) fn filesystem_id(view: &View) -> Option<String> {
 impl Confinement {
     async fn of(parts: &Components, text: &TokenText) -> Result<Confinement, Status> {
         let id = text.id;
-        let is_known = parts.context.view().mount_token(id).is_some();
+        // Redeeming an invitation changes the secret of its token.
+        let is_known = parts
+            .context
+            .view()
+            .mount_token(id)
+            .is_some_and(|token| text.has_digest(&token.secret));
         if !is_known && parts.read_path.barrier().await.is_err() {
             return Err(Status::unavailable(
                 "this node does not know the mount token: either the token was revoked, or the node is behind",

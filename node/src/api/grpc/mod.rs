@@ -4,6 +4,7 @@ mod access;
 mod calls;
 mod chunks;
 mod cluster_view;
+pub mod enrollment;
 pub mod filesystem;
 pub mod peer;
 mod tickets;

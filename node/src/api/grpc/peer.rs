@@ -761,6 +761,11 @@ async fn administer(
             node.metrics().mounts.closed(SessionId(session));
             result
         }
+        Some(Action::ChangeIdentities(next)) => {
+            let next =
+                codec::decode(&next).map_err(|error| invalid(format!("not the identities: {error}")))?;
+            mounts::commit(leader, quorumfs_metadata::LogBody::ChangeIdentities(next)).await?
+        }
         Some(Action::NodeStops(_)) => {
             mounts::prepare_for_stop(leader).await;
             Ok(())

@@ -285,6 +285,11 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
+    /// Whether its key is revoked.
+    pub fn is_revoked(&self) -> bool {
+        self.server.is_revoked(&self.certificate)
+    }
+
     /// Whether its CA is still trusted, and its key is not revoked. This is cheap while the answer stays yes.
     pub fn is_accepted(&self) -> bool {
         let generation = self.server.generation.load(SeqCst);
@@ -294,7 +299,7 @@ impl ClientCertificate {
                 &self.intermediates,
                 self.presented,
             );
-            if verified.is_err() || self.server.is_revoked(&self.certificate) {
+            if verified.is_err() || self.is_revoked() {
                 return false;
             }
             self.accepted_in.store(generation, SeqCst);

@@ -111,7 +111,7 @@ pub(super) async fn key_and_view(parts: &Components) -> Result<(ClusterKey, View
     let mut retry = None;
     loop {
         let view = confirmed_view(parts).await?;
-        if let Some(key) = view.cluster_key()
+        if let Some(key) = view.signing_key()
             && view.feature_level() >= level::OBJECTS
         {
             return Ok((key, view));
@@ -130,7 +130,7 @@ pub(super) fn require_support(view: &View, feature: &str) -> Result<(), ApiError
     Ok(())
 }
 
-fn unsupported(feature: &str) -> ApiError {
+pub(super) fn unsupported(feature: &str) -> ApiError {
     let message = format!("not all nodes are known to support {feature} yet");
     ApiError::new(StatusCode::NOT_IMPLEMENTED, "not_supported", message)
         .hint("upgrade and start all nodes; `quorumfs status` shows their versions")

@@ -3,10 +3,12 @@
 //! Each submodule has the handlers for one topic. They decode requests, call the node's components and encode the results.
 //! Errors have the same format as in the file API.
 
+mod authority;
 mod disks;
 mod healing;
 mod health;
 mod internal;
+mod invitations;
 mod layout;
 mod leader;
 mod membership;
@@ -66,6 +68,12 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
 fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
     let usage = routes!(usage::usage).layer(Extension(usage::SharedCache::default()));
     OpenApiRouter::new()
+        .routes(routes!(authority::show, authority::adopt))
+        .routes(routes!(authority::rotate))
+        .routes(routes!(authority::issue))
+        .routes(routes!(authority::revoke))
+        .routes(routes!(invitations::list, invitations::create))
+        .routes(routes!(invitations::revoke))
         .routes(routes!(disks::list))
         .routes(routes!(disks::add))
         .routes(routes!(disks::drain))

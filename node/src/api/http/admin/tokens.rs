@@ -49,6 +49,7 @@ fn token_view(id: TokenId, token: &Token) -> TokenView {
         owner: None,
         ready: true,
         missing: false,
+        invited: false,
     }
 }
 
@@ -58,6 +59,11 @@ pub(super) fn mount_token_view(view: &View, id: TokenId) -> Result<Option<TokenV
         return Ok(None);
     };
     let mut described = as_created(id, token, view.is_mount_token_ready(id));
+    described.invited = view
+        .identities()
+        .invitations
+        .get(&id)
+        .is_some_and(|invitation| invitation.redeemed_by.is_none());
     match view.directory_path(token.scope.root, &token.directory)? {
         Some(path) => described.directory = display(&joined(&path)),
         None => described.missing = true,
@@ -82,6 +88,7 @@ fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
         owner: token.scope.owner.map(|owner| owner.to_string()),
         ready,
         missing: false,
+        invited: false,
     }
 }
 

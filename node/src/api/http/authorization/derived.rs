@@ -66,7 +66,7 @@ impl Authorizer {
 
     fn local_key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
         let view = self.view()?;
-        let key = view.cluster_key().ok_or_else(|| {
+        let key = view.signing_key().ok_or_else(|| {
             ApiError::unavailable("this node does not have the cluster key yet")
                 .hint("try again shortly; during an upgrade, upgrade all nodes first")
         })?;

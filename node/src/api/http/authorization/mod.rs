@@ -28,6 +28,7 @@ use headers::{Cookie, HeaderMapExt as _};
 use parking_lot::Mutex;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_proto::{Name, Timestamp};
+use quorumfs_runtime::tls::{ClientCertificate, REVOKED};
 use tracing::{error, warn};
 
 use self::freshness::Freshness;
@@ -42,7 +43,7 @@ use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::snapshots::{MountCertificate, Unprivileged};
-use quorumfs_node_leader::connection_info::Role;
+use quorumfs_node_leader::connection_info::{Role, role_of};
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";
@@ -229,7 +230,10 @@ async fn check(
     }
     // Parse paths and queries only after the client has authenticated.
     let required = |request: &Request| requirement_of(request.method(), request.uri(), request.headers());
-    if let Some(role) = request.extensions().get::<Role>().copied()
+    let certificate = request.extensions().get::<Arc<ClientCertificate>>().cloned();
+    if let Some(shown) = &certificate
+        && shown.is_accepted()
+        && let role = role_of(&shown.certificate)
         && permission_of(role).covers(&required(&request)?)
     {
         if role == Role::Mount {
@@ -239,6 +243,9 @@ async fn check(
         return Ok(next.run(request).await);
     }
     let Some(token) = request_token(request.headers())? else {
+        if certificate.is_some_and(|shown| shown.is_revoked()) {
+            return Err(ApiError::forbidden("certificate_revoked", REVOKED));
+        }
         // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt: the dashboard has its own.
         let way = if request.uri().path().starts_with("/dav") {
             r#"Basic realm="QuorumFS: any name, and a token as the password""#

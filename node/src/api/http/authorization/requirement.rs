@@ -80,7 +80,7 @@ pub(super) fn requirement_of(
             TokenScope::Read,
             listed_directory(uri.query().unwrap_or_default())?,
         ),
-        "tokens" => Requirement::Cluster(TokenScope::Admin),
+        "tokens" | "invitations" => Requirement::Cluster(TokenScope::Admin),
         _ => Requirement::Cluster(scope(TokenScope::Admin)),
     })
 }

@@ -1,0 +1,240 @@
+//! `quorumfs tls rotate`: guides the replacement of the CA.
+//!
+//! The command keeps no state, so it can be interrupted and repeated on any node. Its one decision is the switch: until then no client
+//! loses access, and afterwards the nodes finish by themselves.
+
+use std::io::IsTerminal as _;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use jiff::{Timestamp, ZonedDateTime};
+use quorumfs_api::access::{MountView, TokenView};
+use quorumfs_api::identities::{AuthorityView, RotationAction, RotationRequest, RotationView};
+use quorumfs_api::membership::MembershipView;
+use quorumfs_runtime::Retry;
+use quorumfs_runtime::tls::certificates_in;
+
+use crate::arguments::{Arguments, RotateArgs};
+use crate::local_time;
+use crate::node::{Node, decode};
+use crate::output::{complain, confirm, printable, say};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The time without progress after which the command explains it, and after which it gives up.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// An idle mount calls every five seconds. It gets the CA with one call, and confirms it with the next.
+const MOUNTS_TIMEOUT: Duration = Duration::from_secs(20);
+const RESUME: &str = "repeat the command to continue";
+
+pub fn run(arguments: &Arguments, wanted: &RotateArgs) -> anyhow::Result<()> {
+    let node = Node::of(arguments)?;
+    if wanted.cancel {
+        step(&node, RotationAction::Cancel, None)?;
+        wait(arguments, Option::is_none)?;
+        complain!("no rotation is in progress now");
+        return Ok(());
+    }
+    let stolen_unix_s = wanted.stolen_at.as_deref().map(parse_theft).transpose()?;
+    let before: AuthorityView = node.get("/authority")?;
+    if before.rotation.is_none() && before.fingerprint.is_none() {
+        ask(
+            wanted,
+            "The nodes will create a CA of their own, all hold its key, and trust no other",
+        )?;
+    }
+    let rotation = step(&node, RotationAction::Begin, stolen_unix_s)?
+        .rotation
+        .context("the rotation has not begun")?;
+    let mut missed = Vec::new();
+    if rotation.stage == "trust" {
+        missed = prepare(arguments, &rotation)?;
+        ask(wanted, "Both CAs are trusted now. The switch cannot be undone")?;
+        step(&Node::of(arguments)?, RotationAction::Switch, None)?;
+    }
+    complain!("step 3 of 3: the nodes replace their keys and drop the old CA");
+    let after = wait(arguments, Option::is_none)?;
+    ensure!(
+        after.fingerprint.as_ref() == Some(&rotation.fingerprint),
+        "the rotation was cancelled"
+    );
+    let suspects = rotation
+        .stolen_at
+        .as_deref()
+        .map(|since| suspects(&Node::of(arguments)?, since))
+        .transpose()?;
+    if arguments.json {
+        say!(
+            "{}",
+            serde_json::json!({"fingerprint": rotation.fingerprint, "missed": missed, "to_check": suspects})
+        );
+        return Ok(());
+    }
+    say!("The CA is replaced. Browsers, scripts and S3 clients need the new ca.pem of any node.");
+    match suspects {
+        Some(suspects) => say!(
+            "Check these. If one is not yours, remove it and repeat the command.\n  {}",
+            suspects.join("\n  ")
+        ),
+        None => say!("Tokens, S3 keys and share links are unchanged."),
+    }
+    Ok(())
+}
+
+fn parse_theft(text: &str) -> anyhow::Result<u32> {
+    let now = ZonedDateTime::now();
+    let time = local_time::parse(text, &now).filter(|time| *time <= now);
+    time.and_then(|time| time.timestamp().as_second().try_into().ok())
+        .with_context(|| {
+            format!(
+                "--stolen-at: {text:?} is not a time in the past, such as `yesterday 18:00` or `2026-12-24`"
+            )
+        })
+}
+
+fn step(node: &Node, action: RotationAction, stolen_unix_s: Option<u32>) -> anyhow::Result<AuthorityView> {
+    decode(&node.post(
+        "/authority/rotation",
+        &RotationRequest {
+            action,
+            stolen_unix_s,
+        },
+    )?)
+}
+
+fn ask(wanted: &RotateArgs, warning: &str) -> anyhow::Result<()> {
+    if !wanted.yes {
+        ensure!(std::io::stdin().is_terminal(), "{warning}; confirm with --yes");
+        ensure!(
+            confirm(&format!("{warning}."))?,
+            "the old CA stays in use; {RESUME}, or pass --cancel"
+        );
+    }
+    Ok(())
+}
+
+/// Waits for as long as the nodes make progress.
+fn wait(
+    arguments: &Arguments,
+    is_done: impl Fn(&Option<RotationView>) -> bool,
+) -> anyhow::Result<AuthorityView> {
+    let (mut last, mut since, mut has_explained) = (String::new(), Instant::now(), false);
+    loop {
+        // A new client rereads the TLS files, which change during the rotation.
+        let reason = match Node::of(arguments).and_then(|node| node.get::<AuthorityView>("/authority")) {
+            Ok(state) if is_done(&state.rotation) => return Ok(state),
+            Ok(state) => state
+                .rotation
+                .map(|rotation| rotation.waiting_for.join("\n  "))
+                .unwrap_or_default(),
+            Err(error) => format!("{error:#}"),
+        };
+        if reason != last {
+            (last, since, has_explained) = (reason, Instant::now(), false);
+        } else if since.elapsed() > SILENCE_TIMEOUT {
+            bail!("the rotation is not finished; remove the cause, and {RESUME}:\n  {reason}");
+        } else if since.elapsed() > EXPLAIN_AFTER && !std::mem::replace(&mut has_explained, true) {
+            complain!("waiting for:\n  {reason}");
+        }
+        Retry::every(POLL_INTERVAL).again_blocking();
+    }
+}
+
+/// Waits until nodes and mounts have the new CA, and says what the switch will end. Returns the clients that have missed it.
+fn prepare(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<Vec<String>> {
+    complain!("step 1 of 3: the nodes save the new CA");
+    let state = wait(arguments, |now| {
+        now.as_ref().is_none_or(|now| now.waiting_for.is_empty())
+    })?;
+    let node = Node::of(arguments)?;
+    if let Some(file) = &node.ca_file {
+        let known = certificates_in(&std::fs::read_to_string(file)?);
+        ensure!(
+            certificates_in(&state.certificates)
+                .last()
+                .is_some_and(|newest| known.contains(newest)),
+            "{} lacks the new CA; copy the ca.pem of a node over it, or change to a node, and {RESUME}",
+            file.display()
+        );
+    }
+
+    complain!("step 2 of 3: the connected mounts save the new CA");
+    let (next, retry) = (
+        &rotation.fingerprint,
+        Retry::every(POLL_INTERVAL).within(MOUNTS_TIMEOUT),
+    );
+    let mut mounts: Vec<MountView> = node.get("/mounts")?;
+    while mounts.iter().any(|mount| !mount.authorities.contains(next)) && retry.again_blocking() {
+        mounts = node.get("/mounts")?;
+    }
+    let mut missed = Vec::from_iter(mounts.iter().filter_map(|mount| {
+        let remedy = match (&mount.token, mount.authorities.contains(next)) {
+            _ if mount.authorities.is_empty() => "it is unreachable or needs an upgrade",
+            (None, false) => "copy the ca.pem of a node to it, and renew its certificate with `quorumfs tls mount NAME --renew`",
+            (Some(_), false) => "it is unreachable, cannot rewrite its token file, or has a tls-ca that needs the ca.pem of a node",
+            (None, true) if mount.certificate_authority.as_ref() != Some(next) => "renew its certificate with `quorumfs tls mount NAME --renew`",
+            (_, true) => return None,
+        };
+        Some(format!("the mount {}: {remedy}", printable(&mount.location)))
+    }));
+    let tokens: Vec<TokenView> = node.get("/tokens")?;
+    let is_connected = |token: &TokenView| {
+        mounts
+            .iter()
+            .flat_map(|mount| &mount.token)
+            .any(|used| used.id == token.id)
+    };
+    let absent = tokens
+        .iter()
+        .filter(|token| token.mount && !token.invited && !is_connected(token));
+    missed.extend(absent.map(|token| {
+        format!(
+            "{}: not mounted; mount it now, or invite it again later",
+            describe(token)
+        )
+    }));
+    if !missed.is_empty() {
+        complain!(
+            "these clients have not confirmed the new CA, and lose access without it:\n  {}",
+            missed.join("\n  ")
+        );
+    }
+    complain!(
+        "the switch ends all open invitations and all certificates of the old CA; HTTP and S3 clients need the new ca.pem"
+    );
+    let keys = Vec::from_iter(tokens.iter().filter(|token| !token.mount).map(describe));
+    if rotation.stolen_at.is_some() && !keys.is_empty() {
+        complain!(
+            "it also ends the S3 keys and share links of these; `quorumfs token s3 ID` then prints new keys:\n  {}",
+            keys.join("\n  ")
+        );
+    }
+    Ok(missed)
+}
+
+fn describe(token: &TokenView) -> String {
+    format!("the token {:?} ({})", token.name, token.id)
+}
+
+/// Lists what a thief may have added: the tokens created `since` the theft, and the members.
+fn suspects(node: &Node, since: &str) -> anyhow::Result<Vec<String>> {
+    let since: Timestamp = since.parse()?;
+    let mut tokens: Vec<TokenView> = node.get("/tokens")?;
+    tokens.retain(|token| {
+        !token
+            .created
+            .parse()
+            .is_ok_and(|created: Timestamp| created < since)
+    });
+    let tokens = tokens.iter().map(|token| {
+        format!(
+            "{}, created {}",
+            describe(token),
+            local_time::shown(&token.created)
+        )
+    });
+    let members = node.get::<MembershipView>("/membership")?.members.into_iter();
+    Ok(tokens
+        .chain(members.map(|member| format!("node {} at {}", member.slot, member.grpc_address)))
+        .collect())
+}

@@ -1,0 +1,122 @@
+//! Rewrites this node's TLS files. All functions block.
+//!
+//! Invariant: each file is replaced atomically, and the three fit together after every step, so the node can start after a crash.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use quorumfs_metadata::identities::{Authority, Stage};
+use quorumfs_runtime::atomic_file;
+use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject, new_key};
+use quorumfs_runtime::tls::{Certificates, IdentityFiles, certificates_in};
+
+/// Does this node's part in a `stage` of the rotation to `next`.
+pub(super) fn follow(tls: &Certificates, stage: Stage, next: &Authority) -> anyhow::Result<()> {
+    edit(tls, |bundle, own| {
+        let text = read(bundle)?;
+        if stage == Stage::Withdraw {
+            return if text.contains(&next.certificate) {
+                write(bundle, &text.replace(&next.certificate, ""))
+            } else {
+                Ok(())
+            };
+        }
+        ensure!(
+            bundle != own.certificate && bundle != own.key,
+            "tls-ca needs a file of its own"
+        );
+        // A node that joins or returns late does the earlier stages too.
+        if !certificates_in(&next.certificate)
+            .iter()
+            .all(|next| certificates_in(&text).contains(next))
+        {
+            write(bundle, &format!("{}\n{}", text.trim_end(), next.certificate))?;
+        }
+        tls.reload()?;
+        if stage == Stage::Trust {
+            // Files that cannot be replaced must show now, while the rotation can be cancelled.
+            return [&own.key, &own.certificate]
+                .into_iter()
+                .try_for_each(|file| write(file, &read(file)?));
+        }
+        if tls.issuer() != Some(next.fingerprint) {
+            replace_key(own, next)?;
+        }
+        if stage == Stage::Retire {
+            write(bundle, &next.certificate)?;
+        }
+        Ok(())
+    })
+}
+
+/// The old key may have been in a long invitation, or beside the old CA's key.
+fn replace_key(own: &IdentityFiles, ca: &Authority) -> anyhow::Result<()> {
+    let (key, public_key) = new_key()?;
+    let subject = Subject {
+        public_key,
+        role: "node".into(),
+        ..Subject::of(&read(&own.certificate)?)?
+    };
+    let certificate = subject.certify(CERTIFICATE_DAYS, &ca.certificate, &ca.key)?;
+    if own.certificate == own.key {
+        return write(&own.key, &(certificate + &key));
+    }
+    write(&own.key, &format!("{}\n{key}", read(&own.key)?.trim_end()))?;
+    write(&own.certificate, &certificate)?;
+    write(&own.key, &key)
+}
+
+/// Extends the certificate, and keeps its key.
+pub(super) fn renew(tls: &Certificates, ca: &Authority) -> anyhow::Result<()> {
+    edit(tls, |bundle, own| {
+        ensure!(
+            own.certificate != own.key && own.certificate != bundle,
+            "tls-cert needs a file of its own"
+        );
+        tls.reload()?;
+        ensure!(
+            tls.issuer() == Some(ca.fingerprint),
+            "the certificate has just been replaced"
+        );
+        let subject = Subject {
+            role: "node".into(),
+            ..Subject::of(&read(&own.certificate)?)?
+        };
+        write(
+            &own.certificate,
+            &subject.certify(CERTIFICATE_DAYS, &ca.certificate, &ca.key)?,
+        )
+    })
+}
+
+/// Calls `change` with the CA's file and the node's own, and then loads them.
+fn edit(
+    tls: &Certificates,
+    change: impl FnOnce(&Path, &IdentityFiles) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let files = tls.files().context("the node has no TLS files")?;
+    // Nodes on one machine may share their files.
+    let directory = File::open(files.authority.parent().context("tls-ca is not a file")?)?;
+    directory.lock()?;
+    change(
+        &files.authority,
+        files.identity.as_ref().context("the node has no certificate")?,
+    )?;
+    tls.reload()
+}
+
+fn read(file: &Path) -> anyhow::Result<String> {
+    std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
+}
+
+fn write(file: &Path, text: &str) -> anyhow::Result<()> {
+    let replace = || {
+        let (file, old) = (file.canonicalize()?, file.metadata()?);
+        // The group matters only if it may read more than others.
+        let group = (old.mode() & 0o044 == 0o040).then(|| old.gid());
+        atomic_file::install(&file, text.as_bytes(), old.mode(), group)
+    };
+    replace().with_context(|| format!("cannot replace {} (the node must be able to write to its directory, as to /etc/quorumfs/node-tls)", file.display()))
+}

@@ -1,0 +1,382 @@
+//! The rules by which the identities change. They are idempotent, and do no I/O.
+//!
+//! Invariants:
+//! - A key that a member uses is never revoked, so nodes may share a certificate, and keep it when they lose a disk.
+//! - A rotation enters a stage only after every member has completed the previous one, so any two members accept each other.
+//! - An invitation is bound to the first key that redeems it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorumfs_metadata::identities::{Authority, Identities, InvitationRecord, Rotation, Stage};
+use quorumfs_metadata::{ClusterKey, TokenId};
+use quorumfs_proto::{Member, NodeId, Sha256, Timestamp};
+use quorumfs_runtime::tls::{Fingerprint, OwnCertificate};
+
+/// These limits keep the identities, which each change sends whole, below about 200 KiB.
+const INVITATIONS_MAX: usize = 256;
+const REVOKED_MAX: usize = 1024;
+const SLOT_MAX: u16 = 255;
+/// An invitation is kept for this long after its expiry, to explain a refusal and to let an interrupted join resume.
+const KEPT_AFTER_EXPIRY: Duration = Duration::from_hours(7 * 24);
+
+/// Why the identities were not changed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum IdentityError {
+    /// The API's error code, and the reason with its remedy.
+    #[error("{1}")]
+    Refused(&'static str, String),
+    #[error("not all nodes support invitations yet")]
+    Unsupported,
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+fn refuse<T>(code: &'static str, reason: impl Into<String>) -> Result<T, IdentityError> {
+    Err(IdentityError::Refused(code, reason.into()))
+}
+
+/// Returns the CA that certifies new nodes. An administrator may have replaced the stored one by editing the nodes' files.
+pub(crate) fn issuer(
+    identities: &Identities,
+    own: Option<OwnCertificate>,
+) -> Result<&Authority, IdentityError> {
+    let has_switched = identities
+        .rotation
+        .as_ref()
+        .is_some_and(|rotation| rotation.stage == Stage::Issue);
+    match &identities.authority {
+        Some(ca) if has_switched || own.is_some_and(|own| own.issuer == Some(ca.fingerprint)) => Ok(ca),
+        _ => refuse(
+            "no_authority",
+            "the cluster does not hold the key of its CA; run `quorumfs tls adopt` where that key is, or \
+            replace the CA with `quorumfs tls rotate`",
+        ),
+    }
+}
+
+/// Voids the invitations, whose use or revocation the recovery may have lost. Former members may rejoin with their keys, so only those
+/// are remembered that an administrator can still give up. A rotation repeats its stage.
+pub(super) fn after_recovery(identities: &mut Identities, awaited: &BTreeSet<u16>) {
+    identities.nodes.retain(|node, _| awaited.contains(&node.slot));
+    void_invitations(identities);
+    identities
+        .rotation
+        .iter_mut()
+        .for_each(|rotation| rotation.reports.clear());
+}
+
+fn void_invitations(identities: &mut Identities) {
+    for invitation in identities
+        .invitations
+        .values_mut()
+        .filter(|invitation| invitation.redeemed_by.is_none())
+    {
+        invitation.expires = invitation.created;
+    }
+}
+
+/// Whether the invitation can be redeemed with any key.
+pub(crate) fn is_open(invitation: &InvitationRecord, now: Timestamp) -> bool {
+    invitation.redeemed_by.is_none() && now.max(invitation.created) < invitation.expires
+}
+
+/// Whether the invitation need not be kept.
+pub(super) fn is_obsolete(invitation: &InvitationRecord, now: Timestamp) -> bool {
+    invitation.expires.plus(KEPT_AFTER_EXPIRY) < now
+}
+
+/// Drops obsolete invitations. An unused one of a mount is only voided, and disappears with its token.
+pub(super) fn drop_obsolete(identities: &mut Identities, now: Timestamp) {
+    identities.invitations.retain(|_, invitation| {
+        if !is_obsolete(invitation, now) {
+            return true;
+        }
+        invitation.expires = invitation.created;
+        invitation.node.is_none() && invitation.redeemed_by.is_none()
+    });
+}
+
+/// Adds an invitation. A node gets the lowest slot that is neither `taken` nor promised to another machine.
+pub(crate) fn invite(
+    identities: &mut Identities,
+    id: TokenId,
+    mut record: InvitationRecord,
+    mut taken: BTreeSet<u16>,
+) -> Result<(), IdentityError> {
+    if identities.invitations.contains_key(&id) {
+        return Ok(());
+    }
+    if let Some(seat) = &mut record.node {
+        taken.extend(identities.nodes.keys().map(|node| node.slot));
+        identities.invitations.retain(|_, other| match &other.node {
+            Some(same) if same.address == seat.address => other.redeemed_by.is_some(),
+            promised => {
+                taken.extend(promised.as_ref().map(|promised| promised.slot));
+                true
+            }
+        });
+        let Some(slot) = (1..=SLOT_MAX).find(|slot| !taken.contains(slot)) else {
+            return refuse(
+                "too_many_invitations",
+                "no slot is free; revoke unused invitations",
+            );
+        };
+        seat.slot = slot;
+    }
+    if identities.invitations.len() >= INVITATIONS_MAX {
+        let used = identities
+            .invitations
+            .iter()
+            .filter(|(_, other)| other.redeemed_by.is_some() && other.node.is_none());
+        let Some((&oldest, _)) = used.min_by_key(|(_, other)| other.created) else {
+            return refuse(
+                "too_many_invitations",
+                format!("the cluster has {INVITATIONS_MAX} invitations; revoke one first"),
+            );
+        };
+        identities.invitations.remove(&oldest);
+    }
+    identities.invitations.insert(id, record);
+    Ok(())
+}
+
+/// Binds the invitation with this `secret` to `key`, and returns it.
+pub(crate) fn redeem(
+    identities: &mut Identities,
+    secret: Sha256,
+    (key, is_node): (Fingerprint, bool),
+    now: Timestamp,
+) -> Result<(TokenId, InvitationRecord), IdentityError> {
+    let found = identities
+        .invitations
+        .iter_mut()
+        .find(|(_, invitation)| invitation.secret == secret);
+    let reason = match found {
+        None => "was revoked, was replaced by a newer one, or expired long ago",
+        Some((_, found)) if found.node.is_some() != is_node => "is for another kind of machine",
+        Some((_, found)) if found.redeemed_by.is_some_and(|first| first != key) => {
+            "was already used, and works only once"
+        }
+        Some(_) if identities.revoked.contains_key(&key) => "belongs to a node whose key was revoked",
+        Some((id, found)) if found.redeemed_by.is_some() || is_open(found, now) => {
+            found.redeemed_by = Some(key);
+            return Ok((*id, found.clone()));
+        }
+        Some((_, found)) if found.expires == found.created => {
+            "has expired, because the cluster was recovered or its CA was replaced"
+        }
+        Some(_) => "has expired",
+    };
+    refuse(
+        "invitation_refused",
+        format!("the invitation {reason}; get a new one with `quorumfs invite`"),
+    )
+}
+
+/// Revokes `key` at an administrator's request.
+pub(crate) fn revoke(
+    identities: &mut Identities,
+    members: &[Member],
+    key: Fingerprint,
+    holder: &str,
+) -> Result<(), IdentityError> {
+    note_members(identities, members);
+    if let Some(NodeId { slot, .. }) = user_of(identities, key) {
+        return refuse(
+            "key_in_use",
+            format!("node {slot} uses this key; `quorumfs members remove {slot}` revokes it"),
+        );
+    }
+    if identities.revoked.len() >= REVOKED_MAX && !identities.revoked.contains_key(&key) {
+        return refuse(
+            "too_many_keys",
+            format!("{REVOKED_MAX} keys are revoked; replace the CA with `quorumfs tls rotate`"),
+        );
+    }
+    identities
+        .revoked
+        .entry(key)
+        .or_insert_with(|| holder.chars().take(64).collect());
+    Ok(())
+}
+
+fn user_of(identities: &Identities, key: Fingerprint) -> Option<NodeId> {
+    let mut nodes = identities.nodes.iter();
+    let (node, _) = nodes.find(|(_, known)| {
+        known
+            .current
+            .map_or_else(|| known.keys.contains(&key), |current| current == key)
+    })?;
+    Some(*node)
+}
+
+/// Records the key that `node` uses.
+pub(super) fn note_key(identities: &mut Identities, node: NodeId, key: Fingerprint) {
+    let known = identities.nodes.entry(node).or_default();
+    known.keys.insert(key);
+    known.current = Some(key);
+}
+
+/// Takes the keys of new members from their invitations, because a node may be removed before it has caught up and reported.
+pub(super) fn note_members(identities: &mut Identities, members: &[Member]) {
+    for invitation in identities.invitations.values() {
+        if let (Some(seat), Some(key)) = (&invitation.node, invitation.redeemed_by) {
+            for member in members
+                .iter()
+                .filter(|member| member.id.slot == seat.slot && member.addresses.grpc == seat.address)
+            {
+                identities.nodes.entry(member.id).or_default().keys.insert(key);
+            }
+        }
+    }
+}
+
+/// Returns the former members whose keys are due for revocation. A successor in the same slot may turn out to have the same key.
+pub(super) fn departed(
+    identities: &Identities,
+    members: &BTreeSet<NodeId>,
+    awaited: &BTreeSet<u16>,
+) -> BTreeSet<NodeId> {
+    let is_unknown = |node: &&NodeId| {
+        identities
+            .nodes
+            .get(node)
+            .is_none_or(|known| known.current.is_none())
+    };
+    let undecided = awaited | &members.iter().filter(is_unknown).map(|node| node.slot).collect();
+    identities
+        .nodes
+        .keys()
+        .filter(|node| !members.contains(node) && !undecided.contains(&node.slot))
+        .copied()
+        .collect()
+}
+
+/// Revokes the keys of a former member.
+pub(super) fn retire(identities: &mut Identities, node: NodeId) {
+    for key in identities.nodes.remove(&node).unwrap_or_default().keys {
+        if user_of(identities, key).is_none() {
+            identities
+                .revoked
+                .entry(key)
+                .or_insert_with(|| format!("node {}", node.slot));
+        }
+    }
+}
+
+/// Begins a rotation, unless one is in progress.
+pub(crate) fn begin_rotation(
+    identities: &mut Identities,
+    next: &Authority,
+    stolen_at: Option<Timestamp>,
+) -> Result<(), IdentityError> {
+    let rotation = identities.rotation.get_or_insert_with(|| Rotation {
+        next: next.clone(),
+        stage: Stage::Trust,
+        reports: BTreeMap::new(),
+        stolen_at,
+    });
+    if rotation.stage == Stage::Withdraw {
+        return refuse(
+            "rotation_refused",
+            "a rotation is being cancelled; `quorumfs tls rotate --cancel` waits for that",
+        );
+    }
+    if stolen_at.is_some() && rotation.stolen_at.is_none() {
+        return refuse(
+            "rotation_refused",
+            "the stolen node may know the CA of the rotation in progress; finish or cancel that first",
+        );
+    }
+    Ok(())
+}
+
+/// Whether all `members` have completed the current stage.
+pub(crate) fn is_complete(rotation: &Rotation, members: &BTreeSet<NodeId>) -> bool {
+    members
+        .iter()
+        .all(|member| rotation.reports.get(member) == Some(&Ok(())))
+}
+
+fn enter(rotation: &mut Rotation, stage: Stage) {
+    rotation.stage = stage;
+    rotation.reports.clear();
+}
+
+/// Switches to the new CA. Invitations name the old one, so they end.
+pub(crate) fn switch(identities: &mut Identities, members: &BTreeSet<NodeId>) -> Result<(), IdentityError> {
+    match &mut identities.rotation {
+        Some(Rotation {
+            stage: Stage::Issue | Stage::Retire,
+            ..
+        }) => {}
+        None
+        | Some(Rotation {
+            stage: Stage::Withdraw,
+            ..
+        }) => return refuse("rotation_refused", "no rotation is in progress"),
+        Some(rotation) if is_complete(rotation, members) => {
+            enter(rotation, Stage::Issue);
+            identities.authority = Some(rotation.next.clone());
+            void_invitations(identities);
+            // Otherwise a node's old key could get a new certificate by repeating its join.
+            identities
+                .invitations
+                .retain(|_, invitation| invitation.redeemed_by.is_none());
+        }
+        Some(_) => {
+            return refuse(
+                "rotation_refused",
+                "not all nodes trust the new CA yet; repeat `quorumfs tls rotate`",
+            );
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn cancel_rotation(identities: &mut Identities) -> Result<(), IdentityError> {
+    match &mut identities.rotation {
+        None
+        | Some(Rotation {
+            stage: Stage::Withdraw,
+            ..
+        }) => {}
+        Some(
+            rotation @ Rotation {
+                stage: Stage::Trust, ..
+            },
+        ) => enter(rotation, Stage::Withdraw),
+        Some(_) => {
+            return refuse(
+                "rotation_refused",
+                "nodes already use the new CA, so the rotation can only be finished",
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Takes the steps of a rotation that need no administrator.
+pub(super) fn advance(identities: &mut Identities, members: &BTreeSet<NodeId>) {
+    let Some(rotation) = identities
+        .rotation
+        .as_mut()
+        .filter(|rotation| is_complete(rotation, members))
+    else {
+        return;
+    };
+    match rotation.stage {
+        Stage::Trust => {}
+        Stage::Issue => enter(rotation, Stage::Retire),
+        Stage::Withdraw => identities.rotation = None,
+        Stage::Retire => {
+            // Until now, a thief could have used the old CA to learn the key or to get an invitation.
+            if rotation.stolen_at.is_some() {
+                identities.signing_key = Some(ClusterKey(rand::random()));
+                void_invitations(identities);
+            }
+            identities.rotation = None;
+        }
+    }
+}
