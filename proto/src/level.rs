@@ -75,6 +75,10 @@ pub const PAUSED_LAYOUT: u32 = 22;
 /// `Operation::ReplaceContent`, `Operation::SetDefersRewrites` and the row `defers_rewrites`. A new cluster allows deferred rewrites.
 pub const REWRITES: u32 = 23;
 /// Invitations, revoked keys and the CA's key (`LogBody::ChangeIdentities`).
+/// Hard links across boundaries are tracked, and restores may create them. Reaching this level recounts the existing boundaries. Scopes
+/// outlive their tokens (`Operation::RebindScopes`, `Operation::EndScope`). During a recount, an emptied directory crosses no boundary.
+/// Adds the rows `reserving` and `dead_chunk`, `HeldChunksRequest.digests` and `OperationResult::Unfinished`. A confined session's
+/// replies about unlinked inodes may overlap.
 pub const IDENTITIES: u32 = 24;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = IDENTITIES;

@@ -276,11 +276,11 @@ pub struct RotateArgs {
     /// created since. Remove the node first.
     #[arg(long, value_name = "TIME")]
     pub stolen_at: Option<String>,
-    /// Switch without asking, even if clients lose access.
+    /// Do not ask, even if clients lose access.
     #[arg(long)]
     pub yes: bool,
     /// Keep the old CA. This is possible until the switch.
-    #[arg(long, conflicts_with_all = ["stolen_at", "yes"])]
+    #[arg(long, conflicts_with = "stolen_at")]
     pub cancel: bool,
 }
 

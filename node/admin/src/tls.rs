@@ -1,6 +1,6 @@
 //! `quorumfs tls`: creates a certificate authority (CA), and issues, renews and revokes certificates.
 //!
-//! Invariant: a CA that a rotation has replaced issues nothing more, because the cluster would reject those certificates.
+//! Invariant: on a node, a CA that a rotation has replaced signs only if the user chose it, and with a warning.
 
 mod rotation;
 
@@ -21,7 +21,7 @@ use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject, new_authority, new
 use crate::arguments::{Arguments, TlsAction, TlsArgs};
 use crate::file_errors::FileContext as _;
 use crate::node::{Node, decode, json_of, present};
-use crate::output::say;
+use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, Settings};
 
 const DEFAULT_DIRECTORY: &str = "quorumfs-tls";
@@ -115,33 +115,46 @@ enum Signer<'a> {
 }
 
 impl<'a> Signer<'a> {
-    /// Prefers the CA in `dir`, which also works while the cluster is down.
-    fn find(arguments: &Arguments, dir: &'a Path, settings: &Settings) -> anyhow::Result<Signer<'a>> {
+    /// Prefers the CA in `dir`, which also works while the cluster is down. With `may_substitute`, the cluster's replaces an outdated one.
+    fn find(
+        arguments: &Arguments,
+        dir: &'a Path,
+        may_substitute: bool,
+        settings: &Settings,
+    ) -> anyhow::Result<Signer<'a>> {
         let listed = |file: &Path| certificates_in(&read(file).unwrap_or_default());
         let (own, trusted) = (listed(&dir.join(CA_CERT)), settings.tls_ca.as_deref().map(listed));
-        let may_be_outdated =
-            dir == Path::new(CA_DIRECTORY) && trusted.as_ref().is_some_and(|trusted| *trusted != own);
-        let has_cluster = trusted.is_some() || !arguments.node.is_empty();
-        if !has_cluster || (dir.join(CA_KEY).exists() && !may_be_outdated) {
-            return Ok(Signer::Directory(dir));
+        let is_trusted = trusted
+            .as_ref()
+            .is_none_or(|trusted| own.iter().any(|own| trusted.contains(own)));
+        let cluster = || {
+            let node = Node::of(arguments)?;
+            anyhow::Ok((node.get::<AuthorityView>("/authority")?.rotation, node))
+        };
+        let (has_cluster, has_key) = (
+            trusted.is_some() || !arguments.node.is_empty(),
+            dir.join(CA_KEY).exists(),
+        );
+        if has_cluster && (!has_key || (!is_trusted && may_substitute)) {
+            let (_, node) = cluster().with_context(|| {
+                format!(
+                    "{} has no current CA, and the cluster's is not available",
+                    dir.display()
+                )
+            })?;
+            return Ok(Signer::Cluster(node));
         }
-        let node = Node::of(arguments)?;
-        let state: AuthorityView = node.get("/authority").with_context(|| {
-            format!(
-                "{} has no current CA, and the cluster's is not available",
+        if !is_trusted {
+            complain!(
+                "the node on this machine does not trust the CA in {}; to use the cluster's, move {CA_KEY} away",
                 dir.display()
-            )
-        })?;
-        let is_trusted = own
-            .first()
-            .is_some_and(|own| certificates_in(&state.certificates).contains(own));
-        Ok(
-            if is_trusted && state.fingerprint.is_none() && state.rotation.is_none() {
-                Signer::Directory(dir)
-            } else {
-                Signer::Cluster(node)
-            },
-        )
+            );
+        } else if trusted.is_some_and(|trusted| trusted.len() > 1)
+            && let Ok((Some(_), node)) = cluster()
+        {
+            return Ok(Signer::Cluster(node));
+        }
+        Ok(Signer::Directory(dir))
     }
 
     fn certify(&self, subject: Subject, days: u32) -> anyhow::Result<String> {
@@ -185,7 +198,12 @@ fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, subject: Subject)
         .ok()
         .flatten()
         .unwrap_or_default();
-    let signer = Signer::find(arguments, dir, &settings)?;
+    let signer = Signer::find(
+        arguments,
+        dir,
+        options.dir.is_none() && dir == Path::new(CA_DIRECTORY),
+        &settings,
+    )?;
     let (name, is_node) = (subject.name.clone(), subject.role == "node");
     let file = dir.join(format!("{name}.pem"));
     if options.renew {
@@ -322,9 +340,12 @@ fn renew(file: &Path, mut next: Subject, days: u32, signer: &Signer<'_>) -> anyh
 
 fn replace(file: &Path, certificate: &str) -> std::io::Result<()> {
     let old = file.metadata()?;
-    // A node reads its installed certificate through the group.
-    let group = nix::unistd::geteuid().is_root().then(|| old.gid());
-    atomic_file::install(file, certificate.as_bytes(), old.mode(), group)
+    // The node must still be able to read an installed certificate.
+    let (user, group) = nix::unistd::geteuid()
+        .is_root()
+        .then(|| (old.uid(), old.gid()))
+        .unzip();
+    atomic_file::install_for(file, certificate.as_bytes(), old.mode(), user, group)
 }
 
 fn read(file: &Path) -> anyhow::Result<String> {

@@ -145,7 +145,7 @@ async fn tidy(calls: &LeaderCalls, earlier: &BTreeSet<NodeId>) -> anyhow::Result
         for node in &departed(identities) & &confirmed {
             rules::retire(identities, node);
         }
-        rules::advance(identities, &context.member_ids());
+        rules::advance(identities, &store::participants(context));
         rules::drop_obsolete(identities, now);
     })
     .await?;

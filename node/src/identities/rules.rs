@@ -36,6 +36,13 @@ fn refuse<T>(code: &'static str, reason: impl Into<String>) -> Result<T, Identit
     Err(IdentityError::Refused(code, reason.into()))
 }
 
+/// See [`Identities::require_no_theft`].
+pub(crate) fn require_no_theft(identities: &Identities) -> Result<(), IdentityError> {
+    identities
+        .require_no_theft()
+        .or_else(|reason| refuse("rotation_refused", reason))
+}
+
 /// Returns the CA that certifies new nodes. An administrator may have replaced the stored one by editing the nodes' files.
 pub(crate) fn issuer(
     identities: &Identities,
@@ -92,6 +99,15 @@ pub(super) fn drop_obsolete(identities: &mut Identities, now: Timestamp) {
         if !is_obsolete(invitation, now) {
             return true;
         }
+        // A machine that has never joined must not keep a certificate of which no record is left.
+        if let (Some(seat), Some(key)) = (&invitation.node, invitation.redeemed_by)
+            && !identities.nodes.values().any(|known| known.keys.contains(&key))
+        {
+            identities
+                .revoked
+                .entry(key)
+                .or_insert_with(|| seat.host().to_string());
+        }
         invitation.expires = invitation.created;
         invitation.node.is_none() && invitation.redeemed_by.is_none()
     });
@@ -108,6 +124,7 @@ pub(crate) fn invite(
         return Ok(());
     }
     if let Some(seat) = &mut record.node {
+        require_no_theft(identities)?;
         taken.extend(identities.nodes.keys().map(|node| node.slot));
         identities.invitations.retain(|_, other| match &other.node {
             Some(same) if same.address == seat.address => other.redeemed_by.is_some(),

@@ -2,13 +2,14 @@
 //!
 //! Invariant: a change is decided on a state that includes all acknowledged ones, and is committed only if no other came between.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorumfs_consensus::transport::Purpose;
 use quorumfs_metadata::View;
 use quorumfs_metadata::identities::Identities;
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_proto::{codec, level};
+use quorumfs_proto::{NodeId, codec, level};
 use quorumfs_runtime::Retry;
 use quorumfs_wire::AdministerMountsRequest;
 use quorumfs_wire::administer_mounts_request::Action;
@@ -30,6 +31,16 @@ pub(crate) fn read(context: &Context, view: &View) -> Identities {
         .invitations
         .retain(|id, invitation| invitation.node.is_some() || view.mount_token(*id).is_some());
     identities
+}
+
+/// Returns the nodes that a rotation waits for. Those that have not returned since a recovery need the old CA to rejoin, and may have
+/// the only replica of some data.
+pub(crate) fn participants(context: &Context) -> BTreeSet<NodeId> {
+    let awaited = context.placement.quorum().awaited().into_iter();
+    awaited
+        .map(|slot| NodeId { slot, incarnation: 0 })
+        .chain(context.member_ids())
+        .collect()
 }
 
 /// Commits `change`, and returns the new state. `change` must be idempotent, because it is repeated if a response is lost.

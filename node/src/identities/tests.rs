@@ -51,7 +51,7 @@ fn invitation_works_for_one_key() {
     assert!(!redeems(identities, 3, 8, 1));
     assert!(redeems(identities, 3, 7, 5));
     rules::drop_obsolete(identities, at(10));
-    assert!(identities.invitations.is_empty());
+    assert!(identities.invitations.is_empty() && identities.revoked.contains_key(&[7; 32]));
 }
 
 #[test]

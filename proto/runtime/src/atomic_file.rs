@@ -5,7 +5,7 @@
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
 
 /// What a power failure may do to a replaced file.
@@ -60,7 +60,16 @@ pub fn install_for(
         .create_new(true)
         .mode(PRIVATE)
         .open(&draft)?;
-    fchown(&file, user, group)
+    // A sandbox may kill a service for calling fchown at all.
+    let is_owned = file.metadata().is_ok_and(|new| {
+        user.is_none_or(|user| user == new.uid()) && group.is_none_or(|group| group == new.gid())
+    });
+    let owned = if is_owned {
+        Ok(())
+    } else {
+        fchown(&file, user, group)
+    };
+    owned
         .and_then(|()| file.set_permissions(Permissions::from_mode(mode)))
         .and_then(|()| finish(file, contents, &draft, path, Flush::ContentsAndName))
         .inspect_err(|_| discard())

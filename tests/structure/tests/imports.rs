@@ -24,7 +24,7 @@ type Imports = BTreeSet<(PathBuf, PathBuf)>;
 
 /// The top-level modules of a crate, from top to bottom. A module may import only from those after it.
 const LAYERS: &[(&str, &str)] = &[
-    ("node/src", "server api node"),
+    ("node/src", "server api identities node"),
     (
         "node/gateway/src",
         "router backup snapshots s3 dav rest files connections openapi",

@@ -76,7 +76,7 @@ fn rotation_resumes_and_shuts_a_thief_out() {
     // A node that cannot write its files holds the rotation up while it can still be cancelled.
     run(b, "chmod 555 /etc/quorumfs/node-tls");
     a.start(&sandbox, "rotate", "quorumfs tls rotate --yes");
-    eventually(a, "quorumfs tls status | grep 'node 2 .*cannot replace'");
+    eventually(a, "quorumfs tls status | grep 'node 2: cannot replace'");
     a.kill("quorumfs");
     run(
         a,
@@ -86,7 +86,7 @@ fn rotation_resumes_and_shuts_a_thief_out() {
 
     run(
         a,
-        "fails 'absent.*not mounted' quorumfs tls rotate --stolen-at '1 hour ago'; quorumfs tls admin anna",
+        "fails 'absent.*not mounted' quorumfs tls rotate --stolen-at '1 hour ago'; fails theft quorumfs tls admin anna; fails theft quorumfs invite 10.99.0.9",
     );
     run(b, &format!("{AS_BEFORE} token create thief --scope admin"));
     let said = run(b, "quorumfs tls rotate --yes 2>&1");
@@ -108,7 +108,7 @@ fn rotation_resumes_and_shuts_a_thief_out() {
     a.kill("quorumfs-node");
     run(
         a,
-        "quorumfs init a; cd /etc/quorumfs/ca; quorumfs --tls-cert anna.pem --tls-key anna-key.pem token list",
+        "quorumfs init a; quorumfs tls admin anna; cd /etc/quorumfs/ca; quorumfs --tls-cert anna.pem --tls-key anna-key.pem token list",
     );
     run(
         b,

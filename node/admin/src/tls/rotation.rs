@@ -29,14 +29,35 @@ const RESUME: &str = "repeat the command to continue";
 
 pub fn run(arguments: &Arguments, wanted: &RotateArgs) -> anyhow::Result<()> {
     let node = Node::of(arguments)?;
+    let before: AuthorityView = node.get("/authority")?;
     if wanted.cancel {
+        if let Some(rotation) = &before.rotation {
+            let mounts: Vec<MountView> = node.get("/mounts")?;
+            let renewed = mounts
+                .iter()
+                .filter(|mount| mount.certificate_authority.as_ref() == Some(&rotation.fingerprint));
+            let renewed = Vec::from_iter(renewed.map(|mount| printable(&mount.location)));
+            if !renewed.is_empty() {
+                ask(
+                    wanted,
+                    &format!(
+                        "The certificates of {} are from the new CA, and must be renewed again",
+                        renewed.join(", ")
+                    ),
+                )?;
+            }
+        }
         step(&node, RotationAction::Cancel, None)?;
         wait(arguments, Option::is_none)?;
         complain!("no rotation is in progress now");
         return Ok(());
     }
+    ensure!(
+        arguments.identity.tls_cert.is_none(),
+        "the rotation would end this command's certificate; use a token, or run it as root on a node"
+    );
     let stolen_unix_s = wanted.stolen_at.as_deref().map(parse_theft).transpose()?;
-    let before: AuthorityView = node.get("/authority")?;
+
     if before.rotation.is_none() && before.fingerprint.is_none() {
         ask(
             wanted,
@@ -52,7 +73,7 @@ pub fn run(arguments: &Arguments, wanted: &RotateArgs) -> anyhow::Result<()> {
         ask(wanted, "Both CAs are trusted now. The switch cannot be undone")?;
         step(&Node::of(arguments)?, RotationAction::Switch, None)?;
     }
-    complain!("step 3 of 3: the nodes replace their keys and drop the old CA");
+    complain!("step 3 of 3: the nodes replace their keys and drop the old CA, also without this command");
     let after = wait(arguments, Option::is_none)?;
     ensure!(
         after.fingerprint.as_ref() == Some(&rotation.fingerprint),
@@ -107,7 +128,7 @@ fn ask(wanted: &RotateArgs, warning: &str) -> anyhow::Result<()> {
         ensure!(std::io::stdin().is_terminal(), "{warning}; confirm with --yes");
         ensure!(
             confirm(&format!("{warning}."))?,
-            "the old CA stays in use; {RESUME}, or pass --cancel"
+            "this step was not taken; `quorumfs tls status` shows the state"
         );
     }
     Ok(())
@@ -132,7 +153,9 @@ fn wait(
         if reason != last {
             (last, since, has_explained) = (reason, Instant::now(), false);
         } else if since.elapsed() > SILENCE_TIMEOUT {
-            bail!("the rotation is not finished; remove the cause, and {RESUME}:\n  {reason}");
+            bail!(
+                "the rotation is not finished; remove the cause, and while `quorumfs tls status` shows it, {RESUME}:\n  {reason}"
+            );
         } else if since.elapsed() > EXPLAIN_AFTER && !std::mem::replace(&mut has_explained, true) {
             complain!("waiting for:\n  {reason}");
         }
@@ -202,6 +225,9 @@ fn prepare(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<Vec
     complain!(
         "the switch ends all open invitations and all certificates of the old CA; HTTP and S3 clients need the new ca.pem"
     );
+    if rotation.stolen_at.is_some() {
+        complain!("after a theft, the certificates of clients can be renewed only after the switch");
+    }
     let keys = Vec::from_iter(tokens.iter().filter(|token| !token.mount).map(describe));
     if rotation.stolen_at.is_some() && !keys.is_empty() {
         complain!(

@@ -161,10 +161,12 @@ async fn poll_members(
     let twin = relocations.settle(found).await;
     // Only the leader can confirm a removal, and it may have joined after this node left.
     let leaders = Vec::from_iter(heard().filter_map(|answer| answer.leader.clone()));
-    let is_confirmed = heard().any(|answer| answer.confirms_removal)
-        || answers
+    // Its peers then soon revoke its key, and tell it nothing else. One that lags may say the same to a member.
+    let is_revoked = context.consensus.why_not_participating().is_some()
+        && answers
             .iter()
             .any(|answer| answer.as_ref().is_err_and(|reason| reason.contains(REVOKED)));
+    let is_confirmed = is_revoked || heard().any(|answer| answer.confirms_removal);
     let removed = (is_confirmed || (relocations.is_removed() && !relocations.is_settled())).then(|| {
             format!("this node was removed from its cluster {cluster}: stop it; its data directory is no longer needed")
         });

@@ -171,6 +171,13 @@ impl MembershipChanges {
         }
         let slots = BTreeSet::from_iter(members.iter().map(|known| known.id.slot));
         let is_new_slot = !slots.contains(&member.id.slot);
+        if is_new_slot {
+            self.context
+                .view()
+                .identities()
+                .require_no_theft()
+                .map_err(ChangeError::Refused)?;
+        }
         let (limit, remedy) = if self.context.placement.enabled_table().is_some() || self.awaits_table() {
             (MEMBERS_MAX, "")
         } else {

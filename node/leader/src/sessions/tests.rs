@@ -11,6 +11,7 @@ fn ms(ms: u64) -> Duration {
 fn contact(silent_ms: u64, connection: Option<Connection>) -> Contact {
     let (nudges, _) = mpsc::channel(1);
     Contact {
+        trust: Default::default(),
         at: Instant::now() - ms(silent_ms),
         is_direct: connection.is_some(),
         connection,

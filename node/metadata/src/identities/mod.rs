@@ -37,6 +37,16 @@ pub struct Identities {
     pub signing_key: Option<ClusterKey>,
 }
 
+impl Identities {
+    /// Fails while the CA is replaced after a theft. The thief still counts as an administrator, and must get nothing of the new CA.
+    pub fn require_no_theft(&self) -> Result<(), String> {
+        match &self.rotation {
+ Some(Rotation { stolen_at: Some(_), .. }) => Err("after a theft, nodes and certificates can be added only once `quorumfs tls rotate` has finished".into()),
+ _ => Ok(()),
+ }
+    }
+}
+
 /// A CA.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authority {

@@ -65,15 +65,12 @@ fn authority_of((certificate, key): (String, String)) -> Authority {
 
 fn view_of(context: &Context, tls: &Certificates, identities: &Identities) -> Json<AuthorityView> {
     let describe = |rotation: &Rotation| {
-        let waiting = context.consensus.members().into_iter().filter_map(|member| {
-            let reason = match rotation.reports.get(&member.id) {
+        let waiting = store::participants(context).into_iter().filter_map(|member| {
+            let reason = match rotation.reports.get(&member) {
                 Some(report) => report.as_ref().err()?,
                 None => "has not reported; if it is down, start or remove it",
             };
-            Some(format!(
-                "node {} ({}): {reason}",
-                member.id.slot, member.addresses.grpc
-            ))
+            Some(format!("node {}: {reason}", member.slot))
         });
         RotationView {
             fingerprint: hex::encode(rotation.next.fingerprint),
@@ -183,7 +180,7 @@ pub(super) async fn rotate(
     let next = authority_of(new_authority().map_err(|error| ApiError::internal(error.to_string()))?);
     let change = |identities: &mut Identities| match action {
         RotationAction::Begin => rules::begin_rotation(identities, &next, stolen_at),
-        RotationAction::Switch => rules::switch(identities, &context.member_ids()),
+        RotationAction::Switch => rules::switch(identities, &store::participants(context)),
         RotationAction::Cancel => rules::cancel_rotation(identities),
     };
     Ok(view_of(context, &tls, &store::update(context, &change).await?))
@@ -217,6 +214,7 @@ pub(super) async fn issue(
     )?;
     let (context, tls) = with_tls(&node)?;
     let identities = confirmed_view(parts(&node)?).await?.identities();
+    rules::require_no_theft(&identities)?;
     let public_key = BASE64_STANDARD
         .decode(public_key)
         .map_err(|_| invalid("public_key is not in Base64"))?;
@@ -228,7 +226,7 @@ pub(super) async fn issue(
         Some(rotation)
             if rotation.stage == Stage::Trust
                 && role != "node"
-                && rules::is_complete(rotation, &context.member_ids()) =>
+                && rules::is_complete(rotation, &store::participants(context)) =>
         {
             &rotation.next
         }
@@ -276,6 +274,19 @@ pub(super) async fn revoke(
     {
         return Err(
             invalid("this is the certificate of the CA").hint("replace the CA with `quorumfs tls rotate`")
+        );
+    }
+    // A node that misses this would reject the key's holder even as the leader from which it could learn better.
+    if undo
+        && parts(&node)?
+            .health
+            .members()
+            .iter()
+            .any(|member| member.is_unreachable())
+    {
+        return Err(
+            ApiError::unavailable("a key can be accepted again only while all members are up")
+                .hint("or issue a new key"),
         );
     }
     let key = fingerprint(&subject.public_key);
