@@ -324,9 +324,15 @@ impl Plugin {
 
     fn mount(&self, request: &Request) -> anyhow::Result<()> {
         let name = &request.name;
-        // A mount follows its directory, and another volume may have taken the name.
-        if let Some(string) = self.host.token_of(name)?
-            && let Some(path) = self.catalog(QUORUM_TIMEOUT)?.moved_to(name, &string)?
+        // A mount follows its directory, and another volume may have taken the name. A working mount must not depend on the
+        // HTTP API, though.
+        if let Some(string) = self.host.token_of(name)
+            && let Ok(Some(path)) = self
+                .catalog(Duration::ZERO)
+                .and_then(|catalog| catalog.moved_to(name, &string))
+                .inspect_err(|error| {
+                    complain!("cannot check whether the volume {name} was renamed: {error:#}")
+                })
         {
             self.host.unmount_if_unused(name)?;
             ensure!(

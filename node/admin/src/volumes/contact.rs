@@ -14,7 +14,7 @@ use quorumfs_api::membership::MembershipView;
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
 use quorumfs_runtime::mount_string::MountString;
-use x509_parser::pem::Pem;
+use quorumfs_runtime::tls::certificates_in;
 
 use super::host::Host;
 use crate::arguments::Arguments;
@@ -85,17 +85,19 @@ impl Contact {
         if !self.is_remote() {
             return Ok(());
         }
-        let MembershipView { members, .. } = node.get("/members")?;
+        let MembershipView { members, .. } = node.get("/membership")?;
         *self.last.lock() = node.addresses().first().cloned();
-        self.save(
-            &self.members_file(),
-            &members.iter().map(|member| &member.http_address).join("\n"),
-        );
+        // On this machine, any user could listen on a member's loopback address and receive the token.
+        let mut addresses = members
+            .iter()
+            .map(|member| &member.http_address)
+            .filter(|address| !is_loopback(address));
+        self.save(&self.members_file(), &addresses.join("\n"));
         if let Some((configured, file)) = self.authority()? {
             let AuthorityView { certificates, .. } = node.get("/authority")?;
             // A CA that the cluster does not know belongs to a reverse proxy.
             let is_configured = |one| certificates_in(&configured).contains(&one);
-            if file.exists() || certificates_in(certificates.as_bytes()).any(is_configured) {
+            if file.exists() || certificates_in(&certificates).into_iter().any(is_configured) {
                 self.save(&file, &certificates);
             }
         }
@@ -110,12 +112,12 @@ impl Contact {
     }
 
     /// Returns the configured CA certificates, and the file for their successors.
-    fn authority(&self) -> anyhow::Result<Option<(Vec<u8>, PathBuf)>> {
+    fn authority(&self) -> anyhow::Result<Option<(String, PathBuf)>> {
         let Some(path) = &self.arguments.identity.tls_ca else {
             return Ok(None);
         };
-        let configured = fs::read(path).or_cannot("read", path)?;
-        let file = self.file("ca", &configured);
+        let configured = String::from_utf8_lossy(&fs::read(path).or_cannot("read", path)?).into_owned();
+        let file = self.file("ca", configured.as_bytes());
         Ok(Some((configured, file)))
     }
 
@@ -147,10 +149,4 @@ impl Contact {
         }
         *has_failed = saved.is_err();
     }
-}
-
-fn certificates_in(pem: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    Pem::iter_from_buffer(pem)
-        .map_while(Result::ok)
-        .map(|pem| pem.contents)
 }

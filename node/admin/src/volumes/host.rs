@@ -85,11 +85,10 @@ impl Host {
         Ok(mount_table::topmost(&mounts, &path).is_some().then_some(path))
     }
 
-    /// Returns the mount string of a volume that is mounted.
-    pub fn token_of(&self, name: &VolumeName) -> anyhow::Result<Option<MountString>> {
-        self.mounted_at(name)?
-            .map(|_| MountString::read(&self.path(name, TOKEN)))
-            .transpose()
+    /// Returns the mount string of a volume whose mount works. Like that mount, it waits for a quorum.
+    pub fn token_of(&self, name: &VolumeName) -> Option<MountString> {
+        check_mount(&self.mounted_at(name).ok()??).ok()?;
+        MountString::read(&self.path(name, TOKEN)).ok()
     }
 
     /// Returns the mount string that was written last, if that was after `time`. Mounts keep the CA in theirs up to date.
