@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorumfs_proto::command::{IfExists, NewInode, NewKind, Target};
+use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::object::{ObjectDetail, ObjectLookup};
 use quorumfs_proto::query::ExtentsPage;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
+use quorumfs_proto::{Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, Query};
 
 use super::Filesystem;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
@@ -178,11 +178,33 @@ impl<C: Cluster> Filesystem<C> {
         if committed.links == 0 && self.mount.open.use_count(node.inode) == 1 && !may_open() {
             return Err(FsError::Stale);
         }
+        let is_in_directory = || {
+            self.mount
+                .cluster
+                .scope()
+                .is_some_and(|scope| scope.root != InodeNumber::ROOT)
+        };
+        if flags.write && committed.links > 1 && is_in_directory() {
+            Box::pin(self.require_unshared(node.inode)).await?;
+        }
         Ok(self
             .mount
             .open
             .page_versions
             .opened(node.inode, committed.content_version))
+    }
+
+    /// Fails if the file also has a name outside the token's directory, for which the nodes reject even an empty change. Otherwise
+    /// only close(2) would report the lost writes, and shells ignore its result.
+    async fn require_unshared(&self, file: InodeNumber) -> Result<(), FsError> {
+        let nothing = Operation::SetAttributes {
+            inode: Target::Inode(file),
+            changes: AttributeChanges::default(),
+        };
+        self.metadata
+            .mutate_all(Command::single(nothing), &[])
+            .await
+            .map(drop)
     }
 
     fn opened(&self, node: OpenInode<C>, flags: OpenFlags, drop_id: Option<DropId>) -> Opened {
