@@ -15,15 +15,15 @@ use crate::mount::Mount;
 pub struct Snapshots<C: Cluster> {
     mount: Arc<Mount<C>>,
     metadata: Arc<Metadata<C>>,
-    /// The directory of the mount token, above which nothing is visible.
-    boundary: Option<InodeNumber>,
+    /// Whether the mount has a mount token.
+    is_confined: bool,
 }
 
 impl<C: Cluster> Snapshots<C> {
     pub(crate) fn new(mount: Arc<Mount<C>>, metadata: Arc<Metadata<C>>) -> Self {
         Snapshots {
             metadata,
-            boundary: mount.cluster.scope().map(|scope| scope.root),
+            is_confined: mount.cluster.scope().is_some(),
             mount,
         }
     }
@@ -74,7 +74,7 @@ impl<C: Cluster> Snapshots<C> {
     pub fn manages_snapshots_in(&self, directory: InodeNumber) -> bool {
         let root = self.mount.options.root;
         directory == root.in_snapshot(SnapshotId::LIST)
-            && self.boundary.is_none()
+            && !self.is_confined
             && (root == InodeNumber::ROOT || self.mount.options.manages_snapshots)
     }
 
@@ -92,7 +92,8 @@ impl<C: Cluster> Snapshots<C> {
         };
         let (mut inode, mut parent) = (directory.inode, directory.parent);
         let mut is_above_root = false;
-        while inode.in_present() != self.boundary.unwrap_or(InodeNumber::ROOT) {
+        // The directory of a token is its own parent. Before a restore, it had another number.
+        while inode.in_present() != InodeNumber::ROOT && !(self.is_confined && parent == inode) {
             is_above_root |= inode.in_present() == self.mount.options.root;
             let above = match self.metadata.attributes(parent.in_snapshot(snapshot)).await {
                 // The directory was in a tree that was being removed when the snapshot was taken.

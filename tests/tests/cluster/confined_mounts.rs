@@ -189,8 +189,9 @@ fn hard_links_change_nothing_outside() {
         let mount = MountToken::create(&sandbox, &cluster, fields).mount(&sandbox, "");
         let script = "grep original f; mv f g; mv g f
             fails 'not permitted' chmod 600 f
-            fails 'not permitted' dd if=/dev/zero of=f count=1
-            cp f copy; mv copy f; echo changed >f; sync f";
+            fails 'not permitted' sh -c 'echo lost >f'
+            fails 'not permitted' sh -c 'echo lost >>f'
+            cp f copy; mv copy f; ln f inside; echo changed >f; sync f";
         shell(&cluster.script_in(mount.directory(), script));
     }
     assert_eq!(run("cat top/*/f"), "original\nchanged\nchanged\n");
@@ -203,7 +204,9 @@ fn a_restore_revives_a_token() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let all = cluster.mount();
     let run = |script: &str| shell(&cluster.script_in(all.directory(), &format!("exec 2>&1; {script}")));
-    run("mkdir -p old/a; echo plan >old/a/f");
+    run(
+        "mkdir -p private/a; echo plan >private/a/f; quorumfs snapshot create sunday; mv private old; sync .",
+    );
     let token = MountToken::create(
         &sandbox,
         &cluster,
@@ -211,14 +214,15 @@ fn a_restore_revives_a_token() {
     );
     run(
         "mv old top; quorumfs snapshot create monday; quorumfs token list | grep '/top/a .*(mount)'
-        quorumfs rm -r top; quorumfs restore top --at monday --to elsewhere
+        quorumfs rm -r top; quorumfs restore top --at monday --to elsewhere; quorumfs restore private --at sunday
         mkdir -p top/a; sync top; quorumfs token list | grep 'directory deleted'
         quorumfs restore top --at monday; fails 'still has mount tokens' quorumfs token forget top/a",
     );
-    assert_eq!(
-        fs::read(token.mount(&sandbox, "").path("f")).expect("read"),
-        b"plan\n"
-    );
+    let mount = token.mount(&sandbox, "");
+    for path in ["f", ".snapshots/monday/f"] {
+        assert_eq!(fs::read(mount.path(path)).expect("read"), b"plan\n");
+    }
+    mount.unmount();
     token.revoke(&cluster);
     assert_eq!(run("quorumfs token forget"), "/top/a\n");
     run("fails cross-device ln top/a/f link; quorumfs token forget top/a; ln top/a/f link");

@@ -52,7 +52,9 @@ impl Transaction<'_> {
             touched.push(loaded.record.reply());
         }
         if let Some(confinement) = &self.confinement {
-            touched.iter_mut().for_each(|used| confinement.hide_parent(used));
+            touched
+                .iter_mut()
+                .for_each(|used| self.writer.summary.scopes.hide_parent(&confinement, used));
         }
         if self.reserved_change != 0 {
             let before = self.writer.summary.reserved_bytes;

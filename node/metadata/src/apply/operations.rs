@@ -46,7 +46,7 @@ pub(super) fn run(
     let mut transaction = Transaction::new(writer, COMMAND_FREED_EXTENTS_MAX);
     transaction.session = Some(session);
     transaction.confinement = confinement;
-    transaction.is_restore = command.restore_source().is_some();
+    transaction.restore_source = command.restore_source();
     require_permitted(&transaction, command)?;
     transaction.is_within_allowance =
         transaction.writer.summary.feature_level >= level::WRITE_LEASES && command.is_within_allowance();

@@ -10,6 +10,7 @@ use std::collections::btree_map::Entry;
 use quorumfs_proto::chunk::NewChunk;
 use quorumfs_proto::command::Target;
 use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames, Tenure};
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, OperationResult, SessionId, Timestamp,
 };
@@ -44,8 +45,8 @@ pub(crate) struct Transaction<'w> {
     pub(crate) names: BTreeMap<InodeNumber, Vec<Name>>,
     /// The names that files have gained or lost.
     pub(crate) file_names: Vec<(InodeNumber, DirentKey)>,
-    /// Whether the command is part of a restore, which may bring back a hard link across a boundary.
-    pub(crate) is_restore: bool,
+    /// The snapshot from which the command restores. A restore may bring back a hard link across a boundary.
+    pub(crate) restore_source: Option<SnapshotId>,
     /// For each chunk, the change of the number of extents that refer to it.
     pub(crate) references: BTreeMap<ChunkId, i64>,
     /// The change in the number of bytes reserved by fallocate.
@@ -83,7 +84,7 @@ impl<'w> Transaction<'w> {
             inodes: BTreeMap::new(),
             names: BTreeMap::new(),
             file_names: Vec::new(),
-            is_restore: false,
+            restore_source: None,
             references: BTreeMap::new(),
             reserved_change: 0,
             oldest_reclaimed: None,

@@ -11,6 +11,7 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use crate::fault::Failure;
 use crate::limits::level;
+use crate::tables::Inodes;
 use crate::view::View;
 
 /// Only root may create and delete snapshots. Read access is governed by the permissions inside each snapshot.
@@ -43,26 +44,39 @@ impl View {
                 break;
             }
         }
+        let is_restored = !self.summary.scopes.former_roots(list.in_present()).is_empty();
         let time = newest.map(|newest| newest.time).unwrap_or_default();
         Ok(Attributes {
             parent: list.in_present(),
-            links: if listed.is_some() { 1 } else { EMPTY_LIST_LINKS },
+            links: if listed.is_some() || is_restored {
+                1
+            } else {
+                EMPTY_LIST_LINKS
+            },
             content_version: 2 * u64::from(self.summary.snapshot_counter.last.0)
                 - self.summary.snapshots.len() as u64,
             ..LIST.attributes(list, None, time)
         })
     }
 
-    /// Returns the attributes that the parent directory of `list` has in `snapshot`, if it exists there.
+    /// Returns the attributes that the parent directory of `list` has in `snapshot`, if it exists there. The restored
+    /// directory of a token continues the history of the original, which its mounts cannot reach through a directory above.
     pub(crate) fn listed(
         &self,
         list: InodeNumber,
         snapshot: &Snapshot,
     ) -> Result<Option<Attributes>, Failure> {
-        if self.is_hidden(snapshot, list.in_present())? {
+        let mut directory = list.in_present();
+        if let Some(original) = self.summary.scopes.root_in(directory, snapshot.id)
+            && original != directory
+            && self.get_at::<Inodes>(Some(snapshot), &directory)?.is_none()
+        {
+            directory = original;
+        }
+        if self.is_hidden(snapshot, directory)? {
             return Ok(None);
         }
-        let found = Failure::split(self.shown_inode(list.in_snapshot(snapshot.id)))?;
+        let found = Failure::split(self.shown_inode(directory.in_snapshot(snapshot.id)))?;
         Ok(found
             .ok()
             .map(|record| record.attributes)

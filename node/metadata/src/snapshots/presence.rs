@@ -254,7 +254,15 @@ impl View {
             (Occurrences::new(), Occurrences::new(), Some(InodeNumber::ROOT));
         for name in path {
             if let Some(directory) = live {
-                reached.insert(directory, self.summary.snapshots_where(|_| true));
+                let originals = self
+                    .summary
+                    .scopes
+                    .former_roots(directory)
+                    .iter()
+                    .map(|(root, _)| *root);
+                for start in originals.chain([directory]) {
+                    reached.insert(start, self.summary.snapshots_where(|_| true));
+                }
                 live = self
                     .get::<Dirents>(&DirentKey::new(directory, name))?
                     .map(|entry| entry.inode);

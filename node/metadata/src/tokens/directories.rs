@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{InodeNumber, Name};
 
-use super::tables::ScopeOrigins;
 use crate::fault::{Failure, StorageFault};
 use crate::namespace::names::Budget;
 use crate::snapshots::presence::ancestors;
-use crate::store::overlay::KeyRange;
-use crate::tables::{Inodes, Rows as _};
+use crate::tables::Inodes;
 use crate::view::View;
 
 impl View {
@@ -54,12 +53,8 @@ impl View {
         copies: &[(InodeNumber, InodeNumber)],
     ) -> Result<BTreeMap<InodeNumber, InodeNumber>, StorageFault> {
         let (scopes, mut successors) = (&self.summary.scopes, BTreeMap::new());
-        for row in self
-            .layers
-            .scan::<ScopeOrigins>(KeyRange::prefix(ScopeOrigins::PREFIX))?
-        {
-            let (root, origin) = row?;
-            successors.extend(origin.former_roots.into_iter().map(|former| (former, root)));
+        for (root, origin) in &scopes.origins {
+            successors.extend(origin.former_roots.iter().map(|(former, _)| (*former, *root)));
         }
         let mut restored = BTreeMap::new();
         for (original, copy) in copies {
@@ -71,6 +66,25 @@ impl View {
             }
         }
         Ok(restored)
+    }
+
+    /// Whether the tokens of `root` may have `copy`, which was restored from `source`. Before the directory was given to them, it
+    /// may have served another purpose under another path.
+    pub(crate) fn may_follow(
+        &self,
+        root: InodeNumber,
+        copy: InodeNumber,
+        source: SnapshotId,
+    ) -> Result<bool, StorageFault> {
+        let scopes = &self.summary.scopes;
+        for token in scopes.tokens.values().filter(|token| token.scope.root == root) {
+            if Failure::split(self.resolve(InodeNumber::ROOT, &token.directory))?
+                .is_ok_and(|found| found.inode == copy)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(scopes.root_in(root, source).is_some())
     }
 
     /// Whether a directory, or one above it, has been removed.

@@ -7,16 +7,17 @@ use quorumfs_proto::scope::Scope;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
 
-use super::tables::{ClusterKeyRow, MountTokens, Scopes, SessionTokens};
+use super::tables::{ClusterKeyRow, MountTokens, ScopeOrigin, ScopeOrigins, Scopes, SessionTokens};
 use super::{ClusterKey, MountToken, TokenId};
 use crate::fault::StorageFault;
-use crate::store::overlay::Layers;
-use crate::tables::ScopeRecord;
+use crate::store::overlay::{KeyRange, Layers};
+use crate::tables::{Rows as _, ScopeRecord};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ScopeIndex {
     pub(crate) tokens: OrdMap<TokenId, MountToken>,
     pub(crate) roots: OrdMap<InodeNumber, ScopeRecord>,
+    pub(crate) origins: OrdMap<InodeNumber, ScopeOrigin>,
     pub(crate) sessions: OrdMap<SessionId, TokenId>,
     pub(crate) cluster_key: Option<ClusterKey>,
 }
@@ -26,18 +27,6 @@ pub(crate) struct ScopeIndex {
 pub(crate) struct Confinement {
     pub(crate) token: TokenId,
     pub(crate) scope: Scope,
-    /// The last snapshot whose rows do not tell what was inside the scope.
-    pub(crate) hidden_through: SnapshotId,
-}
-
-impl Confinement {
-    /// Makes the scope's root its own parent, like the root of any filesystem.
-    pub(crate) fn hide_parent(&self, attributes: &mut Attributes) {
-        let inode = attributes.inode;
-        if inode.in_present() == self.scope.root && !inode.is_list() {
-            attributes.parent = inode;
-        }
-    }
 }
 
 impl ScopeIndex {
@@ -45,6 +34,9 @@ impl ScopeIndex {
         Ok(ScopeIndex {
             tokens: layers.all::<MountTokens, _>()?,
             roots: layers.all::<Scopes, _>()?,
+            origins: layers
+                .scan::<ScopeOrigins>(KeyRange::prefix(ScopeOrigins::PREFIX))?
+                .collect::<Result<_, _>>()?,
             sessions: layers.all::<SessionTokens, _>()?,
             cluster_key: layers.get::<ClusterKeyRow>(&())?,
         })
@@ -53,16 +45,44 @@ impl ScopeIndex {
     /// Returns the rights of a token, or [`FsError::AccessDenied`] if it is unknown or its directory is still being counted.
     pub(crate) fn confinement(&self, token: TokenId) -> Result<Confinement, FsError> {
         let scope = self.tokens.get(&token).ok_or(FsError::AccessDenied)?.scope;
-        let hidden_through = if scope.root == InodeNumber::ROOT {
-            Some(SnapshotId(0))
-        } else {
-            self.roots.get(&scope.root).and_then(|root| root.hidden_through)
-        };
-        Ok(Confinement {
-            token,
-            scope,
-            hidden_through: hidden_through.ok_or(FsError::AccessDenied)?,
-        })
+        let is_ready = scope.root == InodeNumber::ROOT
+            || self
+                .roots
+                .get(&scope.root)
+                .is_some_and(|root| root.hidden_through.is_some());
+        is_ready
+            .then_some(Confinement { token, scope })
+            .ok_or(FsError::AccessDenied)
+    }
+
+    /// Returns [`ScopeOrigin::former_roots`].
+    pub(crate) fn former_roots(&self, root: InodeNumber) -> &[(InodeNumber, SnapshotId)] {
+        self.origins.get(&root).map_or(&[], |origin| &origin.former_roots)
+    }
+
+    /// Returns the root that the scope of `root` has in a snapshot, or `None` if that snapshot's rows do not tell what was inside.
+    pub(crate) fn root_in(&self, root: InodeNumber, snapshot: SnapshotId) -> Option<InodeNumber> {
+        if root == InodeNumber::ROOT {
+            return Some(root);
+        }
+        let present = self
+            .roots
+            .get(&root)?
+            .hidden_through
+            .map(|through| (root, through));
+        let mut roots = present.iter().chain(self.former_roots(root));
+        roots
+            .find(|(_, hidden_through)| *hidden_through < snapshot)
+            .map(|(root, _)| *root)
+    }
+
+    /// Makes the scope's root its own parent, like the root of any filesystem.
+    pub(crate) fn hide_parent(&self, confinement: &Confinement, attributes: &mut Attributes) {
+        let (inode, root) = (attributes.inode, confinement.scope.root);
+        let then = inode.snapshot().and_then(|snapshot| self.root_in(root, snapshot));
+        if inode.in_present() == then.unwrap_or(root) && !inode.is_list() {
+            attributes.parent = inode;
+        }
     }
 
     /// Whether the directory, which is not the root directory, has mount tokens.
@@ -90,7 +110,8 @@ impl ScopeIndex {
 
     /// Whether the rows of this snapshot decide what some token may read.
     pub(crate) fn depends_on(&self, snapshot: SnapshotId) -> bool {
-        let mut hidden = self.roots.values().filter_map(|root| root.hidden_through);
-        hidden.any(|through| through < snapshot)
+        self.roots
+            .keys()
+            .any(|root| self.root_in(*root, snapshot).is_some())
     }
 }

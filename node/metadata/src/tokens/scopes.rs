@@ -135,9 +135,11 @@ impl View {
         else {
             return Ok(false);
         };
-        if snapshot.is_some_and(|snapshot| snapshot.id <= confinement.hidden_through) {
+        let Some(root) = snapshot.map_or(Some(root), |snapshot| {
+            self.summary.scopes.root_in(root, snapshot.id)
+        }) else {
             return Ok(false);
-        }
+        };
         let Some(record) = self.get_at::<Inodes>(snapshot, &live)? else {
             return Ok(false);
         };
@@ -189,7 +191,7 @@ impl View {
     /// Removes what lies outside the token's scope from the attributes of `directory`. Returns false if they must not be shown at all.
     pub fn confine(&self, token: TokenId, directory: &mut Attributes) -> bool {
         self.summary.scopes.confinement(token).is_ok_and(|confinement| {
-            confinement.hide_parent(directory);
+            self.summary.scopes.hide_parent(&confinement, directory);
             // The attributes may be newer than this view, and show that the directory has been moved out.
             [directory.inode, directory.parent]
                 .iter()
@@ -276,7 +278,7 @@ impl View {
             last = Some(found);
         }
         let mut found = last.map_or_else(|| self.attributes(from), Ok)?;
-        confinement.hide_parent(&mut found);
+        self.summary.scopes.hide_parent(confinement, &mut found);
         Ok(found)
     }
 
@@ -312,7 +314,7 @@ impl View {
                 if let Some(mut found) = entry.attributes.take()
                     && self.is_found_inside(confinement, &found)?
                 {
-                    confinement.hide_parent(&mut found);
+                    self.summary.scopes.hide_parent(confinement, &mut found);
                     entry.attributes = Some(found);
                 }
                 shown.entries.push(entry);

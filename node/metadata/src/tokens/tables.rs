@@ -1,6 +1,7 @@
 //! The tables of mount tokens, which are empty below feature level 18. [`super::scopes`] explains how they confine a session.
 
 use quorumfs_proto::quota::QuotaLimits;
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{InodeNumber, SessionId};
 use serde::{Deserialize, Serialize};
 
@@ -32,10 +33,10 @@ rows_of_meta! {
 }
 
 /// What a restore needs to know about a scope.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ScopeOrigin {
-    /// The roots before earlier restores, newest first. Older snapshots have those.
-    pub(crate) former_roots: Vec<InodeNumber>,
+    /// The roots before earlier restores, newest first, each with the last snapshot that was hidden from it.
+    pub(crate) former_roots: Vec<(InodeNumber, SnapshotId)>,
     /// The quota that the directory had when it was deleted.
     pub(crate) limits: Option<QuotaLimits>,
 }

@@ -167,7 +167,7 @@ pub(crate) fn count_in(
         FileKind::Directory if (!has_entries || summary.is_boundary(inode)) && !is_unsettled() => false,
         // The subtree may not have been recounted yet, so the record is not reliable.
         FileKind::Directory => quota_within(transaction, parent)? != towards,
-        _ if is_tracked && (is_known || transaction.is_restore) => false,
+        _ if is_tracked && (is_known || transaction.restore_source.is_some()) => false,
         _ if is_tracked
             && transaction
                 .writer

@@ -69,3 +69,24 @@ fn a_restore_reveals_no_other_client() {
         Err(FsError::Stale)
     );
 }
+
+#[test]
+fn history_outlives_a_restore() {
+    let (mut node, [a, _, own, other]) = projects();
+    snapshot(&mut node, "hidden");
+    mount(&mut node, 2, writable(a));
+    let past = snapshot(&mut node, "shown");
+    remove(&mut node, "a");
+    node.reclaim(10);
+    let copy = directory(&mut node, ROOT, "a");
+    let list = rebind(&mut node, a, copy).in_snapshot(SnapshotId::LIST);
+    let find = |parent, text| ask(&node, Query::lookup(parent, name(text)));
+    let top = find(list, "shown").unwrap();
+    assert_eq!(top.parent, top.inode);
+    assert_eq!(find(top.inode, "f").unwrap().inode, own.in_snapshot(past));
+    assert_eq!(find(list, "hidden"), Err(FsError::NotFound));
+    assert_eq!(
+        ask(&node, Query::attributes(other.in_snapshot(past))),
+        Err(FsError::Stale)
+    );
+}

@@ -2,12 +2,14 @@
 //!
 //! From [`level::IDENTITIES`] on, a scope outlives its last token, so that the next one sees the same snapshots and needs no count.
 //! It then ends with its directory, or when an administrator ends it. A scope with tokens outlives its directory instead, and a
-//! restore moves it to the copy. The copy is counted like a new scope, which hides what that directory contained before.
+//! restore moves it to the copy. The copy is counted like a new scope, which hides what that directory contained before. Earlier
+//! snapshots show the original instead.
 //!
 //! Invariant: a scope has a row in `Quotas`, and counts the tokens that have its root.
 
 use quorumfs_proto::command::Target;
 use quorumfs_proto::quota::QuotaUse;
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, level};
 
 use crate::apply::transaction::Transaction;
@@ -16,7 +18,7 @@ use crate::fault::{Failure, StorageFault};
 use crate::quotas::apply::accounting::put_boundary;
 use crate::quotas::apply::links::may_have_stale_names;
 use crate::tables::{Inodes, ScopeRecord};
-use crate::tokens::tables::{MountTokens, ScopeOrigins, Scopes};
+use crate::tokens::tables::{MountTokens, ScopeOrigin, ScopeOrigins, Scopes};
 
 /// Maximum number of earlier roots that a scope remembers. It gains one whenever it is deleted and restored.
 const FORMER_ROOTS_MAX: usize = 64;
@@ -68,7 +70,18 @@ pub(crate) fn rebind_scopes(
 ) -> Result<OperationResult, Failure> {
     for (root, copy) in transaction.writer.restored_scopes(copies)? {
         let writer = &mut *transaction.writer;
+        if let Some(source) = transaction.restore_source
+            && !writer.may_follow(root, copy, source)?
+        {
+            continue;
+        }
         let mut origin = writer.get::<ScopeOrigins>(&root)?.unwrap_or_default();
+        let hidden_through = writer
+            .summary
+            .scopes
+            .roots
+            .get(&root)
+            .and_then(|scope| scope.hidden_through);
         // In a removed tree, the root keeps its quota until it is freed.
         let limits = [copy, root]
             .iter()
@@ -76,11 +89,13 @@ pub(crate) fn rebind_scopes(
             .or(origin.limits.take());
         writer.dissolve_scope(root)?;
         if !writer.summary.scopes.has_tokens(copy) {
-            writer.remove_scope(copy)?;
+            writer.remove_scope(copy);
         }
-        origin.former_roots.insert(0, root);
+        origin
+            .former_roots
+            .insert(0, (root, hidden_through.unwrap_or(SnapshotId(u32::MAX))));
         origin.former_roots.truncate(FORMER_ROOTS_MAX);
-        writer.put::<ScopeOrigins>(&copy, &origin);
+        writer.put_origin(copy, origin);
         let tokens = writer.summary.scopes.tokens.clone();
         for (id, token) in tokens.iter().filter(|(_, token)| token.scope.root == root) {
             add_scope(transaction, copy)?;
@@ -110,9 +125,9 @@ pub(crate) fn note_removed_scopes(transaction: &mut Transaction) -> Result<(), S
         if writer.summary.scopes.has_tokens(*root) {
             let mut origin = writer.get::<ScopeOrigins>(root)?.unwrap_or_default();
             origin.limits = writer.summary.quotas.get(root).and_then(|quota| quota.limits);
-            writer.put_or_remove::<ScopeOrigins>(root, &origin);
+            writer.put_origin(*root, origin);
         } else {
-            writer.remove_scope(*root)?;
+            writer.remove_scope(*root);
         }
     }
     Ok(())
@@ -147,7 +162,7 @@ impl RowWriter {
 
     /// Removes a scope and, unless the directory has a quota, its boundary.
     fn dissolve_scope(&mut self, root: InodeNumber) -> Result<(), StorageFault> {
-        self.remove_scope(root)?;
+        self.remove_scope(root);
         let quota = self.summary.quotas.get(&root);
         if let Some(quota) = quota.filter(|quota| quota.limits.is_none()).cloned() {
             self.put_quota(root, quota);
@@ -159,13 +174,19 @@ impl RowWriter {
         Ok(())
     }
 
-    fn remove_scope(&mut self, root: InodeNumber) -> Result<(), StorageFault> {
+    fn remove_scope(&mut self, root: InodeNumber) {
         if self.summary.scopes.roots.contains_key(&root) {
             self.scopes_mut().roots.remove(&root);
             self.remove::<Scopes>(&root);
-            self.remove_existing::<ScopeOrigins>(&root)?;
+            if self.scopes_mut().origins.remove(&root).is_some() {
+                self.remove::<ScopeOrigins>(&root);
+            }
         }
-        Ok(())
+    }
+
+    fn put_origin(&mut self, root: InodeNumber, origin: ScopeOrigin) {
+        self.put::<ScopeOrigins>(&root, &origin);
+        self.scopes_mut().origins.insert(root, origin);
     }
 
     fn put_scope(&mut self, root: InodeNumber, scope: ScopeRecord) {
