@@ -190,7 +190,7 @@ fn hard_links_change_nothing_outside() {
         let script = "grep original f; mv f g; mv g f
             fails 'not permitted' chmod 600 f
             fails 'not permitted' sh -c 'echo lost >f'
-            fails 'not permitted' sh -c 'echo lost >>f'
+            fails 'not permitted' sh -c 'echo lost 1<>f'
             cp f copy; mv copy f; ln f inside; echo changed >f; sync f";
         shell(&cluster.script_in(mount.directory(), script));
     }
