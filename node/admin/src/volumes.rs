@@ -36,6 +36,10 @@ use host::Host;
 use known::{KnownVolumes, Names};
 use request::{Request, VolumeName};
 
+pub use catalog::TOKEN_PREFIX;
+
+/// The time within which a running plugin learns a new CA.
+pub const LEARNING_TIME: Duration = REFRESH_INTERVAL.saturating_add(REPLY_TIMEOUT);
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1+json";
 /// Interval at which the names are fetched, so that the volumes of other machines are known before an outage.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);

@@ -18,6 +18,7 @@ use crate::arguments::{Arguments, RotateArgs};
 use crate::local_time;
 use crate::node::{Node, decode};
 use crate::output::{complain, confirm, printable, say};
+use crate::volumes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The time without progress after which the command explains it, and after which it gives up.
@@ -210,7 +211,14 @@ fn prepare(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<Vec
     let absent = tokens
         .iter()
         .filter(|token| token.mount && !token.invited && !is_connected(token));
-    missed.extend(absent.map(|token| {
+    // A plugin makes a new token for each mount, so only the plugin itself needs the CA.
+    let (idle, absent): (Vec<_>, Vec<_>) =
+        absent.partition(|token| token.name.starts_with(volumes::TOKEN_PREFIX));
+    if !idle.is_empty() {
+        complain!("waiting for the volume plugins; one that is not running will need the new ca.pem");
+        Retry::every(volumes::LEARNING_TIME).again_blocking();
+    }
+    missed.extend(absent.into_iter().map(|token| {
         format!(
             "{}: not mounted; mount it now, or invite it again later",
             describe(token)

@@ -30,7 +30,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The name of a token that a plugin created is this prefix and the host name.
-const TOKEN_PREFIX: &str = "volume on ";
+pub const TOKEN_PREFIX: &str = "volume on ";
 
 pub struct Catalog {
     pub node: Node,
