@@ -49,6 +49,7 @@
 //! - `health-clocks`†: makes the first clock comparison with the peers.
 //! - `health-probes`, `health-bulk`, `survey`: probe the peers with small and with large messages, and collect their status.
 //! - `history`†: records rates and events.
+//! - `identities`, `own-certificate`: with TLS, follow rotations of the CA, revoke keys, and renew the node's certificate.
 //! - `leadership`: estimates the round trip to a majority, and transfers leadership to a better node.
 //! - `members`: detects a foreign cluster, changed addresses, and this node's removal.
 //! - `membership-promotions`: chooses the voters, and removes members. Also listed as `membership-removals`.

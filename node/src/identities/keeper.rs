@@ -22,6 +22,10 @@ use quorumfs_runtime::{Step, StepResult, blocking};
 use super::{own_files, rules, store};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay with which a revocation takes effect after it is applied.
+const GATHER_TIME: Duration = Duration::from_millis(100);
+/// How long a removal waits for the revocation, which normally takes two polls.
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A certificate is renewed this long before it expires.
 const RENEW_BEFORE: Duration = Duration::from_hours(365 * 24);
 
@@ -37,6 +41,8 @@ pub(crate) fn start(calls: &Arc<LeaderCalls>) {
             .tasks
             .worker("own-certificate", &parts)
             .now_and_every(POLL_INTERVAL)
+            .on(|(calls, _)| calls.context.consensus.next_applied())
+            .gathering(GATHER_TIME)
             .start(work_alone);
         context
             .tasks
@@ -49,6 +55,24 @@ pub(crate) fn start(calls: &Arc<LeaderCalls>) {
 /// Makes the TLS layer reject the keys that this node knows to be revoked.
 pub(crate) fn enforce_revocations(context: &Context, tls: &Certificates) {
     tls.set_revoked(context.view().identities().revoked.keys().copied().collect());
+}
+
+/// Waits until the removed members in `slots` have lost their keys, unless this node is among them and would never hear of it.
+pub(crate) async fn await_revocations(context: &Context, slots: &BTreeSet<u16>) {
+    if let Some(tls) = context.transport.certificates()
+        && !slots.contains(&context.consensus.id().slot)
+    {
+        let is_done = || {
+            context
+                .view()
+                .identities()
+                .nodes
+                .keys()
+                .all(|node| !slots.contains(&node.slot))
+        };
+        context.consensus.within(REVOCATION_TIMEOUT, is_done).await;
+        enforce_revocations(context, &tls);
+    }
 }
 
 async fn work_alone((calls, tls): Parts) -> StepResult {

@@ -17,6 +17,7 @@ use quorumfs_wire as wire;
 
 use super::leader::{LEADER_TIMEOUT, RETRY_INTERVAL, call_leader, if_older};
 use super::{RequestBody, parts};
+use crate::identities::keeper::await_revocations;
 use crate::node::Node;
 use quorumfs_consensus::transport::Peer;
 use quorumfs_node_cluster::config::is_host_and_port;
@@ -191,6 +192,7 @@ pub(super) async fn remove(
         // This node may not have applied the cancellation yet.
         None
     } else if pending.is_empty() {
+        await_revocations(&parts(&node)?.context, slots).await;
         view.members.retain(|member| !slots.contains(&member.slot));
         None
     } else if out {
