@@ -67,10 +67,10 @@ pub(crate) fn issuer(
 pub(super) fn after_recovery(identities: &mut Identities, awaited: &BTreeSet<u16>) {
     identities.nodes.retain(|node, _| awaited.contains(&node.slot));
     void_invitations(identities);
-    identities
-        .rotation
-        .iter_mut()
-        .for_each(|rotation| rotation.reports.clear());
+    if let Some(rotation) = &mut identities.rotation {
+        rotation.reports.clear();
+        rotation.may_have_switched = true;
+    }
 }
 
 fn void_invitations(identities: &mut Identities) {
@@ -292,6 +292,7 @@ pub(crate) fn begin_rotation(
         next: next.clone(),
         stage: Stage::Trust,
         reports: BTreeMap::new(),
+        may_have_switched: false,
         stolen_at,
     });
     if rotation.stage == Stage::Withdraw {
@@ -361,13 +362,15 @@ pub(crate) fn cancel_rotation(identities: &mut Identities) -> Result<(), Identit
         }) => {}
         Some(
             rotation @ Rotation {
-                stage: Stage::Trust, ..
+                stage: Stage::Trust,
+                may_have_switched: false,
+                ..
             },
         ) => enter(rotation, Stage::Withdraw),
         Some(_) => {
             return refuse(
                 "rotation_refused",
-                "nodes already use the new CA, so the rotation can only be finished",
+                "nodes may already use the new CA, so the rotation can only be finished",
             );
         }
     }

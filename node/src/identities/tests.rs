@@ -98,6 +98,9 @@ fn rotation_waits_for_every_member() {
         key: String::new(),
     };
     rules::begin_rotation(identities, &next, Some(at(1))).expect("begin");
+    assert!(rules::cancel_rotation(&mut identities.clone()).is_ok());
+    rules::after_recovery(identities, &BTreeSet::new());
+    assert!(rules::cancel_rotation(identities).is_err());
     for stage in [Stage::Trust, Stage::Issue, Stage::Retire] {
         for (slot, report) in [(1, Ok(())), (2, Err("full".to_string())), (2, Ok(()))] {
             let rotation = identities.rotation.as_mut().expect("in progress");

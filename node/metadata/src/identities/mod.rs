@@ -75,6 +75,8 @@ pub struct Rotation {
     pub reports: BTreeMap<NodeId, Result<(), String>>,
     /// When a node was stolen.
     pub stolen_at: Option<Timestamp>,
+    /// Whether a disaster recovery may have lost the switch to the new CA, which some nodes would then use already.
+    pub may_have_switched: bool,
 }
 
 /// A stage of a [`Rotation`].
