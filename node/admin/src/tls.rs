@@ -4,6 +4,7 @@
 
 mod rotation;
 
+use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
@@ -19,7 +20,7 @@ use quorumfs_runtime::tls::certificates_in;
 use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject, new_authority, new_key};
 
 use crate::arguments::{Arguments, TlsAction, TlsArgs};
-use crate::file_errors::FileContext as _;
+use crate::file_errors::{FileContext as _, if_exists};
 use crate::node::{Node, decode, json_of, present};
 use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, Settings};
@@ -30,6 +31,8 @@ const PUBLIC: u32 = 0o644;
 /// The file names of the CA's certificate and private key.
 pub const CA_CERT: &str = "ca.pem";
 pub const CA_KEY: &str = "ca-key.pem";
+/// The slots of the invited hosts. The file exists, even if it is empty, once the CA has a cluster.
+pub const SLOTS_FILE: &str = "slots.toml";
 /// The host list of certificates that do not identify a server.
 const NO_HOSTS: &[String] = &[];
 
@@ -58,7 +61,8 @@ pub fn run(arguments: &Arguments, options: &TlsArgs) -> anyhow::Result<()> {
             let key = read(&dir.join(CA_KEY)).context(
                 "name the CA's directory with --dir; if its key is lost, run `quorumfs tls rotate`",
             )?;
-            json_of(node.put("/authority", &AdoptRequest { key })?)?
+            let reserved_slots = reserved_slots(dir)?.into_values().collect();
+            json_of(node.put("/authority", &AdoptRequest { key, reserved_slots })?)?
         }
         TlsAction::Revoke { file, undo } => {
             let certificate = read(file)?;
@@ -279,6 +283,13 @@ pub fn create_ca(dir: &Path) -> anyhow::Result<()> {
     let (certificate, key) = new_authority()?;
     write(dir, CA_KEY, &key, PRIVATE)?;
     write(dir, CA_CERT, &certificate, PUBLIC)
+}
+
+/// Returns the slot of each host that was ever invited with the CA in `dir`.
+pub fn reserved_slots(dir: &Path) -> anyhow::Result<BTreeMap<String, u16>> {
+    let file = dir.join(SLOTS_FILE);
+    let text = if_exists(std::fs::read_to_string(&file)).or_cannot("read", &file)?;
+    toml::from_str(&text.unwrap_or_default()).with_context(|| file.display().to_string())
 }
 
 fn init(dir: &Path) -> anyhow::Result<()> {

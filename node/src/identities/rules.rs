@@ -125,6 +125,7 @@ pub(crate) fn invite(
     }
     if let Some(seat) = &mut record.node {
         require_no_theft(identities)?;
+        taken.extend(&identities.reserved_slots);
         taken.extend(identities.nodes.keys().map(|node| node.slot));
         identities.invitations.retain(|_, other| match &other.node {
             Some(same) if same.address == seat.address => other.redeemed_by.is_some(),

@@ -52,6 +52,8 @@ fn invitation_works_for_one_key() {
     assert!(redeems(identities, 3, 7, 5));
     rules::drop_obsolete(identities, at(10));
     assert!(identities.invitations.is_empty() && identities.revoked.contains_key(&[7; 32]));
+    identities.reserved_slots.insert(2);
+    assert_eq!(invite(identities, 4, "d:1"), 3);
 }
 
 #[test]

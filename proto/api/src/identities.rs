@@ -71,6 +71,9 @@ pub struct NewInvitation {
 pub struct AdoptRequest {
     /// The CA's private key, in PEM format (PKCS #8).
     pub key: String,
+    /// The slots that earlier invitations have promised, and that new ones must avoid.
+    #[serde(default)]
+    pub reserved_slots: Vec<u16>,
 }
 
 /// The state of the CA.

@@ -15,7 +15,7 @@ use quorumfs_api::status::StatusReport;
 use quorumfs_runtime::Retry;
 use serde_json::json;
 
-use super::invite::{self, Form, Guest, SLOTS_FILE};
+use super::invite::{self, Form, Guest};
 use super::local_node::{self, LocalNode, POLL_INTERVAL, TLS_DIRECTORY, query};
 use super::{hosts, system};
 use crate::arguments::{Arguments, InitArgs, NodeOptions};
@@ -170,6 +170,7 @@ fn hand_over_ca() -> anyhow::Result<()> {
     );
     if marker.exists() && !invite::cluster_has_key(&node)? {
         let request = AdoptRequest {
+            reserved_slots: Vec::new(),
             key: system::read(ca.join(tls::CA_KEY))?,
         };
         while let Err(error) = node.put("/authority", &request) {
@@ -193,13 +194,13 @@ const DEFAULT_HTTP_PORT: u16 = 8081;
 fn has_had_cluster(local: &LocalNode) -> anyhow::Result<bool> {
     let ca = Path::new(CA_DIRECTORY);
     Ok(local.data.identity()?.cluster.is_some()
-        || ca.join(SLOTS_FILE).exists()
+        || ca.join(tls::SLOTS_FILE).exists()
         || (!ca.exists() && local_node::installed_credentials()?.is_some()))
 }
 
 /// Records for [`has_had_cluster`] that the cluster exists.
 fn record_cluster() -> anyhow::Result<()> {
-    let file = Path::new(CA_DIRECTORY).join(SLOTS_FILE);
+    let file = Path::new(CA_DIRECTORY).join(tls::SLOTS_FILE);
     if !file.exists() {
         system::rewrite(file, "")?;
     }
@@ -231,7 +232,7 @@ fn reinstall(
         ca.exists(),
         "this machine already belongs to a cluster; restore {DEFAULT_FILE}, or repeat `quorumfs join` with its invitation. {start_over}"
     );
-    let (identity, slots) = (local.data.identity()?, invite::reserved_slots(ca)?);
+    let (identity, slots) = (local.data.identity()?, tls::reserved_slots(ca)?);
     let (mut own, mut port) = (named, wanted.grpc_port);
     let mut options = NodeOptions {
         zone: wanted.options.zone.clone(),

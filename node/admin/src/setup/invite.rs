@@ -35,8 +35,6 @@ use crate::output::Column::Left;
 use crate::output::{complain, print, printable, say, table};
 use crate::{files, tls, token};
 
-/// The slots of the invited hosts. The file exists, even if it is empty, once the CA has a cluster.
-pub const SLOTS_FILE: &str = "slots.toml";
 const SLOT_MAX: u16 = 255;
 /// Maximum length of each list of addresses in an invitation. A terminal accepts lines of only 4,095 bytes.
 const ADDRESSES_MAX: usize = 8;
@@ -296,8 +294,8 @@ pub fn nodes(ca: &Path, guests: &[Guest], mut form: Form) -> anyhow::Result<Vec<
     let (own, port) = hosts::split(&status.node.grpc_address)?;
     let invited = Vec::from_iter(guests.iter().map(|guest| hosts::address(&guest.host, port)));
     let taken = BTreeSet::from_iter(status.members.iter().map(|member| member.slot));
-    let file = ca.join(SLOTS_FILE);
-    let mut slots = reserved_slots(ca)?;
+    let file = ca.join(tls::SLOTS_FILE);
+    let mut slots = tls::reserved_slots(ca)?;
     let mut invitations = Vec::new();
     for (guest, address) in guests.iter().zip(&invited) {
         if let Some(slot) = guest.slot_in(&status) {
@@ -393,12 +391,6 @@ fn accepted_credentials(
             )
         })?;
     Ok(credentials)
-}
-
-/// Returns the slot of each host that was ever invited.
-pub fn reserved_slots(ca: &Path) -> anyhow::Result<BTreeMap<String, u16>> {
-    let file = ca.join(SLOTS_FILE);
-    toml::from_str(&system::read(&file)?).with_context(|| file.display().to_string())
 }
 
 /// Returns the slot of an earlier invitation for `host` if no member has it, and otherwise reserves a new one.

@@ -33,6 +33,8 @@ pub struct Identities {
     pub revoked: BTreeMap<Fingerprint, String>,
     /// The invitations. That of a mount has the ID of its token.
     pub invitations: BTreeMap<TokenId, InvitationRecord>,
+    /// The slots that the CA promised in long invitations before the cluster held its key.
+    pub reserved_slots: BTreeSet<u16>,
     /// Replaces the cluster key for S3 keys and share links after a theft.
     pub signing_key: Option<ClusterKey>,
 }

@@ -129,7 +129,7 @@ pub(super) async fn adopt(
     State(node): State<Arc<Node>>,
     body: RequestBody,
 ) -> Result<Json<AuthorityView>, ApiError> {
-    let AdoptRequest { key } = json_body(body, r#"{"key": "PEM"}"#)?;
+    let AdoptRequest { key, reserved_slots } = json_body(body, r#"{"key": "PEM"}"#)?;
     let (context, tls) = with_tls(&node)?;
     let ca = authority_of((
         certificate_of_key(&tls.authority_pem(), &key).map_err(invalid)?,
@@ -146,6 +146,7 @@ pub(super) async fn adopt(
             ));
         }
         identities.authority = Some(ca.clone());
+        identities.reserved_slots = reserved_slots.iter().copied().collect();
         Ok(())
     };
     Ok(view_of(context, &tls, &store::update(context, &change).await?))
