@@ -108,6 +108,10 @@ impl JoinedMount {
             "not mounted; run `mount {path}` as root. {SEE_LOG}"
         );
         match reply {
+            // A mount that waits for its cluster reports no capacity.
+            Ok(space) if space.blocks() == 0 => bail!(
+                "it has not reached the cluster yet, so applications wait; check the network, and `quorumfs status` on a node. {SEE_LOG}"
+            ),
             Ok(space) => Ok(Space {
                 capacity_bytes: space.blocks() * space.fragment_size(),
                 available_bytes: space.blocks_available() * space.fragment_size(),

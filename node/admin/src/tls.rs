@@ -225,8 +225,9 @@ fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, subject: Subject)
             .filter(is_named)
         {
             let renewed = renew(installed, subject, options.days, &signer).or_cannot("renew", installed)?;
-            // Scripts copy this file over the installed one.
-            if file.exists() {
+            // Scripts copy this file over the installed one. After a rotation, it belongs to an older key.
+            let key_in = |pem: &str| Subject::of(pem).ok().map(|subject| subject.public_key);
+            if key_in(&read(&file).unwrap_or_default()) == key_in(&renewed) {
                 replace(&file, &renewed)?;
             }
             say!("{} is renewed. No restart is needed.", installed.display());
@@ -234,7 +235,7 @@ fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, subject: Subject)
             // Such a node has made its own key, when it joined or in a rotation.
             ensure!(
                 !is_of_cluster || (file.exists() && matches!(signer, Signer::Directory(_))),
-                "run this command on {name}, which has its current certificate"
+                "run this command on {name}, which has its current certificate; if that fails, remove the node and invite it again"
             );
             renew(&file, subject, options.days, &signer).or_cannot("renew", &file)?;
             say!(

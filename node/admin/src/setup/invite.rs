@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use quorumfs_api::access::{NewToken, Scope, TokenRequest};
+use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::files::OWNER_HEADER;
 use quorumfs_api::health::Ready;
 use quorumfs_api::identities::{
@@ -217,6 +217,16 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
         Some("read") => Scope::Read,
         _ => Scope::Write,
     };
+    let tokens: Vec<TokenView> = node.get("/tokens")?;
+    let confined = tokens
+        .iter()
+        .find(|token| token.mount && token.name == name && !token.directory.is_empty());
+    if let (Some(earlier), None) = (confined, &wanted.directory) {
+        complain!(
+            "an earlier token of this name is confined to /{}, but without --directory the new one reaches all files",
+            earlier.directory
+        );
+    }
     let request = || TokenRequest {
         name: name.to_string(),
         scope,

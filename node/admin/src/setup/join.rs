@@ -131,6 +131,10 @@ fn become_node(
             .http
             .extend(Settings::read(DEFAULT_FILE.as_ref())?.and_then(|own| own.http));
         invitation.http.dedup();
+        // A disaster recovery changes the ID of the cluster that this machine has joined.
+        if let Some(cluster) = identity.cluster.clone().filter(|_| is_used) {
+            invitation.cluster = cluster;
+        }
     }
     let invitation = &*invitation;
     if let Some(cluster) = &identity.cluster {
