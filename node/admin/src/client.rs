@@ -109,7 +109,7 @@ impl JoinedMount {
         );
         match reply {
             // A mount that waits for its cluster reports no capacity.
-            Ok(space) if space.blocks() == 0 => bail!(
+            Ok(space) if space.blocks() == 0 && space.files() == 0 => bail!(
                 "it has not reached the cluster yet, so applications wait; check the network, and `quorumfs status` on a node. {SEE_LOG}"
             ),
             Ok(space) => Ok(Space {

@@ -189,7 +189,8 @@ fn a_client_inspects_its_mount_and_leaves() {
         cd /mnt/work; quorumfs history | grep -A1 DELETED | grep y/old
         fails 'no snapshot contains' quorumfs history typo
         fails 'nothing was changed' quorumfs leave
-        cd /; umount /mnt/work; fails 'not mounted' quorumfs status; mount /mnt/work",
+        cd /; umount /mnt/work; fails 'not mounted' quorumfs status
+        ip link set eth0 down; mount /mnt/work; fails 'not reached' quorumfs status; ip link set eth0 up; ls /mnt/work",
     );
     run(a, "quorumfs token revoke desk");
     wait_for("the mount is refused", HANG, || {
