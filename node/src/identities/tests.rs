@@ -1,3 +1,5 @@
+//! Tests of the rules for invitations, revocations and rotations.
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
