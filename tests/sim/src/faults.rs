@@ -391,8 +391,11 @@ impl Faults<'_> {
         let Some((leader, _)) = self.site.nodes.leader().await else {
             return;
         };
-        members.iter().for_each(|machine| machine.kill());
         let others = members.iter().filter(|machine| **machine != leader.machine);
+        others.clone().for_each(|machine| machine.kill());
+        // Compaction goes on without the mounts, and the followers may have written its entries before the leader.
+        sleep_ms(3_000).await;
+        leader.machine.kill();
         others
             .take(members.len() / 2 + 1)
             .for_each(|machine| flip_bits(*machine, METADATA_FILE, 20));
