@@ -13,6 +13,7 @@ use quorumfs_api::membership::{MembershipView, RemoveRequest};
 use quorumfs_api::status::StatusReport;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::{Retry, mount_table};
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use serde_json::json;
 
 use super::data_directory::DataDirectory;
@@ -90,6 +91,9 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
     };
     let directory = mount.directory.to_string_lossy();
     unmount(&directory)?;
+    if let Err(error) = make_mutable(&mount.directory) {
+        complain!("{directory} is still immutable ({error}); to reuse it, run `chattr -i` on it");
+    }
     let fstab: String = system::read(FSTAB)?
         .split_inclusive('\n')
         .filter(|line| JoinedMount::parse(line).as_ref() != Some(&mount))
@@ -115,6 +119,17 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
         systemctl(&["daemon-reload"])?;
     }
     Ok(message)
+}
+
+/// Undoes the protection that the mount gave the directory below it, if that exists and its filesystem has such flags.
+fn make_mutable(path: &Path) -> rustix::io::Result<()> {
+    if let Ok(directory) = std::fs::File::open(path)
+        && let Ok(flags) = ioctl_getflags(&directory)
+        && flags.contains(IFlags::IMMUTABLE)
+    {
+        ioctl_setflags(&directory, flags - IFlags::IMMUTABLE)?;
+    }
+    Ok(())
 }
 
 fn unmount(directory: &str) -> anyhow::Result<()> {
