@@ -487,6 +487,9 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
         machine.kill("quorumfs-node");
         machine.run_checked("rm -r /var/lib/quorumfs");
     }
+    desk.run_checked(&format!(
+        "{admin}\nquorumfs tls revoke --undo d.pem; quorumfs tls revoke --undo e.pem"
+    ));
     grow();
     desk.run_checked(&format!("{admin}\n{}", block(CLUSTER, "members remove 1 2")));
     is_whole(3);
