@@ -1,8 +1,8 @@
 //! `quorumfs leave`: undoes `join`, for a mount or for this machine's node.
 //!
 //! Invariants: a mount's token is deleted only after an ordinary unmount, which commits its changes. A node stops only after the
-//! cluster has confirmed its removal; the leader decides when its vote and its replicas can be spared. Neither silence nor a rejected
-//! certificate is such a confirmation. What a repetition needs is removed last.
+//! cluster has confirmed its removal; the leader decides when its vote and its replicas can be spared. Silence is no such
+//! confirmation. What a repetition needs is removed last.
 
 use std::path::Path;
 use std::time::Duration;

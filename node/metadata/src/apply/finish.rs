@@ -54,7 +54,7 @@ impl Transaction<'_> {
         if let Some(confinement) = &self.confinement {
             touched
                 .iter_mut()
-                .for_each(|used| self.writer.summary.scopes.hide_parent(&confinement, used));
+                .for_each(|used| self.writer.summary.scopes.hide_parent(confinement, used));
         }
         if self.reserved_change != 0 {
             let before = self.writer.summary.reserved_bytes;
