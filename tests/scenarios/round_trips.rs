@@ -37,7 +37,8 @@ const SHARED_FILLING: Cost = [20, 5, 55, 0, 150];
 const POLLED_COPY: Cost = [5, 2, 90, 0, 120];
 /// For `RANDOM_FILES` files.
 const RANDOM_READS: Cost = [36, 18, 0, 34, 64];
-const RANDOM_READ_BYTES_MAX: usize = 4 * RANDOM_FILES * FILE_BYTES;
+/// The seed decides how many guesses are made, so the nodes send 3.2 to 4.2 times the size of the files.
+const RANDOM_READ_BYTES_MAX: usize = 5 * RANDOM_FILES * FILE_BYTES;
 /// Timing decides where the queue is cut into commands.
 const COMMAND_JITTER: u64 = 2;
 const SLOW_LINK_STAT_MS_MAX: u64 = 20;
