@@ -123,7 +123,9 @@ impl Client {
                 "client-trust",
                 (cluster.clone(), trust),
                 async |(cluster, trust)| {
-                    cluster.until_closed(trust.follow(&cluster)).await;
+                    cluster
+                        .until_closed(trust.follow(|| cluster.request_keep_alive()))
+                        .await;
                 },
             );
         }

@@ -12,7 +12,6 @@ use quorumfs_runtime::tls::{Certificates, Fingerprint, fingerprints_in, unverifi
 use quorumfs_wire::TrustReport;
 use tokio::sync::Notify;
 
-use crate::cluster::Cluster;
 use crate::token_file::TokenFile;
 
 #[derive(Debug)]
@@ -84,7 +83,7 @@ impl Trust {
     }
 
     /// Keeps the token file and the CAs in step; never returns.
-    pub(crate) async fn follow(self: &Arc<Self>, cluster: &Cluster) {
+    pub(crate) async fn follow(self: &Arc<Self>, report_soon: impl Fn()) {
         let mut has_warned = false;
         loop {
             self.has_work.notified().await;
@@ -99,7 +98,7 @@ impl Trust {
             if before != *self.saved.lock() {
                 has_warned = false;
                 tracing::info!("saved the cluster's CAs in the token file");
-                cluster.request_keep_alive();
+                report_soon();
             }
         }
     }

@@ -316,7 +316,17 @@ impl LeaderCalls {
     /// Returns the inodes that `command` reads or writes in the current state.
     fn concerned_by(&self, session: SessionId, command: &Command) -> ShownInodes {
         // The fallback is harmless: a node with corrupt metadata stops and applies nothing more.
-        footprint::concerned_inodes(&self.context.view(), &self.leases, session, command)
+        let view = self.context.view();
+        let (inodes, trees) = footprint::concerned_inodes(&view, command);
+        if trees.is_empty() {
+            return ShownInodes::These(inodes);
+        }
+        self.leases.needed_for_trees(&inodes, |holder| {
+            holder == session
+                || trees
+                    .iter()
+                    .all(|tree| footprint::is_confined_elsewhere(&view, holder, tree.inode, &[]))
+        })
     }
 
     /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart upload that has just

@@ -1,6 +1,5 @@
 //! Computes the inodes, quotas and disk space that a command affects, for write-lease decisions. Changes nothing.
 
-use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::table::QuotaSpace;
 use quorumfs_metadata::View;
 use quorumfs_proto::command::{Condition, NameUse, Signature, Target};
@@ -8,15 +7,13 @@ use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::{Attributes, Command, FileKind, InodeNumber, Name, Operation, SessionId};
 
-use crate::leases::Leases;
-
 /// Maximum number of entries of a removed directory whose leases are recalled individually. A multipart upload has no more parts.
 const REMOVED_FILES_MAX: u64 = 10_000;
 /// Maximum number of ancestors that are read to compare two trees.
 const ANCESTORS_MAX: usize = 256;
 
-/// Returns the inodes that a command of `session` reads or writes.
-pub fn concerned_inodes(view: &View, leases: &Leases, session: SessionId, command: &Command) -> ShownInodes {
+/// Returns the inodes that `command` reads or writes. If that list is incomplete, also returns the trees that it removes.
+pub fn concerned_inodes(view: &View, command: &Command) -> (Vec<InodeNumber>, Vec<Attributes>) {
     let lookup = |parent, name: &_| Some(view.lookup(parent, name).ok()?.inode);
     let mut inodes = command.concerned_inodes(lookup);
     let trees = command
@@ -29,18 +26,13 @@ pub fn concerned_inodes(view: &View, leases: &Leases, session: SessionId, comman
     for (index, tree) in trees.iter().enumerate() {
         // Reading at most one directory bounds the work.
         let Some(files) = (index == 0).then(|| removed_files(view, command, tree)).flatten() else {
-            return leases.needed_for_trees(&inodes, |holder| {
-                holder == session
-                    || trees
-                        .iter()
-                        .all(|tree| is_confined_elsewhere(view, holder, tree.inode, &[]))
-            });
+            return (inodes, trees);
         };
         inodes.extend(files);
         inodes.sort_unstable();
         inodes.dedup();
     }
-    ShownInodes::These(inodes)
+    (inodes, Vec::new())
 }
 
 /// Returns all inodes below `directory`, if it has no subdirectories and `command` fails once it gains an entry. The end of a

@@ -35,6 +35,7 @@ use quorumfs_proto::{FileKind, Timestamp};
 use self::syntax::headers::Depth;
 use self::syntax::xml::BadXml;
 use crate::connections::BodyTimeout;
+use crate::files::Unprivileged;
 use crate::files::access::{Access, Caller};
 use crate::files::conditional::etag;
 use crate::files::error::ApiError;
@@ -43,7 +44,6 @@ use crate::files::path::FilePath;
 use crate::files::store::Parents;
 use crate::rest::download::download_from;
 use crate::rest::upload;
-use crate::snapshots::Unprivileged;
 
 pub use self::resource::{destination, is_same_name};
 

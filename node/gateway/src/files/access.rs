@@ -45,6 +45,14 @@ pub(crate) type Xattrs = Vec<(XattrName, Bytes)>;
 #[derive(Clone, Debug)]
 pub struct PermittedDirectory(pub Vec<Name>);
 
+/// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of files.
+#[derive(Clone, Copy, Debug)]
+pub struct Unprivileged;
+
+/// Marks a request with a mount's certificate, which may set any attribute but is not an administrator's.
+#[derive(Clone, Copy, Debug)]
+pub struct MountCertificate;
+
 /// The client on whose behalf a handler works.
 #[derive(Clone)]
 pub(crate) struct Caller {

@@ -45,7 +45,7 @@ use limiter::RequestLimiter;
 use store::Stored;
 use upload_turns::UploadTurns;
 
-pub use access::PermittedDirectory;
+pub use access::{MountCertificate, PermittedDirectory, Unprivileged};
 
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,7 +17,6 @@ use crate::files::Service;
 use crate::openapi::with_empty_path;
 
 pub use self::catalog::{named_in as snapshot_named_in, no_snapshot};
-pub use self::restore::{MountCertificate, Unprivileged};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Service>> {
     OpenApiRouter::new()

@@ -26,14 +26,7 @@ use crate::files::names_of;
 use crate::files::omitted::Omitted;
 use crate::files::pairs::Pair;
 use crate::files::path::{FilePath, encode_path};
-
-/// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of files.
-#[derive(Clone, Copy, Debug)]
-pub struct Unprivileged;
-
-/// Marks a request with a mount's certificate, which may set any attribute but is not an administrator's.
-#[derive(Clone, Copy, Debug)]
-pub struct MountCertificate;
+use crate::files::{MountCertificate, Unprivileged};
 
 /// Restores a file or directory tree from a snapshot.
 ///

@@ -22,11 +22,11 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use imbl::OrdMap;
 use quorumfs_proto::command::Target;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult};
 
+use super::ledger::{Ledger, quota_within};
 use super::links::{follow_names, may_have_stale_names};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::{KeptFor, RowWriter};
@@ -35,49 +35,6 @@ use crate::limits::{COUNTED_ANCESTORS_MAX, OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES
 use crate::quotas::queries::Counted;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Dirents, Inodes, Key as _, QuotaCount, QuotaRecord, Quotas};
-
-/// The quotas that a mutation changes.
-struct Ledger<'a> {
-    before: &'a OrdMap<InodeNumber, QuotaRecord>,
-    changed: BTreeMap<InodeNumber, QuotaRecord>,
-}
-
-impl Ledger<'_> {
-    fn quota(&mut self, directory: InodeNumber) -> Option<&mut QuotaRecord> {
-        if !self.changed.contains_key(&directory) {
-            let quota = self.before.get(&directory)?;
-            self.changed.insert(directory, quota.clone());
-        }
-        self.changed.get_mut(&directory)
-    }
-
-    /// Updates the usage of the quota of `directory` and of all enclosing quotas.
-    fn count(&mut self, directory: InodeNumber, change: fn(u64, u64) -> u64, counted: QuotaUse) {
-        let mut at = directory;
-        while let Some(quota) = self.quota(at) {
-            quota.used.bytes = change(quota.used.bytes, counted.bytes);
-            quota.used.inodes = change(quota.used.inodes, counted.inodes);
-            at = quota.around;
-        }
-    }
-
-    /// If `directory` has its own quota, moves its usage to the enclosing quota `around`. `None` means that the directory was
-    /// removed.
-    fn follow(&mut self, directory: InodeNumber, around: Option<InodeNumber>) {
-        let Some(quota) = self.quota(directory) else {
-            return;
-        };
-        let Some(around) = around else {
-            quota.limits = None;
-            return;
-        };
-        let (used, before) = (quota.used, std::mem::replace(&mut quota.around, around));
-        if before != around {
-            self.count(before, u64::saturating_sub, used);
-            self.count(around, u64::saturating_add, used);
-        }
-    }
-}
 
 pub(crate) fn set_quota(
     transaction: &mut Transaction,
@@ -197,41 +154,6 @@ pub(crate) fn count_in(
         transaction.inode_mut(inode)?.quota_directory = towards;
     }
     Ok(())
-}
-
-/// Charges a file to another boundary regardless of its limits, which must not prevent the removal of a name elsewhere.
-pub(super) fn move_charge(
-    transaction: &mut Transaction,
-    file: InodeNumber,
-    towards: InodeNumber,
-) -> Result<(), Failure> {
-    transaction.inode_mut(file)?.quota_directory = towards;
-    let before = transaction.writer.summary.quotas.clone();
-    let mut ledger = Ledger {
-        before: &before,
-        changed: BTreeMap::new(),
-    };
-    if let Some(counted) = &mut transaction.load(file)?.counted_before {
-        let used = QuotaUse {
-            bytes: counted.bytes,
-            inodes: 1,
-        };
-        ledger.count(counted.towards, u64::saturating_sub, used);
-        ledger.count(towards, u64::saturating_add, used);
-        counted.towards = towards;
-    }
-    for (directory, quota) in ledger.changed {
-        transaction.writer.put_quota(directory, quota);
-    }
-    Ok(())
-}
-
-pub(super) fn quota_within(
-    transaction: &Transaction,
-    directory: InodeNumber,
-) -> Result<InodeNumber, StorageFault> {
-    let summary = &transaction.writer.summary;
-    summary.quota_within(directory, |inode| transaction.peek(inode))
 }
 
 /// If the command has removed the directory of a multipart upload, returns the bytes that each quota is about to get back.

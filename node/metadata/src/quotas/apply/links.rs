@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use quorumfs_proto::{FileKind, InodeNumber, codec, level};
 
-use super::accounting::{move_charge, quota_within};
+use super::ledger::{move_charge, quota_within};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::Failure;

@@ -1,5 +1,6 @@
 //! The deterministic rules for directory quotas.
 
 pub(crate) mod accounting;
+mod ledger;
 pub(crate) mod links;
 pub(crate) mod unnamed;

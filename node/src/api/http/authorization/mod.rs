@@ -39,10 +39,9 @@ use crate::api::token_text::TokenText;
 use crate::node::{Node, OPEN_WARNING};
 use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_gateway::dav::is_same_name;
-use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_node_gateway::snapshots::{MountCertificate, Unprivileged};
+use quorumfs_node_gateway::files::{MountCertificate, PermittedDirectory, Unprivileged};
 use quorumfs_node_leader::connection_info::{Role, role_of};
 
 /// The name of the cookie that stores a browser's token.
