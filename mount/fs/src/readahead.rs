@@ -45,11 +45,16 @@ pub struct Observation {
 /// Limits of the readahead of one reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadaheadLimits {
-    /// Maximum number of chunks ahead, from 1 to [`READAHEAD_CHUNKS_MAX`]. Doubled for a reader that has to wait, unless `end` is
-    /// set.
+    /// Maximum number of chunks ahead, at most [`READAHEAD_CHUNKS_MAX`]. Doubled for a reader that has to wait, unless `end` is
+    /// set. With 0, the reader counts as [`Pattern::Random`].
     pub chunks: u64,
     /// The offset at which the reader ends, if known: it then reads everything before it, in order.
     pub end: Option<u64>,
+}
+
+impl ReadaheadLimits {
+    /// For a reader that fetches only the blocks that it reads.
+    pub const NONE: ReadaheadLimits = ReadaheadLimits { chunks: 0, end: None };
 }
 
 impl Default for ReadaheadLimits {
@@ -105,7 +110,7 @@ impl Readahead {
         // A part of at most one chunk is fetched in blocks: a whole chunk would be more than the reader wants.
         let is_long = limits.end.is_some_and(|end| end.saturating_sub(offset) > CHUNK);
         let follows = offset == self.read_to || (self.window_chunks > 0 && near) || is_long;
-        if !follows {
+        if !follows || limits.chunks == 0 {
             *self = Readahead {
                 began_at: offset,
                 doubled_to: 0,

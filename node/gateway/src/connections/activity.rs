@@ -1,7 +1,7 @@
 //! Tracks when a connection's client last sent or received data, and whether it has a request in progress.
 //!
-//! Successful writes do not show that the client is reading: the kernel buffers megabytes, and accepts more only after a third of
-//! the buffer has drained. This module therefore queries the number of unacknowledged bytes (SIOCOUTQ, tcp(7)). It is independent
+//! Successful writes do not show that the client is reading: the kernel accepts more only after a large part of
+//! its buffer has drained. This module therefore queries the number of unacknowledged bytes (SIOCOUTQ, tcp(7)). It is independent
 //! of HTTP.
 
 use std::io;

@@ -11,6 +11,7 @@ mod isolated;
 mod progress;
 mod request_body;
 mod slots;
+mod socket_buffers;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -48,9 +49,11 @@ use tower::Service as _;
 use activity::{Metered, RequestGuard};
 use slots::{ConnectionSlot, ConnectionSlots};
 
+/// The default maximum number of connections of a port.
+pub(crate) const CONNECTIONS_MAX: usize = 2048;
 /// The maximum number of concurrent requests of an HTTP/2 connection.
 const STREAMS_MAX: u32 = 32;
-/// The maximum number of bytes that the HTTP library buffers for an HTTP/1 connection in each direction.
+/// The maximum number of bytes that the HTTP library buffers for an HTTP/1 connection in each direction, or for an HTTP/2 response.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
 /// Responses up to this size are handed to an HTTP/2 connection without monitoring; its flow-control window is 64 KiB.
 const UNMONITORED_BYTES_MAX: u64 = 16 << 10;
@@ -77,22 +80,19 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits {
-            connections_max: 1024,
-            per_client_max: 512,
-            timeouts: ClientTimeouts::default(),
-        }
+        Limits::within(CONNECTIONS_MAX)
     }
 }
 
 impl Limits {
     /// Returns the default limits, reduced if the port may use only this many file `descriptors`.
     pub fn within(descriptors: usize) -> Limits {
-        let usual = Limits::default();
+        let connections_max = CONNECTIONS_MAX.min(descriptors);
         Limits {
-            connections_max: usual.connections_max.min(descriptors),
-            per_client_max: usual.per_client_max.min(descriptors / 2),
-            ..usual
+            connections_max,
+            // One client may be a proxy for nearly all users.
+            per_client_max: connections_max - connections_max / 4,
+            timeouts: ClientTimeouts::default(),
         }
     }
 }
@@ -167,6 +167,7 @@ struct ServerState {
 async fn serve_connection(stream: TcpStream, tls: Option<Tls>, slot: ConnectionSlot, served: ServerState) {
     // Without TCP_NODELAY the end of a response may wait for the client's acknowledgement. A failure only costs time.
     let _ = stream.set_nodelay(true);
+    socket_buffers::limit_unsent(&stream);
     let Some(tls) = tls else {
         let metered = Metered::new(stream, Arc::clone(&slot.activity));
         return serve_stream(metered, Extensions::new(), slot, served).await;
@@ -217,6 +218,7 @@ async fn serve_stream(
         .keep_alive_interval(timeouts.close_after)
         .keep_alive_timeout(timeouts.close_after)
         .max_concurrent_streams(STREAMS_MAX)
+        .max_send_buf_size(BUFFER_BYTES_MAX)
         // Allow as much as on HTTP/1, because the URL of an archive lists every selected file.
         .max_header_list_size(BUFFER_BYTES_MAX as u32);
     let connection = builder.serve_connection(TokioIo::new(stream), service);

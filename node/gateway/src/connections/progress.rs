@@ -175,23 +175,21 @@ async fn forward(
         None => SHARED_FRAME_BYTES_MAX,
     };
     tokio::pin!(source);
-    loop {
-        let next = tokio::select! {
-            next = source.try_next() => next,
-            // The client has disconnected.
-            () = frames.closed() => return,
-        };
-        let Ok(Some(mut bytes)) = next else {
-            // The source has ended, so waiting for the client holds nothing but this event.
-            let _ = progress.wait_for_client(frames.send(next)).await;
-            return;
-        };
-        while !bytes.is_empty() {
-            let Some(Ok(slot)) = progress.wait_for_client(frames.reserve()).await else {
-                return;
+    let mut bytes = Bytes::new();
+    // Wait for the client before reading more, so that a slow client holds one frame less.
+    while let Some(Ok(slot)) = progress.wait_for_client(frames.reserve()).await {
+        while bytes.is_empty() {
+            let next = tokio::select! {
+                next = source.try_next() => next,
+                // The client has disconnected.
+                () = frames.closed() => return,
             };
-            slot.send(Ok(Some(bytes.split_to(bytes.len().min(frame_bytes_max)))));
+            match next {
+                Ok(Some(more)) => bytes = more,
+                end => return slot.send(end),
+            }
         }
+        slot.send(Ok(Some(bytes.split_to(bytes.len().min(frame_bytes_max)))));
     }
 }
 

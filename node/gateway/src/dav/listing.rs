@@ -111,7 +111,11 @@ fn responses(
     depth: Depth,
 ) -> impl Stream<Item = Result<Bytes, ApiError>> {
     try_stream! {
-        let _permit = access.permit(|limits| &limits.lists).await?;
+        // A single directory takes only a page of memory, so a slow client need not keep others from listing.
+        let _permit = match depth {
+            Depth::Infinity => access.permit(|limits| &limits.lists).await?,
+            _ => access.permit(|limits| &limits.downloads).await?,
+        };
         let mut open = vec![top];
         while let Some(cursor) = open.last_mut() {
             if let Some((name, inode)) = cursor.below.pop() {
@@ -144,7 +148,7 @@ fn responses(
 
 fn links(access: Access, mut cursor: DirectoryCursor) -> impl Stream<Item = Result<Bytes, ApiError>> {
     try_stream! {
-        let _permit = access.permit(|limits| &limits.lists).await?;
+        let _permit = access.permit(|limits| &limits.downloads).await?;
         let title = escaped(&crate::files::locate::display_names(&cursor.names));
         let mut out = format!(
             "<!DOCTYPE html>\n<html><head><meta charset=\"utf-8\"><title>/{title}</title></head>\

@@ -111,13 +111,6 @@ impl RequestLimiter {
     }
 }
 
-impl RequestPermit {
-    /// Returns the number of permits in use.
-    pub(crate) fn in_use(&self) -> usize {
-        self.limiter.in_use.lock().permits.len()
-    }
-}
-
 impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.limiter.in_use.lock().permits.remove(&self.number);

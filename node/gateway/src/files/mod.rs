@@ -5,6 +5,7 @@
 //! the node's peers.
 
 pub(crate) mod access;
+mod chunk_buffers;
 pub(crate) mod conditional;
 pub(crate) mod content;
 pub(crate) mod copying;
@@ -37,7 +38,8 @@ use quorumfs_proto::Name;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use super::connections::ClientTimeouts;
+use super::connections::{CONNECTIONS_MAX, ClientTimeouts};
+use chunk_buffers::ChunkBuffers;
 use copying::RunningCopies;
 use error::ApiError;
 use idempotency::IdempotencyCache;
@@ -54,8 +56,11 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const UPLOADS_MAX: usize = 64;
 /// The maximum amount of uploaded data that is waiting to be stored in the cluster.
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
-/// The maximum number of concurrent downloads; each holds one chunk that is being sent.
-pub(crate) const DOWNLOADS_MAX: usize = 64;
+/// The maximum number of concurrent downloads, and separately of uploads. The limit on connections does not bound their memory,
+/// because an HTTP/2 connection carries many.
+const TRANSFERS_MAX: usize = CONNECTIONS_MAX;
+/// The maximum number of downloads that read whole chunks; each holds up to two that are being sent.
+const DOWNLOAD_BUFFERS_MAX: usize = 32;
 /// Size of the chunk cache, including the readahead of all downloads.
 const CACHE_BYTES: u64 = 64 << 20;
 /// The maximum size of a small download or upload. Each connection may buffer this much without a permit.
@@ -125,7 +130,8 @@ impl Gateway {
             uploads: RequestLimiter::new("uploads", UPLOADS_MAX),
             upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
             small_uploads: RequestLimiter::new("small uploads", SMALL_MAX),
-            downloads: RequestLimiter::new("downloads", DOWNLOADS_MAX),
+            downloads: RequestLimiter::new("downloads", TRANSFERS_MAX),
+            download_buffers: ChunkBuffers::new(DOWNLOAD_BUFFERS_MAX),
             small_downloads: RequestLimiter::new("small downloads", SMALL_MAX),
             lists: RequestLimiter::new("listings", LISTINGS_MAX),
             archives: RequestLimiter::new("archives", ARCHIVES_MAX),
@@ -144,6 +150,7 @@ pub(crate) struct Service {
     upload_turns: Arc<UploadTurns>,
     small_uploads: Arc<RequestLimiter>,
     pub(crate) downloads: Arc<RequestLimiter>,
+    download_buffers: ChunkBuffers,
     pub(crate) small_downloads: Arc<RequestLimiter>,
     pub(crate) lists: Arc<RequestLimiter>,
     pub(crate) archives: Arc<RequestLimiter>,

@@ -128,7 +128,7 @@ pub(crate) async fn respond(
         if end - start <= SMALL_BYTES_MAX as u64 {
             let content = content(access.permit(|limits| &limits.small_downloads).await?);
             // Read before responding, so that a slow client does not hold the permit.
-            let Some(bytes) = content.read(start, end, end).await? else {
+            let Some(bytes) = content.read_block(start..end).await? else {
                 return Ok(None);
             };
             Body::from(bytes)

@@ -239,32 +239,3 @@ async fn a_stalled_upload_times_out_and_leaves_no_file() {
     let _ = stream.read_to_string(&mut answer).await;
     assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn stalled_downloads_are_preempted_and_small_files_need_no_permit() {
-    let short = ClientTimeouts {
-        close_after: Duration::from_secs(600),
-        preempt_after: Duration::from_millis(100),
-    };
-    let rest = Rest::with(short).await;
-    let address = served(&rest).await;
-    rest.put("large", bytes(12 << 20)).await;
-    rest.put("small", "hello").await;
-    let mut stalled = Vec::new();
-    for _ in 0..crate::files::DOWNLOADS_MAX + 2 {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        let request = "GET /download/large HTTP/1.1\r\nHost: n\r\n\r\n";
-        stream.write_all(request.as_bytes()).await.unwrap();
-        stalled.push(stream);
-    }
-    let ask = async |path: &str| {
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        let request = format!("GET {path} HTTP/1.1\r\nHost: n\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        answer
-    };
-    assert!(ask("/download/small").await.ends_with(b"hello"));
-    assert!(ask("/download/large").await.ends_with(&bytes(12 << 20)));
-}

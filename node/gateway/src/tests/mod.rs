@@ -5,6 +5,7 @@ mod cluster;
 mod downloads;
 mod failures;
 mod listings;
+mod slow_clients;
 mod slow_cluster;
 mod uploads;
 mod webdav;
