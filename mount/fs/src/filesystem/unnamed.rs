@@ -308,10 +308,16 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Returns a future that completes when the put of the file's latest chunk has ended, even if it has failed.
-    pub fn latest_put(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<C>, FsError> {
+    /// Starts the put of written bytes that do not fill a chunk. Returns a future that completes when the put of the file's latest
+    /// chunk has ended, even if it has failed.
+    pub fn put_written(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<C>, FsError> {
         let file = self.mount.open.get(handle)?;
-        let put = file.node.state.lock().puts.values().next_back().cloned();
+        let mut state = file.node.state.lock();
+        // No commit follows here, so the data must still be committed by age.
+        let dirty_since = state.dirty_since;
+        self.mount.dirty.seal_locked(&file.node, &mut state);
+        state.dirty_since = dirty_since;
+        let put = state.puts.values().next_back().cloned();
         Ok(OptionFuture::from(put).map(drop))
     }
 

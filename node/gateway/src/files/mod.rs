@@ -52,8 +52,8 @@ pub use access::{MountCertificate, PermittedDirectory, Unprivileged};
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of concurrent uploads; each holds one chunk that is being filled.
-const UPLOADS_MAX: usize = 64;
+/// The maximum number of uploads that fill a whole chunk.
+const UPLOAD_BUFFERS_MAX: usize = 64;
 /// The maximum amount of uploaded data that is waiting to be stored in the cluster.
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
 /// The maximum number of concurrent downloads, and separately of uploads. The limit on connections does not bound their memory,
@@ -73,6 +73,8 @@ const LISTINGS_MAX: usize = 4;
 const ARCHIVES_MAX: usize = 4;
 /// The maximum number of large XML bodies of S3 requests that are received and parsed concurrently.
 const DOCUMENTS_MAX: usize = 4;
+/// The maximum number of multipart uploads that are completed concurrently; each holds the records of its parts.
+const COMPLETIONS_MAX: usize = 64;
 
 /// Returns the status of the node as a JSON object.
 pub type StatusSource = Arc<dyn Fn() -> Value + Send + Sync>;
@@ -127,7 +129,8 @@ impl Gateway {
         Gateway(Arc::new(Service {
             node: state.clone(),
             idempotency: Arc::new(IdempotencyCache::new()),
-            uploads: RequestLimiter::new("uploads", UPLOADS_MAX),
+            uploads: RequestLimiter::new("uploads", TRANSFERS_MAX),
+            upload_buffers: ChunkBuffers::new(UPLOAD_BUFFERS_MAX),
             upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
             small_uploads: RequestLimiter::new("small uploads", SMALL_MAX),
             downloads: RequestLimiter::new("downloads", TRANSFERS_MAX),
@@ -136,6 +139,7 @@ impl Gateway {
             lists: RequestLimiter::new("listings", LISTINGS_MAX),
             archives: RequestLimiter::new("archives", ARCHIVES_MAX),
             documents: RequestLimiter::new("large XML requests", DOCUMENTS_MAX),
+            completions: RequestLimiter::new("completions of multipart uploads", COMPLETIONS_MAX),
             copies: RunningCopies::default(),
         }))
     }
@@ -147,6 +151,7 @@ pub(crate) struct Service {
     pub(crate) node: RestState,
     pub(crate) idempotency: Arc<IdempotencyCache<Stored>>,
     pub(crate) uploads: Arc<RequestLimiter>,
+    upload_buffers: ChunkBuffers,
     upload_turns: Arc<UploadTurns>,
     small_uploads: Arc<RequestLimiter>,
     pub(crate) downloads: Arc<RequestLimiter>,
@@ -155,6 +160,7 @@ pub(crate) struct Service {
     pub(crate) lists: Arc<RequestLimiter>,
     pub(crate) archives: Arc<RequestLimiter>,
     pub(crate) documents: Arc<RequestLimiter>,
+    pub(crate) completions: Arc<RequestLimiter>,
     pub(crate) copies: RunningCopies,
 }
 

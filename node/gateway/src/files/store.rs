@@ -1,6 +1,6 @@
 //! Stores uploads atomically, by writing the data before linking the name.
 //!
-//! A body of at most one chunk is stored with one command. A larger one is written to an unnamed file as it arrives, and that file
+//! A body that is received as one chunk is stored with one command. Any other is written to an unnamed file as it arrives, and that file
 //! is linked after the last byte. In both cases the same command creates missing directories and replaces an existing file. If an
 //! upload fails or is dropped, its unnamed file is closed and thereby removed.
 //!
@@ -19,6 +19,7 @@ use quorumfs_proto::command::{IfExists, Privileges};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{Acl, AclKind, FileKind, FsError, Name, Query, Sha256, Timestamp};
+use ring::digest;
 
 use super::SMALL_BYTES_MAX;
 use super::access::{
@@ -30,7 +31,7 @@ use super::error::ApiError;
 use super::limiter::RequestPermit;
 use super::locate::{self, Directory, display_names};
 use super::path::FilePath;
-use super::upload_body::UploadBody;
+use super::upload_body::{Piece, UploadBody};
 
 /// Age after which the target of an upload is resolved again, because it may have changed.
 const TARGET_AGE_MAX: Duration = Duration::from_millis(100);
@@ -68,7 +69,7 @@ pub(crate) struct Upload {
 #[derive(Clone, Debug)]
 pub(crate) struct Stored {
     pub(crate) attributes: Attributes,
-    /// SHA-256 of the file's data; only for files of at most one chunk, where it is known anyway.
+    /// SHA-256 of the file's data; only for files that fit into one chunk, where it is usually known anyway.
     pub(crate) sha256: Option<Sha256>,
     /// Whether the upload created the path rather than replacing a file.
     pub(crate) is_new: bool,
@@ -100,14 +101,15 @@ pub(crate) struct Staged {
 
 enum Data {
     /// At most one chunk, which the linking command will carry.
-    Buffered(Bytes),
-    Unnamed(OpenFile),
+    Buffered(Piece),
+    /// A file, with its SHA-256 if it would have fit into one chunk.
+    Unnamed(OpenFile, Option<Sha256>),
 }
 
 impl From<OpenFile> for Staged {
     fn from(file: OpenFile) -> Staged {
         Staged {
-            data: Data::Unnamed(file),
+            data: Data::Unnamed(file, None),
             _permit: None,
         }
     }
@@ -163,14 +165,22 @@ impl Upload {
         } else {
             self.access.permit(|limits| &limits.uploads).await?
         };
-        let mut chunk = body.next_chunk().await?;
+        let buffers = &self.access.caller.service.upload_buffers;
+        let mut piece = body.next_piece(buffers).await?;
         let data = if body.has_more().await? {
             let file = self.create_within_quota(target).await?;
-            let mut offset = 0;
-            while !chunk.is_empty() {
-                inspector.inspect(&chunk).await?;
-                let length = chunk.len() as u64;
-                let written = self.write_in_turn(file.handle, offset, chunk).await;
+            let (mut offset, chunk_bytes) = (0, u64::from(CHUNK_BYTES_MAX));
+            // The response must not depend on whether a buffer was available.
+            let is_short = (piece.bytes.len() as u64) < chunk_bytes;
+            let mut sha256 = is_short.then(|| digest::Context::new(&digest::SHA256));
+            while !piece.bytes.is_empty() {
+                inspector.inspect(&piece.bytes).await?;
+                let length = piece.bytes.len() as u64;
+                sha256.take_if(|_| offset + length > chunk_bytes);
+                if let Some(sha256) = &mut sha256 {
+                    sha256.update(&piece.bytes);
+                }
+                let written = self.write_in_turn(file.handle, offset, piece).await;
                 if let Err(error) = written.and_then(|()| file.check_written()) {
                     // Without the response, the client would take a lack of space for a broken connection, and try again.
                     if error.status == axum::http::StatusCode::INSUFFICIENT_STORAGE {
@@ -179,12 +189,13 @@ impl Upload {
                     return Err(error);
                 }
                 offset += length;
-                chunk = body.next_chunk().await?;
+                piece = body.next_piece(buffers).await?;
             }
-            Data::Unnamed(file)
+            let sha256 = sha256.and_then(|sha256| sha256.finish().as_ref().try_into().ok());
+            Data::Unnamed(file, sha256.map(Sha256))
         } else {
-            inspector.inspect(&chunk).await?;
-            Data::Buffered(chunk)
+            inspector.inspect(&piece.bytes).await?;
+            Data::Buffered(piece)
         };
         Ok(Staged {
             data,
@@ -214,17 +225,18 @@ impl Upload {
         Ok(())
     }
 
-    /// Writes `chunk` at `offset` when it is this upload's turn.
-    async fn write_in_turn(&self, handle: Handle, offset: u64, chunk: Bytes) -> Result<(), ApiError> {
+    /// Stores `piece` as a chunk at `offset` when it is this upload's turn.
+    async fn write_in_turn(&self, handle: Handle, offset: u64, piece: Piece) -> Result<(), ApiError> {
+        let chunk = piece.bytes.clone();
         let remaining_bytes = self.announced_bytes.map_or(u64::MAX, |bytes| bytes - offset);
-        let turn = Arc::clone(&self.access.caller.service.upload_turns).next(remaining_bytes);
+        let turn = Arc::clone(&self.access.caller.service.upload_turns).next(chunk.len(), remaining_bytes);
         let written = self.access.change(|filesystem| async move {
             let permit = interruptible(turn.map(|permit| permit.ok_or(FsError::TimedOut))).await?;
             let position = WritePosition::At(offset);
             filesystem
                 .write(handle, position, chunk, Privileges::Keep, Order::default())
                 .await?;
-            quorumfs_runtime::spawn(filesystem.latest_put(handle)?.map(|()| permit.complete()));
+            quorumfs_runtime::spawn(filesystem.put_written(handle)?.map(|()| permit.complete()));
             Ok(())
         });
         Ok(written.await?)
@@ -356,8 +368,8 @@ impl Upload {
     ) -> Result<Option<Stored>, ApiError> {
         let (new, destination) = (target.new_file, target.destination.clone());
         let linked = match &staged.data {
-            Data::Buffered(content) => {
-                let content = content.clone();
+            Data::Buffered(piece) => {
+                let content = piece.bytes.clone();
                 let stored = self
                     .access
                     .change(|filesystem| async move { filesystem.store(new, content, destination).await });
@@ -365,16 +377,16 @@ impl Upload {
                     .await
                     .map(|stored| (stored.attributes, Some(stored.sha256)))
             }
-            Data::Unnamed(file) => {
+            Data::Unnamed(file, sha256) => {
                 let handle = file.handle;
                 let linked = self
                     .access
                     .change(|filesystem| async move { filesystem.link_into(handle, new, destination).await });
-                linked.await.map(|attributes| (attributes, None))
+                linked.await.map(|attributes| (attributes, *sha256))
             }
         };
         let linked = unless_outdated(linked)?;
-        if let (None, Data::Unnamed(file)) = (&linked, &staged.data) {
+        if let (None, Data::Unnamed(file, _)) = (&linked, &staged.data) {
             file.check_written()?;
         }
         Ok(linked.map(|(attributes, sha256)| Stored {

@@ -1,4 +1,7 @@
 //! Splits an upload's body into chunks as it arrives, buffering less than two chunks.
+//!
+//! An upload that gets none of the node's [`chunk_buffers`](super::chunk_buffers) is stored in shorter chunks. None crosses a
+//! multiple of the full size, so that later ones can be whole again.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -6,10 +9,23 @@ use std::sync::Arc;
 use axum::body::{Body, BodyDataStream};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
+use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
+use tokio::time::Instant;
 
+use super::chunk_buffers::{ChunkBuffer, ChunkBuffers, Pace};
 use super::error::ApiError;
 use crate::connections::{BodyTimeout, ClientProgress, lingering};
+
+const CHUNK_BYTES: usize = CHUNK_BYTES_MAX as usize;
+/// The size of a chunk without a buffer: the smallest that is still replicated along a chain.
+const SHORT_CHUNK_BYTES: usize = BULK_BYTES_MIN;
+
+/// The bytes of one future chunk, and the buffer that they occupy unless they are few.
+pub(super) struct Piece {
+    pub(super) bytes: Bytes,
+    _buffer: Option<ChunkBuffer>,
+}
 
 /// The received and the remaining bytes of an upload.
 pub(crate) struct UploadBody {
@@ -20,6 +36,8 @@ pub(crate) struct UploadBody {
     /// Received bytes that were not returned yet.
     buffered: Bytes,
     is_ended: bool,
+    /// The pace at which the previous piece arrived.
+    pace: Pace,
     progress: Arc<ClientProgress>,
 }
 
@@ -31,6 +49,7 @@ impl UploadBody {
             received_bytes: 0,
             buffered: Bytes::new(),
             is_ended: false,
+            pace: Pace::Slow,
             progress,
         }
     }
@@ -50,24 +69,48 @@ impl UploadBody {
     /// # Errors
     /// 400 if the body is truncated or does not match `Content-Length`, 408 if it stalls, 413 if it exceeds the maximum file size.
     pub(crate) async fn next_chunk(&mut self) -> Result<Bytes, ApiError> {
-        const CHUNK_BYTES: usize = CHUNK_BYTES_MAX as usize;
-        let mut chunk = BytesMut::new();
-        while chunk.len() < CHUNK_BYTES && self.has_more().await? {
-            if chunk.is_empty() {
-                let left = self
-                    .announced_bytes
-                    .map_or(u64::MAX, |bytes| bytes - self.received_bytes);
-                chunk.reserve(
-                    left.saturating_add(self.buffered.len() as u64)
-                        .min(CHUNK_BYTES as u64) as usize,
-                );
-            }
-            let part = self
-                .buffered
-                .split_to(self.buffered.len().min(CHUNK_BYTES - chunk.len()));
-            chunk.extend_from_slice(&part);
+        self.next_bytes(CHUNK_BYTES).await
+    }
+
+    /// Like [`UploadBody::next_chunk`], but returns a short chunk if none of the `buffers` is available.
+    pub(super) async fn next_piece(&mut self, buffers: &ChunkBuffers) -> Result<Piece, ApiError> {
+        let began = Instant::now();
+        self.has_more().await?;
+        let offset = self.received_bytes - self.buffered.len() as u64;
+        let mut bytes_max = self.remaining_up_to(CHUNK_BYTES - (offset % CHUNK_BYTES as u64) as usize);
+        let buffer = (bytes_max > SHORT_CHUNK_BYTES)
+            .then(|| buffers.take(self.pace))
+            .flatten();
+        if buffer.is_none() {
+            bytes_max = SHORT_CHUNK_BYTES;
         }
-        Ok(chunk.freeze())
+        let bytes = self.next_bytes(bytes_max).await?;
+        self.pace = Pace::of(bytes.len() as u64, began.elapsed());
+        Ok(Piece {
+            bytes,
+            _buffer: buffer,
+        })
+    }
+
+    async fn next_bytes(&mut self, bytes_max: usize) -> Result<Bytes, ApiError> {
+        let mut bytes = BytesMut::new();
+        while bytes.len() < bytes_max && self.has_more().await? {
+            if bytes.is_empty() {
+                bytes.reserve(self.remaining_up_to(bytes_max));
+            }
+            let length = self.buffered.len().min(bytes_max - bytes.len());
+            bytes.extend_from_slice(&self.buffered.split_to(length));
+        }
+        Ok(bytes.freeze())
+    }
+
+    /// Returns how many bytes may still be returned, but at most `bytes_max`.
+    fn remaining_up_to(&self, bytes_max: usize) -> usize {
+        let total = self
+            .announced_bytes
+            .or(self.is_ended.then_some(self.received_bytes));
+        let remaining = total.map(|total| total - self.received_bytes + self.buffered.len() as u64);
+        remaining.unwrap_or(u64::MAX).min(bytes_max as u64) as usize
     }
 
     /// Waits until more data arrives or the body ends, and returns whether there is more.
@@ -162,6 +205,18 @@ mod tests {
             }
             assert_eq!(sizes, [1 << 20, 1 << 20, 2_500_000 - (2 << 20)]);
             assert!(got == bytes, "frames of {frame_bytes}");
+        }
+    }
+
+    #[tokio::test]
+    async fn short_chunks_realign() {
+        let buffers = ChunkBuffers::new(1);
+        let mut taken = buffers.take(Pace::Fast);
+        let mut body = UploadBody::new(body(vec![vec![7; (2 << 20) + 1024]]), None, progress());
+        for kib in [256, 768, 1024, 1, 0] {
+            body.pace = Pace::Fast;
+            assert_eq!(body.next_piece(&buffers).await.unwrap().bytes.len(), kib << 10);
+            drop(taken.take());
         }
     }
 

@@ -8,8 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorumfs_flow::{Window, WindowPermit};
-use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use quorumfs_flow::{BULK_BYTES_MIN, Window, WindowPermit};
 use tokio::sync::oneshot;
 
 /// The bytes in flight on the slowest link. They keep all hops of a replication chain busy, and drain in 5 s at 10 Mbit/s.
@@ -36,14 +35,19 @@ impl UploadTurns {
         })
     }
 
-    /// Waits for the turn of an upload with `remaining_bytes`. The caller completes the permit when its chunk is stored. Returns
-    /// `None` if the runtime is shutting down.
-    pub(super) async fn next(self: Arc<Self>, remaining_bytes: u64) -> Option<WindowPermit> {
+    /// Waits for the turn of an upload with `remaining_bytes` to store `chunk_bytes`. The caller completes the permit when its chunk
+    /// is stored. Returns `None` if the runtime is shutting down.
+    pub(super) async fn next(
+        self: Arc<Self>,
+        chunk_bytes: usize,
+        remaining_bytes: u64,
+    ) -> Option<WindowPermit> {
         let (sender, receiver) = oneshot::channel();
         self.queue.lock().waiting.push_back((remaining_bytes, sender));
-        // Each waiting upload requests one permit, but the recipient is chosen only when the permit is available.
+        // Each waiting upload requests one permit, but the recipient is chosen only when the permit is available. It may
+        // thus get a permit of another size, but their sum is right.
         quorumfs_runtime::spawn(async move {
-            let permit = self.window.admit(CHUNK_BYTES_MAX as usize).await;
+            let permit = self.window.admit(chunk_bytes.max(BULK_BYTES_MIN)).await;
             if let Some(chosen) = self.queue.lock().choose() {
                 let _ = chosen.send(permit);
             }

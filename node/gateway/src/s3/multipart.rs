@@ -266,7 +266,7 @@ const COMMAND_BYTES_MAX: u64 = 256 << 20;
 pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error> {
     let body = request.xml("CompleteMultipartUpload").await?;
     let completion = Completion::parse(&request.headers, body)?;
-    let permit = request.access.permit(|limits| &limits.uploads).await?;
+    let permit = request.access.permit(|limits| &limits.completions).await?;
     keep_alive::respond(async move {
         let _permit = permit;
         for _ in 0..ATTEMPTS_MAX {

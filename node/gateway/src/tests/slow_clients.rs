@@ -1,6 +1,9 @@
 //! Tests of many clients that transfer slowly. None of them is ever preempted, like clients that make steady progress.
 
+use futures::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
+use quorumfs_proto::Sha256;
+use tokio::sync::Barrier;
 
 use super::*;
 
@@ -54,4 +57,41 @@ async fn slow_downloads_fetch_only_blocks() {
     let before = filesystem.cache_statistics().bytes;
     let _others = begin_downloads(&rest, "/download/other").await;
     assert!(filesystem.cache_statistics().bytes - before < 256 << 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_uploads_do_not_block_others() {
+    let rest = patient().await;
+    let content = Bytes::from(bytes(300_000));
+    let (paused, resumed) = (
+        Arc::new(Barrier::new(CLIENTS + 1)),
+        Arc::new(Barrier::new(CLIENTS + 1)),
+    );
+    let upload = async |number: usize| {
+        let (paused, resumed, tail) = (
+            Arc::clone(&paused),
+            Arc::clone(&resumed),
+            content.slice(100_000..),
+        );
+        let tail = stream::once(async move {
+            paused.wait().await;
+            resumed.wait().await;
+            tail
+        });
+        let frames = stream::iter([content.slice(..100_000)]).chain(tail);
+        let body = Body::from_stream(frames.map(Ok::<_, std::io::Error>));
+        rest.put(&number.to_string(), body).await
+    };
+    let other = async {
+        paused.wait().await;
+        rest.put("other", bytes(1_300_000)).await;
+        assert!(rest.get("/download/other").await.body == bytes(1_300_000));
+        resumed.wait().await;
+    };
+    let uploads = futures::future::join_all((0..CLIENTS).map(upload));
+    let (replies, ()) = tokio::join!(uploads, other);
+    for (number, reply) in replies.iter().enumerate() {
+        assert_eq!(reply.json()["sha256"], Sha256::of(&content).to_string());
+        assert!(rest.get(&format!("/download/{number}")).await.body == content);
+    }
 }
