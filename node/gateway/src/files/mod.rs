@@ -36,7 +36,7 @@ use quorumfs_client::Client;
 use quorumfs_fs::{Filesystem, FsOptions};
 use quorumfs_proto::Name;
 use serde_json::Value;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::connections::{CONNECTIONS_MAX, ClientTimeouts};
 use chunk_buffers::ChunkBuffers;
@@ -69,8 +69,11 @@ pub(crate) const SMALL_BYTES_MAX: usize = 64 << 10;
 const SMALL_MAX: usize = 128;
 /// The maximum number of concurrent listings; each holds up to 20 MiB of entries and its page.
 const LISTINGS_MAX: usize = 4;
-/// The maximum number of concurrent archives. Each uses as much memory as a listing, and also counts as a download.
+/// The maximum number of concurrent backups and archives of large selections. Each uses as much memory as a listing, and also counts
+/// as a download.
 const ARCHIVES_MAX: usize = 4;
+/// The maximum number of directory entries that all archives share: about 80 MiB.
+const ARCHIVE_ITEMS_MAX: usize = 4 * walk::ITEMS_MAX;
 /// The maximum number of large XML bodies of S3 requests that are received and parsed concurrently.
 const DOCUMENTS_MAX: usize = 4;
 /// The maximum number of multipart uploads that are completed concurrently; each holds the records of its parts.
@@ -138,6 +141,7 @@ impl Gateway {
             small_downloads: RequestLimiter::new("small downloads", SMALL_MAX),
             lists: RequestLimiter::new("listings", LISTINGS_MAX),
             archives: RequestLimiter::new("archives", ARCHIVES_MAX),
+            archive_items: Arc::new(Semaphore::new(ARCHIVE_ITEMS_MAX)),
             documents: RequestLimiter::new("large XML requests", DOCUMENTS_MAX),
             completions: RequestLimiter::new("completions of multipart uploads", COMPLETIONS_MAX),
             copies: RunningCopies::default(),
@@ -159,6 +163,7 @@ pub(crate) struct Service {
     pub(crate) small_downloads: Arc<RequestLimiter>,
     pub(crate) lists: Arc<RequestLimiter>,
     pub(crate) archives: Arc<RequestLimiter>,
+    pub(crate) archive_items: Arc<Semaphore>,
     pub(crate) documents: Arc<RequestLimiter>,
     pub(crate) completions: Arc<RequestLimiter>,
     pub(crate) copies: RunningCopies,

@@ -12,9 +12,11 @@
 //! Where the order does not matter, [`Descendants`] reads each directory only once, but keeps the path of every pending directory.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use quorumfs_proto::{Attributes, FileKind, InodeNumber};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::access::if_exists;
 use super::entries::{Directories, Entries};
@@ -25,7 +27,10 @@ use super::path::child_path;
 const LEVEL_ITEMS_MAX: usize = 16 << 10;
 
 /// The maximum number of buffered entries in total. Beyond it, the outer directories' entries are dropped and read again later.
-const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
+pub(super) const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
+
+/// The number of entries that a walk may buffer without drawing on a shared budget (about 160 KiB).
+pub(crate) const OWN_ITEMS_MAX: usize = 512;
 
 /// Whether a walk includes subdirectories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,6 +74,36 @@ pub(crate) struct Walk<'a, D> {
     after: Vec<u8>,
     deadline: Instant,
     levels: Vec<Level>,
+    allowance: Allowance,
+}
+
+/// The number of entries that a walk may buffer.
+enum Allowance {
+    /// [`ITEMS_MAX`]; the caller limits the number of such walks.
+    Full,
+    /// [`OWN_ITEMS_MAX`], and one for each permit that the walk has taken.
+    Shared(Arc<Semaphore>, Option<OwnedSemaphorePermit>),
+}
+
+impl Allowance {
+    /// Returns whether the walk may buffer this many `items`. Never waits, because other walks may be arbitrarily slow.
+    fn extends_to(&mut self, items: usize) -> bool {
+        let Allowance::Shared(budget, taken) = self else {
+            return items <= ITEMS_MAX;
+        };
+        let allowed = OWN_ITEMS_MAX + taken.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        if items <= allowed || items > ITEMS_MAX {
+            return items <= allowed;
+        }
+        let Ok(more) = Arc::clone(budget).try_acquire_many_owned((items - allowed) as u32) else {
+            return false;
+        };
+        match taken {
+            Some(taken) => taken.merge(more),
+            None => *taken = Some(more),
+        }
+        true
+    }
 }
 
 struct Level {
@@ -123,11 +158,18 @@ impl<'a, D: Directories> Walk<'a, D> {
             after,
             deadline,
             levels: Vec::new(),
+            allowance: Allowance::Full,
         };
         if !nothing_left {
             walk.enter(inode, path, partial);
         }
         walk
+    }
+
+    /// Takes the entries beyond [`OWN_ITEMS_MAX`] from `budget`. While that is used up, large directories are read more often.
+    pub(crate) fn within(mut self, budget: &Arc<Semaphore>) -> Walk<'a, D> {
+        self.allowance = Allowance::Shared(Arc::clone(budget), None);
+        self
     }
 
     fn enter(&mut self, inode: InodeNumber, path: Vec<u8>, partial: Vec<u8>) {
@@ -156,7 +198,9 @@ impl<'a, D: Directories> Walk<'a, D> {
                 if level.complete {
                     self.levels.pop();
                 } else {
-                    level.fill(self.directories, self.wanted, self.depth).await?;
+                    level
+                        .fill(self.directories, self.wanted, self.depth, &mut self.allowance)
+                        .await?;
                     self.evict_outer_levels();
                 }
                 continue;
@@ -179,7 +223,7 @@ impl<'a, D: Directories> Walk<'a, D> {
         let mut held: usize = self.levels.iter().map(|level| level.pending.len()).sum();
         let innermost = self.levels.len().saturating_sub(1);
         for level in &mut self.levels[..innermost] {
-            if held <= ITEMS_MAX {
+            if self.allowance.extends_to(held) {
                 break;
             }
             if !level.pending.is_empty() {
@@ -198,13 +242,16 @@ impl Level {
         directories: &impl Directories,
         wanted: Wanted<'_>,
         depth: Depth,
+        allowance: &mut Allowance,
     ) -> Result<(), ApiError> {
         self.complete = true;
         let mut keep = |key: Vec<u8>, attributes: &Attributes| {
             if !self.from.includes(&key) {
                 return;
             }
-            if self.pending.len() >= LEVEL_ITEMS_MAX {
+            // Once an item has been dropped, keeping a greater one would skip it, so the buffer must not grow any more.
+            let items = self.pending.len() + 1;
+            if !self.complete || items > LEVEL_ITEMS_MAX || !allowance.extends_to(items) {
                 self.complete = false;
                 if self
                     .pending
@@ -427,6 +474,35 @@ mod tests {
     fn run<T>(future: impl Future<Output = T>) -> T {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         runtime.unwrap().block_on(future)
+    }
+
+    #[test]
+    fn a_walk_is_complete_on_any_budget() {
+        let paths = (0..1500).map(|number| format!("{}/{number}", number % 2).into_bytes());
+        let tree = Tree::of(&paths.collect());
+        let mut expected = BTreeSet::new();
+        tree.all(InodeNumber::ROOT, b"", Depth::Tree, &mut expected);
+        for shared in [0, 100, 2000] {
+            let (budget, root) = (Arc::new(Semaphore::new(shared)), (InodeNumber::ROOT, Vec::new()));
+            let walk = Walk::new(
+                &tree,
+                &|_, _| true,
+                root,
+                Vec::new(),
+                Vec::new(),
+                Depth::Tree,
+                soon(),
+            );
+            let (mut walk, mut listed) = (walk.within(&budget), Vec::new());
+            while let Step::Entry(entry) = run(walk.next()).unwrap() {
+                let held: usize = walk.levels.iter().map(|level| level.pending.len()).sum();
+                assert!(held <= OWN_ITEMS_MAX + shared - budget.available_permits());
+                listed.push(entry.path);
+            }
+            assert!(listed.iter().eq(&expected), "{shared}");
+            drop(walk);
+            assert_eq!(budget.available_permits(), shared);
+        }
     }
 
     fn tree_paths() -> impl Strategy<Value = BTreeSet<Vec<u8>>> {

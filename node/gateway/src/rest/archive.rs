@@ -27,7 +27,7 @@ use crate::files::names_of;
 use crate::files::omitted::Omitted;
 use crate::files::path::{FilePath, encode_path, query_value};
 use crate::files::tar_head::{ZEROS, header_of, padding, push_head};
-use crate::files::walk::{Depth, Step, Walk, WalkEntry, Wanted};
+use crate::files::walk::{Depth, OWN_ITEMS_MAX, Step, Walk, WalkEntry, Wanted};
 
 /// Effectively unlimited: `Walk` requires a deadline, but an archive takes as long as its client needs to read it.
 const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
@@ -88,7 +88,11 @@ pub(crate) async fn archive_of(
         });
     }
     let excluded = Omitted::in_source(&access, directory).await?.headers(directory);
-    let walking = access.permit(|limits| &limits.archives).await?;
+    let selection = if tops.len() > OWN_ITEMS_MAX {
+        Some(access.permit(|limits| &limits.archives).await?)
+    } else {
+        None
+    };
     let reading = Arc::new(access.permit(|limits| &limits.downloads).await?);
     let headers = [
         (CONTENT_TYPE, "application/x-tar".to_string()),
@@ -99,12 +103,13 @@ pub(crate) async fn archive_of(
     ];
     let progress = Arc::clone(&access.caller.progress);
     let stream = try_stream! {
-        let _walking = walking;
+        let _selection = selection;
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;
             let start = (top.attributes.inode, [&top.path[..], b"/"].concat());
             let deadline = Instant::now() + WALK_TIME_MAX;
-            let mut walk = Walk::new(&access, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline);
+            let mut walk = Walk::new(&access, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline)
+                .within(&access.caller.service.archive_items);
             let mut next = Step::Entry(top);
             while let Step::Entry(entry) = next {
                 for await bytes in member(&access, &names, entry, &reading) {

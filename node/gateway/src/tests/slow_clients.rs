@@ -95,3 +95,12 @@ async fn slow_uploads_do_not_block_others() {
         assert!(rest.get(&format!("/download/{number}")).await.body == content);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_archives_do_not_block_others() {
+    let rest = patient().await;
+    rest.put("album/film", bytes(300_000)).await;
+    let alone = rest.get("/archive/album").await.body;
+    let _downloads = begin_downloads(&rest, "/archive/album").await;
+    assert!(rest.get("/archive/album").await.body == alone);
+}
