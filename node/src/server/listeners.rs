@@ -11,7 +11,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::{Extension, Router};
 use futures::StreamExt as _;
-use nix::sys::socket::{setsockopt, sockopt};
 use quorumfs_api::aliases::with_aliases;
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
@@ -33,7 +32,7 @@ use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, aliases, pages, status};
 use crate::node::Node;
 use quorumfs_node_cluster::config::Config;
-use quorumfs_node_gateway::connections::{self, Limits, Tls};
+use quorumfs_node_gateway::connections::{self, Limits, ReceiveBuffer, Tls};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::{ClientHandle, Gateway, RestState};
 use quorumfs_node_gateway::s3::S3Options;
@@ -45,10 +44,6 @@ use quorumfs_runtime::tls::Certificates;
 /// of chunks may fill its window regardless of other load, so the window is no larger than necessary.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-
-/// The receive buffer of an S3 connection, which Linux doubles. S3 clients send many parts in parallel, and time out if a response
-/// does not soon follow the last byte. A buffer that grew automatically would accept whole parts long before a slow cluster stores them.
-const S3_RECEIVE_BUFFER_BYTES: usize = 192 << 10;
 
 /// The size limit of a request that needs no credential.
 const ENROLLMENT_BYTES_MAX: usize = 4 << 10;
@@ -110,7 +105,7 @@ impl Listeners {
             grpc: bind(config.listen_grpc, "gRPC").await?,
             http: bind(config.listen_http, "HTTP").await?,
             s3: match &config.s3 {
-                Some(s3) => Some(bind_s3(s3.listen).await?),
+                Some(s3) => Some(bind(s3.listen, "S3").await?),
                 None => None,
             },
         })
@@ -122,13 +117,6 @@ async fn bind(address: SocketAddr, what: &str) -> anyhow::Result<Port> {
         .await
         .with_context(|| format!("cannot listen for {what} on {address}"))?;
     Ok(listener.into())
-}
-
-async fn bind_s3(address: SocketAddr) -> anyhow::Result<Port> {
-    let port = bind(address, "S3").await?;
-    setsockopt(&port.listener, sockopt::RcvBuf, &S3_RECEIVE_BUFFER_BYTES)
-        .context("cannot set the receive buffer of the S3 port")?;
-    Ok(port)
 }
 
 /// Serves nodes and mounts until `stopped` is true.
@@ -237,7 +225,10 @@ pub async fn serve_http(
     let http = connections::serve_isolated(port.listener, tls.clone(), router, "/healthz", limits, stop);
     let s3 = async move {
         if let (Some(port), Some(s3)) = (s3_port, config.s3) {
-            let limits = Limits::within(port.connections_max);
+            let limits = Limits {
+                receive_buffer: ReceiveBuffer::Sustained,
+                ..Limits::within(port.connections_max)
+            };
             let router = gateway.s3(S3Options {
                 credentials: authorizer,
                 address: s3.address,

@@ -18,6 +18,8 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::socket_buffers::{ReceiveBuffer, SustainedWindow};
+
 /// The client to which limits apply: an IPv4 address, or the /64 network of an IPv6 address, which usually belongs to
 /// one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -166,13 +168,24 @@ fn unacknowledged_bytes(descriptor: RawFd) -> u64 {
 pub struct Metered {
     stream: TcpStream,
     activity: Arc<Activity>,
+    window: Option<SustainedWindow>,
 }
 
 impl Metered {
     /// Wraps `stream`; its bytes are counted in `activity`.
-    pub fn new(stream: TcpStream, activity: Arc<Activity>) -> Metered {
+    pub fn new(stream: TcpStream, activity: Arc<Activity>, buffer: ReceiveBuffer) -> Metered {
         activity.descriptor.store(stream.as_raw_fd(), Ordering::Relaxed);
-        Metered { stream, activity }
+        let window = (buffer == ReceiveBuffer::Sustained).then(|| SustainedWindow::new(&stream));
+        Metered {
+            stream,
+            activity,
+            window,
+        }
+    }
+
+    /// Like [`TcpStream::peek`].
+    pub async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.peek(buffer).await
     }
 }
 
@@ -191,7 +204,15 @@ impl AsyncRead for Metered {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before {
-            self.activity.note_progress();
+            let Metered {
+                stream,
+                activity,
+                window,
+            } = &mut *self;
+            activity.note_progress();
+            if let Some(window) = window {
+                window.note_read(stream, buffer.filled().len() - before);
+            }
         }
         polled
     }

@@ -21,6 +21,7 @@ pub use isolated::serve_isolated;
 pub use progress::{ClientProgress, ClientTimeouts, monitored_body};
 pub use request_body::BodyTimeout;
 pub(crate) use request_body::lingering;
+pub use socket_buffers::ReceiveBuffer;
 pub use tls::Tls;
 
 use std::convert::Infallible;
@@ -76,6 +77,8 @@ pub struct Limits {
     pub per_client_max: usize,
     /// The timeouts for inactive clients.
     pub timeouts: ClientTimeouts,
+    /// How the receive buffers grow.
+    pub receive_buffer: ReceiveBuffer,
 }
 
 impl Default for Limits {
@@ -93,6 +96,7 @@ impl Limits {
             // One client may be a proxy for nearly all users.
             per_client_max: connections_max - connections_max / 4,
             timeouts: ClientTimeouts::default(),
+            receive_buffer: ReceiveBuffer::Automatic,
         }
     }
 }
@@ -122,7 +126,7 @@ pub async fn serve(
                 Some(slot) => {
                     let served = ServerState {
                         router: router.clone(),
-                        timeouts: limits.timeouts,
+                        limits,
                         stopping: stopping.child_token(),
                     };
                     connections.spawn(serve_connection(stream, tls.clone(), slot, served));
@@ -160,7 +164,7 @@ fn refuse(stream: TcpStream) {
 /// The server state that each connection needs.
 struct ServerState {
     router: Router,
-    timeouts: ClientTimeouts,
+    limits: Limits,
     stopping: CancellationToken,
 }
 
@@ -168,13 +172,13 @@ async fn serve_connection(stream: TcpStream, tls: Option<Tls>, slot: ConnectionS
     // Without TCP_NODELAY the end of a response may wait for the client's acknowledgement. A failure only costs time.
     let _ = stream.set_nodelay(true);
     socket_buffers::limit_unsent(&stream);
+    let stream = Metered::new(stream, Arc::clone(&slot.activity), served.limits.receive_buffer);
     let Some(tls) = tls else {
-        let metered = Metered::new(stream, Arc::clone(&slot.activity));
-        return serve_stream(metered, Extensions::new(), slot, served).await;
+        return serve_stream(stream, Extensions::new(), slot, served).await;
     };
-    let handshake = tls.accept(stream, Arc::clone(&slot.activity));
+    let handshake = tls.accept(stream);
     let accepted = tokio::select! {
-        accepted = tokio::time::timeout(served.timeouts.close_after, handshake) => accepted,
+        accepted = tokio::time::timeout(served.limits.timeouts.close_after, handshake) => accepted,
         () = slot.activity.evicted.cancelled() => return,
     };
     match accepted {
@@ -193,7 +197,7 @@ async fn serve_stream(
 ) {
     let ServerState {
         router,
-        timeouts,
+        limits: Limits { timeouts, .. },
         stopping,
     } = served;
     let activity = &slot.activity;

@@ -136,6 +136,7 @@ mod tests {
             connections_max,
             per_client_max,
             timeouts,
+            ..Limits::default()
         })
     }
 

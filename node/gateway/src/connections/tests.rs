@@ -105,6 +105,7 @@ fn limits(connections_max: usize) -> Limits {
         connections_max,
         per_client_max: connections_max,
         timeouts: TIMEOUTS,
+        ..Limits::default()
     }
 }
 

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use axum::http::Extensions;
 use quorumfs_runtime::tls::{Certificates, Port};
 use tokio::io::AsyncWriteExt as _;
-use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-use super::activity::{Activity, Metered};
+use super::activity::Metered;
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
@@ -37,8 +36,7 @@ impl Tls {
     /// Returns `None` if the client does not start a handshake. A client that sends anything else gets an HTTP error.
     pub(super) async fn accept(
         &self,
-        mut stream: TcpStream,
-        activity: Arc<Activity>,
+        mut stream: Metered,
     ) -> io::Result<Option<(TlsStream<Metered>, Extensions)>> {
         let mut first = [0];
         let Ok(peeked_bytes) = stream.peek(&mut first).await else {
@@ -49,7 +47,6 @@ impl Tls {
             let _ = stream.write_all(NOT_HTTP).await;
             return Ok(None);
         }
-        let stream = Metered::new(stream, activity);
         let stream = self.certificates.acceptor(Port::Http).accept(stream).await?;
         let mut identity = Extensions::new();
         if let Some(shown) = self.certificates.of_client(stream.get_ref().1) {
