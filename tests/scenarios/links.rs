@@ -138,6 +138,23 @@ fn several_mounts_write_faster_than_the_link_of_the_leader_unless_all_data_must_
 }
 
 #[test]
+fn an_upload_does_not_return_to_its_node() {
+    let sandbox = stage("links-upload");
+    let cluster = Cluster::start(&sandbox);
+    let (lan, bytes) = (Lan::new(&cluster, 0), 4 * MIB);
+    for slot in cluster.slots() {
+        let before = lan.sent_bytes();
+        cluster
+            .http(slot)
+            .post(&format!("/upload/{slot}"), vec![7; bytes])
+            .expect(&[201]);
+        cluster.wait_at_rest();
+        let sent = (lan.sent_bytes() - before) as f64 / bytes as f64;
+        assert!(sent < REPLICAS as f64 - 0.5, "through node {slot}: {sent:.2}");
+    }
+}
+
+#[test]
 fn a_slow_follower_delays_no_write_gets_each_chunk_once_and_is_named() {
     let sandbox = stage("links-slow-follower");
     let cluster = Cluster::start(&sandbox);

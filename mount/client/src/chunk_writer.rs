@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorumfs_flow::{BULK_BYTES_MIN, Window};
-use quorumfs_proto::FsError;
+use quorumfs_proto::{FsError, NodeId};
 use quorumfs_wire::chunk_stream;
 use quorumfs_wire::{ChunkStatus, PutChunkRequest, PutChunkResponse};
 use tokio_stream::wrappers::ReceiverStream;
@@ -77,12 +77,16 @@ pub(crate) struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    pub(crate) fn new(cluster: Arc<Cluster>, bytes_in_flight_max: usize) -> ChunkWriter {
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        bytes_in_flight_max: usize,
+        own_node: Option<NodeId>,
+    ) -> ChunkWriter {
         ChunkWriter {
             bulk: LeaderLink::new(cluster.clone()),
             small: LeaderLink::new(cluster.clone()),
             checksums: Checksums::default(),
-            stand_ins: StandIns::new(cluster),
+            stand_ins: StandIns::new(cluster, own_node),
             window: Window::new(WINDOW_BYTES_MIN, bytes_in_flight_max),
         }
     }

@@ -113,7 +113,7 @@ impl Client {
             cluster.nodes(|nodes| crate::remembered::recall(path, nodes));
         }
         let calls = LeaderLink::new(cluster.clone());
-        let chunk_writer = ChunkWriter::new(cluster.clone(), options.bytes_in_flight_max);
+        let chunk_writer = ChunkWriter::new(cluster.clone(), options.bytes_in_flight_max, options.own_node);
         let tasks = &options.tasks;
         tasks.supervise_until_done("client-leader", cluster.clone(), async |cluster| {
             cluster.until_closed(cluster.follow_leader()).await;

@@ -38,6 +38,7 @@ pub(crate) struct NodeAddresses {
     layout: Option<Layout>,
     groups: KnownGroups,
     allows_stand_ins: bool,
+    allows_own_stand_in: bool,
 }
 
 impl NodeAddresses {
@@ -171,14 +172,26 @@ impl NodeAddresses {
         members.map(|member| self.address_of(member)).collect()
     }
 
-    /// Whether the leader lets chunks go to their holders directly.
-    pub(crate) fn allows_stand_ins(&self) -> bool {
-        self.allows_stand_ins
+    /// Returns the addresses of the holders to which the leader lets `chunk` go directly, beginning with the client's `own` node.
+    pub(crate) fn stand_ins_for(&self, chunk: ChunkId, own: Option<NodeId>) -> Vec<String> {
+        let own = self
+            .members
+            .iter()
+            .find(|member| self.allows_own_stand_in && Some(member.id) == own);
+        if own.is_none() && !self.allows_stand_ins {
+            return Vec::new();
+        }
+        let holders = self.holders_of(chunk);
+        let own = own
+            .map(|member| self.address_of(member))
+            .filter(|own| self.stores_data(own) && (holders.is_empty() || holders.contains(own)));
+        let others = holders.into_iter().filter(|_| self.allows_stand_ins);
+        own.into_iter().chain(others).unique().collect()
     }
 
     /// Stops using stand-ins, because the next leader may not allow them.
     pub(crate) fn forbid_stand_ins(&mut self) {
-        self.allows_stand_ins = false;
+        (self.allows_stand_ins, self.allows_own_stand_in) = (false, false);
     }
 
     /// Adopts the members and the placement that the leader has sent.
@@ -204,6 +217,7 @@ impl NodeAddresses {
             Some(Layout::new(nodes, replicas))
         };
         self.allows_stand_ins = view.allows_stand_ins;
+        self.allows_own_stand_in = view.allows_own_stand_in;
     }
 
     /// Adopts the changes of placement groups that the leader has sent.
@@ -362,6 +376,27 @@ mod tests {
         // Node 3 has left the cluster.
         nodes.learn("node2:3030", answer(1, 2, &[1, 2])).unwrap();
         assert!(!nodes.addresses().contains(&String::from("node3:3030")));
+    }
+
+    #[test]
+    fn own_node_stands_in_if_it_holds_data() {
+        let mut nodes = NodeAddresses::new(Vec::new());
+        nodes.learn_view(&ClusterView {
+            members: Vec::from([1, 2, 3].map(|slot| member(slot).into())),
+            voters: Vec::from([1, 2].map(|slot| member(slot).id.into())),
+            replicas: 2,
+            allows_own_stand_in: true,
+            ..ClusterView::default()
+        });
+        let chunk = ChunkId {
+            session: quorumfs_proto::SessionId(1),
+            counter: 1,
+        };
+        assert_eq!(nodes.stand_ins_for(chunk, Some(member(2).id)), ["node2:3030"]);
+        assert!(nodes.stand_ins_for(chunk, Some(member(3).id)).is_empty());
+        assert!(nodes.stand_ins_for(chunk, None).is_empty());
+        nodes.forbid_stand_ins();
+        assert!(nodes.stand_ins_for(chunk, Some(member(2).id)).is_empty());
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub struct ClientOptions {
     pub address_file: Option<PathBuf>,
     /// The only cluster to accept. Without it, the responses of the nodes decide.
     pub cluster: Option<quorumfs_proto::ClusterId>,
+    /// The node in whose process the client runs, if any.
+    pub own_node: Option<quorumfs_proto::NodeId>,
     /// Description for administrators: host, process, mount point.
     pub description: String,
     /// Maximum time of a call, after which it fails with [`quorumfs_proto::FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
@@ -58,6 +60,7 @@ impl Default for ClientOptions {
             addresses: Vec::new(),
             address_file: None,
             cluster: None,
+            own_node: None,
             description: String::new(),
             call_timeout: None,
             connect_timeout: Duration::from_millis(CONNECT_TIMEOUT_MS),

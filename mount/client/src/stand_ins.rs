@@ -3,6 +3,9 @@
 //! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. If a stand-in fails, stalls or is
 //! much slower than the others, the client abandons all puts to it and avoids it for [`AVOID_TIME`].
 //!
+//! A node's own client prefers that node, also in a smaller cluster. Otherwise the node's link would carry each uploaded byte twice:
+//! from the HTTP client, and again as a replica.
+//!
 //! The leader still admits each chunk and queries the holders itself. Small chunks, retries and puts of older mounts go through the
 //! leader, as do all puts while space is short or the voters are changing. So does a chunk whose first holder is slow, or would need
 //! lagging nodes to reach a quorum.
@@ -13,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter, Window};
+use quorumfs_proto::NodeId;
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
 use quorumfs_wire::chunk_stream;
 use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
@@ -41,6 +45,7 @@ const LIMITS: NodeLimits = NodeLimits {
 /// The streams of puts to nodes other than the leader.
 pub(crate) struct StandIns {
     cluster: Arc<Cluster>,
+    own_node: Option<NodeId>,
     nodes: Mutex<HashMap<String, Arc<StandIn>>>,
 }
 
@@ -55,9 +60,10 @@ pub(crate) struct StandIn {
 }
 
 impl StandIns {
-    pub(crate) fn new(cluster: Arc<Cluster>) -> StandIns {
+    pub(crate) fn new(cluster: Arc<Cluster>, own_node: Option<NodeId>) -> StandIns {
         StandIns {
             cluster,
+            own_node,
             nodes: Mutex::default(),
         }
     }
@@ -69,8 +75,9 @@ impl StandIns {
     /// Returns the first usable holder of `chunk`; `None` if the chunk is to go to the leader.
     pub(crate) fn choose(&self, chunk: &FreshChunk) -> Option<Arc<StandIn>> {
         let (holders, all) = self.cluster.nodes(|nodes| {
-            let is_allowed = nodes.allows_stand_ins() && chunk.payload().len() >= BULK_BYTES_MIN;
-            is_allowed.then(|| (nodes.holders_of(chunk.id()), nodes.addresses()))
+            let is_bulk = chunk.payload().len() >= BULK_BYTES_MIN;
+            let holders = is_bulk.then(|| nodes.stand_ins_for(chunk.id(), self.own_node))?;
+            (!holders.is_empty()).then(|| (holders, nodes.addresses()))
         })?;
         let leader = self.cluster.leader_address()?;
         let mut nodes = self.nodes.lock();

@@ -42,6 +42,7 @@ async fn open_client(
         addresses,
         // After a recovery, the other addresses may still serve the former cluster.
         cluster: Some(context.consensus.cluster()),
+        own_node: Some(context.consensus.id()),
         description: format!("{REST_DESCRIPTION} {} at {}", config.slot, config.http),
         call_timeout: Some(timeout),
         connect_timeout: timeout,

@@ -59,6 +59,8 @@ impl ClientState {
         let holders = nodes.filter(|node| table.is_none() || self.holders.contains(&node.slot));
         // A stand-in is a holder that receives a chunk from the client in place of the leader. Stand-ins do not help if all chunks
         // have the same holders and the leader is one of them: each link carries each byte once, whichever node heads the chain.
+        // The exception is a node's own client, whose chunks would travel to the leader and back.
+        let allows_stand_ins = allows_stand_ins && parts.space.is_plentiful();
         let is_spread = placement.stable().is_some_and(Layout::is_spread);
         let leader_holds_nothing =
             table.is_some() && !self.holders.contains(&parts.context.consensus.id().slot);
@@ -75,9 +77,8 @@ impl ClientState {
             checks_allocations: true,
             serves_prefetches: true,
             uses_groups: table.is_some() && self.digest.is_some(),
-            allows_stand_ins: allows_stand_ins
-                && (is_spread || leader_holds_nothing)
-                && parts.space.is_plentiful(),
+            allows_stand_ins: allows_stand_ins && (is_spread || leader_holds_nothing),
+            allows_own_stand_in: allows_stand_ins,
         };
         if self.view.as_ref() != Some(&view) && notices.try_send(Notice::Cluster(view.clone())).is_ok() {
             self.view = Some(view);
