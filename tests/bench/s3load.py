@@ -7,20 +7,27 @@ response other than a success raises an exception, so a fast error is never coun
 import functools
 import hashlib
 import hmac
+import itertools
+import multiprocessing
 import re
 import select
 import socket
 import time
 import urllib.parse
 from collections.abc import Generator, Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from multiprocessing.synchronize import Event
 
 PORT = 9000
 SILENCE_S_MAX = 120
 SIGNED_HEADERS = "host;x-amz-content-sha256;x-amz-date"
 CONTENT_LENGTH = re.compile(rb"\ncontent-length: (\d+)", re.IGNORECASE)
 SCRATCH = bytearray(4 << 20)
+# The interval between the reads of a slow download.
+SLOW_READ_S = 0.5
+# The time in which slow downloads fill the buffers on their way.
+SLOW_START_S = 5
 
 
 class RejectedError(Exception):
@@ -166,3 +173,60 @@ class Client:
     def call(self, method: str, path: str, query: dict[str, object] | None = None, body: bytes = b"") -> Call:
         self.run([call := Call(method, path, query, body)])
         return call
+
+
+def read_slowly(client: Client, calls: list[Call], bytes_per_s: int, steady: Event, finish: Event) -> None:
+    """Reads each response at `bytes_per_s` until `finish` is set, and then to its end."""
+    left: dict[socket.socket, int] = {}
+    for call in calls:
+        stream = socket.socket()
+        stream.settimeout(SILENCE_S_MAX)
+        # Packets and a window as on a real network, so that the server sees steady progress.
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32 << 10)
+        stream.connect((client.addresses[0], PORT))
+        stream.sendall(client.sign(call).signed_head)
+        left[stream] = call.discard or 0
+    for stream in left:
+        head, _, start = stream.recv(4096).partition(b"\r\n\r\n")
+        if head[9:12] != b"200":
+            raise RejectedError(head[9:12], start)
+        left[stream] -= len(start)
+
+    def read(stream: socket.socket, bytes_max: int) -> None:
+        if not (count := stream.recv_into(SCRATCH, bytes_max, socket.MSG_TRUNC)):
+            raise ConnectionResetError("a slow download was cut off")
+        left[stream] -= count
+
+    began = time.monotonic()
+    for number, stream in enumerate(itertools.cycle(left)):
+        elapsed = time.monotonic() - began
+        if elapsed > SLOW_START_S:
+            steady.set()
+        if finish.wait(max(0, number * SLOW_READ_S / len(left) - elapsed)):
+            break
+        read(stream, int(bytes_per_s * SLOW_READ_S))
+        if not left[stream]:
+            raise ValueError("a slow download has ended during the measurement; lower its speed")
+    while unfinished := [stream for stream in left if left[stream]]:
+        for stream in unfinished:
+            read(stream, len(SCRATCH))
+
+
+@contextmanager
+def slow_downloads(client: Client, calls: list[Call], bytes_per_s: int) -> Iterator[None]:
+    """Keeps all `calls` in progress in another process, and fails unless each of them is complete afterwards."""
+    context = multiprocessing.get_context("fork")
+    steady, finish = context.Event(), context.Event()
+    reader = context.Process(target=read_slowly, args=(client, calls, bytes_per_s, steady, finish), daemon=True)
+    reader.start()
+    while reader.is_alive() and not steady.wait(1):
+        pass
+    try:
+        if steady.is_set():
+            yield
+    finally:
+        finish.set()
+        reader.join()
+        if reader.exitcode:
+            raise ConnectionError("not all slow downloads were served")
