@@ -463,6 +463,15 @@ pub enum Operation {
     /// Ends the scope that revoked mount tokens have left on a directory. Returns `Done`, or fails with `NotEmpty` if there still are
     /// tokens, and with `NoAttribute` if there is no scope.
     EndScope(InodeNumber),
+    /// Sets whether anybody may read the objects of a directory over S3. Returns `Done`. Publishing fails with `Exists` if another
+    /// public bucket has the same last name, and with `TooBig` at [`limits::PUBLIC_BUCKETS_MAX`]. Withdrawing fails with
+    /// `NoAttribute` if the path is not public.
+    SetPublic {
+        /// The path, as components from the root.
+        path: Vec<Name>,
+        /// The new setting.
+        is_public: bool,
+    },
 }
 
 impl Operation {
@@ -473,6 +482,7 @@ impl Operation {
             Operation::AdministerSnapshots(_)
                 | Operation::RebindScopes(_)
                 | Operation::EndScope(_)
+                | Operation::SetPublic { .. }
                 | Operation::SetObject { .. }
                 | Operation::Require(Condition::Restoring { .. } | Condition::Completing { .. })
         )

@@ -80,5 +80,8 @@ pub const REWRITES: u32 = 23;
 /// Adds the rows `reserving` and `dead_chunk`, `HeldChunksRequest.digests` and `OperationResult::Unfinished`. A confined session's
 /// replies about unlinked inodes may overlap.
 pub const IDENTITIES: u32 = 24;
+/// Public buckets (`Operation::SetPublic` and the `public` rows of `meta`). A directory that S3 created keeps that mark when its
+/// permissions change, and is implicit whenever they add nothing to those of its parent.
+pub const PUBLIC_BUCKETS: u32 = 25;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = IDENTITIES;
+pub const NEWEST: u32 = PUBLIC_BUCKETS;

@@ -99,3 +99,6 @@ pub const LEASE_MS: u32 = 2_000;
 
 /// Interval of a client's keep-alives.
 pub const KEEP_ALIVE_INTERVAL_MS: u64 = 5_000;
+
+/// Maximum number of public S3 buckets. They are kept in memory, and each status report lists them.
+pub const PUBLIC_BUCKETS_MAX: usize = 256;

@@ -92,7 +92,7 @@ pub enum ObjectChange {
         parts: Vec<Part>,
     },
     /// Marks a directory as implicit: it exists only for the sake of the objects below it. A directory that S3 did not create,
-    /// or whose mode, owner or extended attributes have changed, only loses its folder marker.
+    /// or that has permissions of its own, only loses its folder marker.
     Implicit,
     /// Like `Implicit` if the same command has created the directory, and otherwise without effect.
     ImplicitIfNew,
@@ -224,7 +224,7 @@ pub struct ObjectLookup {
     pub parts: Vec<Part>,
     /// The first extents of `found`, if it is a file, and the offset up to which they are complete.
     pub extents: Option<(Vec<Extent>, u64)>,
-    /// Whether `found` is a directory with a quota, a mount token or an exclusion from snapshots.
+    /// Whether `found` is a directory that is public, or has a quota, a mount token or an exclusion from snapshots.
     pub has_settings: bool,
 }
 

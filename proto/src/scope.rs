@@ -86,6 +86,7 @@ impl Scope {
             | Operation::SetQuota { .. }
             | Operation::RebindScopes(_)
             | Operation::EndScope(_)
+            | Operation::SetPublic { .. }
             | Operation::LockPath { .. }
             | Operation::Require(Condition::Unlocked { .. } | Condition::Restoring { .. })
             | Operation::Require(

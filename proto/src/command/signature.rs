@@ -92,6 +92,7 @@ impl Operation {
             Operation::Accessed { .. } => it.since(level::RANGES),
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
             Operation::RebindScopes(_) | Operation::EndScope(_) => it.since(level::IDENTITIES),
+            Operation::SetPublic { .. } => it.since(level::PUBLIC_BUCKETS),
             Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),
             Operation::Require(Condition::Restoring { .. }) => it.since(level::SPACE),
             Operation::LockPath { .. } => it.grows().since(level::CONDITIONS),

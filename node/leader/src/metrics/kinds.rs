@@ -146,6 +146,7 @@ impl OperationKind {
             | Operation::SetWriteBack { .. }
             | Operation::RebindScopes(_)
             | Operation::EndScope(_)
+            | Operation::SetPublic { .. }
             | Operation::SetDefersRewrites(_) => OperationKind::Setting,
             Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
             Operation::Deferred { .. }

@@ -46,6 +46,7 @@ impl Transaction<'_> {
                 LoadedState::Gone => {
                     self.writer.remove::<Inodes>(&inode);
                     self.writer.end_exclusion(inode);
+                    self.writer.end_publication(inode);
                     continue;
                 }
             }

@@ -179,6 +179,8 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         Operation::SetQuota { directory, limits } => set_quota(transaction, *directory, *limits),
         Operation::RebindScopes(copies) => rebind_scopes(transaction, copies),
         Operation::EndScope(root) => end_scope(transaction, *root),
+        Operation::SetPublic { path, is_public } if *is_public => transaction.writer.publish(path),
+        Operation::SetPublic { path, .. } => transaction.writer.withdraw(path),
         Operation::Remove { parent, name } => remove_tree(transaction, *parent, name),
         Operation::CreateDetached { parent, inode } => create_detached(transaction, *parent, inode),
         Operation::Require(condition) => require(transaction, condition),

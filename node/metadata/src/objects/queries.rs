@@ -5,9 +5,9 @@
 //! Invariant: the record of a file is returned only while the file has the content version that it describes.
 //!
 //! The hidden rows are named by the byte 255 and `object` or `parts`. Each holds the version 1 and a postcard encoding. In `object`,
-//! variant 0 is an implicit directory, variant 1 is a content version and a record, and variant 2 is the folder marker of a directory
-//! that cannot become implicit. `parts` is absent if there are no parts. A write does not remove these rows, so it costs the same as
-//! for any other file.
+//! variant 0 is an implicit directory, variant 1 is a content version and a record, variant 2 is the folder marker of a directory
+//! that cannot become implicit, and variant 3 is the optional marker of a directory whose permissions have changed since S3 created it.
+//! `parts` is absent if there are no parts. A write does not remove these rows, so it costs the same as for any other file.
 
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, ObjectRecord, Part};
@@ -38,12 +38,15 @@ pub(crate) enum ObjectRow {
     },
     /// The folder marker of a directory that does not become implicit when it loses the marker.
     ExplicitMarker(Box<ObjectRecord>),
+    /// A directory whose mode, owner or extended attributes have changed since S3 created it, with its folder marker.
+    Customized(Option<Box<ObjectRecord>>),
 }
 
 impl Summary {
-    /// Whether the directory has a quota, a mount token or an exclusion from snapshots, which pruning it would discard.
+    /// Whether the directory is public, or has a quota, a mount token or an exclusion from snapshots. Pruning it would discard that.
     pub(crate) fn has_settings(&self, directory: InodeNumber) -> bool {
         self.has_quota(directory)
+            || self.public_buckets.contains_key(&directory)
             || self.scopes.has_tokens(directory)
             || self.omissions.exclusion_of(directory, OPEN_END).is_some()
     }
@@ -58,7 +61,13 @@ impl View {
         let (record, is_implicit) = match row {
             Some(ObjectRow::Implicit) => (None, !self.summary.has_settings(attributes.inode)),
             Some(ObjectRow::Record { version, record }) if is_current(version) => (Some(*record), false),
-            Some(ObjectRow::ExplicitMarker(record)) => (Some(*record), false),
+            Some(ObjectRow::Customized(None)) => (
+                None,
+                !self.summary.has_settings(attributes.inode) && !self.has_own_permissions(&attributes)?,
+            ),
+            Some(ObjectRow::ExplicitMarker(record) | ObjectRow::Customized(Some(record))) => {
+                (Some(*record), false)
+            }
             _ => (None, false),
         };
         Ok(Object {
@@ -66,6 +75,41 @@ impl View {
             record,
             is_implicit,
         })
+    }
+
+    /// Whether pruning `directory` would lose something: its permissions are neither those of its parent, as after `chown -R`,
+    /// `chmod -R` or `setfacl -R`, nor those that the next upload would give it.
+    fn has_own_permissions(&self, directory: &Attributes) -> Result<bool, Failure> {
+        const UPLOAD_MODE: u16 = 0o755;
+        const SET_GROUP_ID: u16 = 0o2000;
+        let parent = directory.parent.in_present();
+        let parent = directory
+            .inode
+            .snapshot()
+            .map_or(parent, |snapshot| parent.in_snapshot(snapshot));
+        let Ok(parent) = Failure::split(self.attributes(parent))? else {
+            return Ok(true);
+        };
+        let acls = |of: &Attributes| -> Result<_, Failure> {
+            let read = |kind: AclKind| Failure::split(self.xattr(of.inode, &kind.name())).map(Result::ok);
+            Ok([read(AclKind::Access)?, read(AclKind::Default)?])
+        };
+        let (own, [parent_access, parent_default]) = (acls(directory)?, acls(&parent)?);
+        let has_other_xattrs = directory.xattr_count as usize > own.iter().flatten().count();
+        let [access, default] = own;
+        let is_like_parent = (&access, directory.mode) == (&parent_access, parent.mode);
+        let is_like_new = access == parent_default
+            && directory.mode & !0o777 == parent.mode & SET_GROUP_ID
+            && (access.is_some() || directory.mode & 0o777 == UPLOAD_MODE);
+        Ok(has_other_xattrs
+            || (directory.uid, directory.gid, default) != (parent.uid, parent.gid, parent_default)
+            || !(is_like_parent || is_like_new))
+    }
+
+    /// Returns the directories that were made public, each with the path at which it is served if it is still there.
+    pub fn public_buckets(&self) -> impl Iterator<Item = (InodeNumber, &[Name])> {
+        let public = self.summary.public_buckets.iter();
+        public.map(|(directory, path)| (*directory, path.as_slice()))
     }
 
     /// Returns the parts that belong to the object's record.

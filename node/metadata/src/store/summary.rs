@@ -6,13 +6,14 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId, SnapshotSettings};
-use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
+use quorumfs_proto::{InodeNumber, Name, SessionId, Timestamp};
 
 use super::overlay::{KeyRange, Layers};
 use crate::fault::StorageFault;
 use crate::identities::Identities;
 use crate::identities::tables::IdentitiesRow;
 use crate::limits::check_feature_level;
+use crate::objects::tables::PublicBuckets;
 use crate::omissions::index::OmissionIndex;
 use crate::omissions::tables::Omissions;
 use crate::sessions::marks::MarkTable;
@@ -20,8 +21,8 @@ use crate::snapshots::retention::RetentionRecord;
 use crate::snapshots::tables::{SnapshotLocks, Snapshots};
 use crate::tables::{
     FORMAT, Format, LayoutRow, Marks, Meta, MetaRecord, Position, QuotaCount, QuotaRecord, Quotas, Replicas,
-    ReservedBytes, Retention, Sessions, Silences, SnapshotCounter, SnapshotLock, SnapshotSettingsRow,
-    SnapshotState, SortedDirectories,
+    ReservedBytes, Retention, Rows as _, Sessions, Silences, SnapshotCounter, SnapshotLock,
+    SnapshotSettingsRow, SnapshotState, SortedDirectories,
 };
 use crate::tokens::scope_index::ScopeIndex;
 
@@ -67,6 +68,7 @@ pub(crate) struct Summary {
     pub(crate) scopes: Arc<ScopeIndex>,
     /// The directories that are indexed by name, each with its cursor while the index is incomplete.
     pub(crate) sorted_directories: OrdMap<InodeNumber, Option<Bytes>>,
+    pub(crate) public_buckets: OrdMap<InodeNumber, Vec<Name>>,
     pub(crate) snapshot_locks: OrdMap<SnapshotId, SnapshotLock>,
     pub(crate) snapshot_settings: SnapshotSettings,
     pub(crate) retention: Arc<RetentionRecord>,
@@ -110,6 +112,9 @@ impl Summary {
             quotas: layers.all::<Quotas, _>()?,
             scopes: Arc::new(ScopeIndex::load(layers)?),
             sorted_directories: layers.all::<SortedDirectories, _>()?,
+            public_buckets: layers
+                .scan::<PublicBuckets>(KeyRange::prefix(PublicBuckets::PREFIX))?
+                .collect::<Result<_, _>>()?,
             retention: Arc::new(layers.get::<Retention>(&())?.unwrap_or_default()),
             omissions: OmissionIndex::new(layers.all::<Omissions, _>()?),
             counts_for_quotas: layers.contains::<QuotaCount>(&())?,

@@ -325,6 +325,10 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         Operation::SetDefersRewrites(false),
         Operation::RebindScopes(Vec::new()),
         Operation::EndScope(tree.root),
+        Operation::SetPublic {
+            path: vec![name("b")],
+            is_public: true,
+        },
         Operation::SetWriteBack {
             eviction_s: Some(60),
             defers_appends: None,

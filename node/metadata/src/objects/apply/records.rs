@@ -3,11 +3,11 @@
 //! Invariants:
 //! - The record and the parts of an inode are replaced together, and a change to either updates its ctime, by which a restore
 //!   recognizes it.
-//! - A directory is explicit if S3 did not create it, or if its mode, owner or extended attributes have changed since. Only a restore
-//!   can make it implicit, because the next upload would recreate a pruned directory with default permissions.
+//! - A directory that S3 did not create is explicit, and only a restore can make it implicit. One that S3 created is explicit while
+//!   it has permissions of its own, because the next upload would recreate a pruned directory with default permissions.
 //!
 //! An upload marks only the directories that its own commands create as implicit, and the command that prunes a directory requires
-//! that it is empty and still implicit. A directory with a quota, a mount token or an exclusion from snapshots is never implicit. The
+//! that it is empty and still implicit. A directory with settings, such as a quota, is never implicit. The
 //! command that names an object also stores its record. Mounts, WebDAV and archives neither show nor copy a record.
 
 use quorumfs_proto::command::Target;
@@ -34,19 +34,18 @@ pub(crate) fn set_object(
     );
     let result = OperationResult::found(inode);
     let restored;
-    let (change, is_explicit) = if let ObjectChange::Restore { from } = change {
+    let (change, origin) = if let ObjectChange::Restore { from } = change {
         restored = recorded_in_snapshot(transaction, *from)?;
-        (
-            &restored,
-            kind == FileKind::Directory && is_explicit(transaction, *from)?,
-        )
+        match (origin_of(transaction, *from, kind)?, &restored) {
+            (Origin::Customized, ObjectChange::Clear) => (&ObjectChange::Implicit, Origin::Customized),
+            (origin, _) => (&restored, origin),
+        }
     } else if *change == ObjectChange::RestoreImplicit {
-        (&ObjectChange::Implicit, false)
+        (&ObjectChange::Implicit, Origin::Upload)
+    } else if is_new {
+        (change, Origin::Upload)
     } else {
-        (
-            change,
-            kind == FileKind::Directory && !is_new && is_explicit(transaction, inode)?,
-        )
+        (change, origin_of(transaction, inode, kind)?)
     };
     let (row, parts) = match change {
         _ if !matches!(kind, FileKind::File | FileKind::Directory) => {
@@ -54,10 +53,10 @@ pub(crate) fn set_object(
         }
         ObjectChange::Record { record, parts } => {
             let record = record.clone();
-            let row = if is_explicit {
-                ObjectRow::ExplicitMarker(record)
-            } else {
-                ObjectRow::Record { version, record }
+            let row = match origin {
+                Origin::Upload => ObjectRow::Record { version, record },
+                Origin::Customized => ObjectRow::Customized(Some(record)),
+                Origin::Other => ObjectRow::ExplicitMarker(record),
             };
             (Some(row), (!parts.is_empty()).then_some(parts))
         }
@@ -65,9 +64,11 @@ pub(crate) fn set_object(
             return Err(FsError::NotDirectory.into());
         }
         ObjectChange::ImplicitIfNew if !is_new => return Ok(result),
-        ObjectChange::Implicit | ObjectChange::ImplicitIfNew if !is_explicit => {
-            (Some(ObjectRow::Implicit), None)
-        }
+        ObjectChange::Implicit | ObjectChange::ImplicitIfNew => match origin {
+            Origin::Upload => (Some(ObjectRow::Implicit), None),
+            Origin::Customized => (Some(ObjectRow::Customized(None)), None),
+            Origin::Other => (None, None),
+        },
         _ => (None, None),
     };
     set_hidden(transaction, inode, HiddenRow::Object, row)?;
@@ -75,7 +76,7 @@ pub(crate) fn set_object(
     Ok(result)
 }
 
-/// Makes a directory explicit if `operation`, which has just succeeded, changed its mode, owner or extended attributes.
+/// Marks a directory as customized if `operation`, which has just succeeded, changed its mode, owner or extended attributes.
 pub(crate) fn keep_customized_directory(
     transaction: &mut Transaction,
     operation: &Operation,
@@ -95,10 +96,15 @@ pub(crate) fn keep_customized_directory(
         return Ok(());
     }
     let after = permissions(&loaded.record.attributes);
-    let row = match transaction.writer.hidden(inode, HiddenRow::Object)? {
+    let marker = match transaction.writer.hidden(inode, HiddenRow::Object)? {
         Some(ObjectRow::Implicit) => None,
-        Some(ObjectRow::Record { record, .. }) => Some(ObjectRow::ExplicitMarker(record)),
-        Some(ObjectRow::ExplicitMarker(_)) | None => return Ok(()),
+        Some(ObjectRow::Record { record, .. }) => Some(record),
+        Some(ObjectRow::ExplicitMarker(_) | ObjectRow::Customized(_)) | None => return Ok(()),
+    };
+    let row = if transaction.writer.summary.feature_level >= level::PUBLIC_BUCKETS {
+        Some(ObjectRow::Customized(marker))
+    } else {
+        marker.map(ObjectRow::ExplicitMarker)
     };
     // The table still has the inode as it was before this command.
     let before = transaction.writer.get::<Inodes>(&inode)?;
@@ -108,11 +114,23 @@ pub(crate) fn keep_customized_directory(
     Ok(())
 }
 
-fn is_explicit(transaction: &Transaction, directory: InodeNumber) -> Result<bool, Failure> {
-    Ok(matches!(
-        transaction.writer.hidden(directory, HiddenRow::Object)?,
-        None | Some(ObjectRow::ExplicitMarker(_))
-    ))
+/// How a directory came to be as it is. A file counts as `Upload`.
+#[derive(Clone, Copy)]
+enum Origin {
+    Upload,
+    Customized,
+    Other,
+}
+
+fn origin_of(transaction: &Transaction, inode: InodeNumber, kind: FileKind) -> Result<Origin, Failure> {
+    if kind != FileKind::Directory {
+        return Ok(Origin::Upload);
+    }
+    Ok(match transaction.writer.hidden(inode, HiddenRow::Object)? {
+        Some(ObjectRow::Implicit | ObjectRow::Record { .. }) => Origin::Upload,
+        Some(ObjectRow::Customized(_)) => Origin::Customized,
+        Some(ObjectRow::ExplicitMarker(_)) | None => Origin::Other,
+    })
 }
 
 /// Returns the change that records what is recorded about `source`.
