@@ -7,7 +7,7 @@ use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::FileKind;
 
 use super::folders;
-use super::folders::{Obstacle, remove_empty_tree};
+use super::folders::{Obstacle, SETTINGS, remove_empty_tree};
 use super::lookup::Resolved;
 use super::request::S3Request;
 use super::syntax::error::{Code, S3Error};
@@ -139,15 +139,14 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
             Err(Obstacle::Call(CallError::Rejected(error))) if is_outdated(error) => {}
             Err(Obstacle::Call(error)) => return Err(error.into()),
             Err(Obstacle::BucketSettings) => {
-                return Err(Code::AccessDenied.because(
-                    "the bucket has a quota, a mount token or a snapshot exclusion, which deleting it would discard; ask an \
-                     administrator to remove that setting or the directory",
-                ));
+                return Err(Code::AccessDenied.because(format!(
+                    "the bucket has {SETTINGS}, which deleting it would discard; ask an administrator to remove that setting or the \
+                     directory"
+                )));
             }
             Err(Obstacle::Settings(key)) => {
                 return Err(Code::BucketNotEmpty.because(format!(
-                    "the bucket contains the directory '{key}', which has a quota, a mount token or a snapshot exclusion; remove that \
-                     directory first"
+                    "the bucket contains the directory '{key}', which has {SETTINGS}; remove that directory first"
                 )));
             }
             Err(Obstacle::Entry(kind, key)) => {

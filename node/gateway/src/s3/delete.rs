@@ -1,7 +1,7 @@
 //! DeleteObject and DeleteObjects.
 //!
 //! Deleting a key that has no object succeeds, and leaves alone whatever else has that path. A delete never removes
-//! another object, or a directory that has a quota, a mount token or an exclusion from snapshots.
+//! another object, or a directory that has one of the [`folders::SETTINGS`].
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -154,7 +154,7 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
         let mut operations = resolved.unlocked(if stays { PathUse::Changes } else { PathUse::Removes });
         if condition.is_about_version() {
             operations.push(entry.unchanged(Version::Same));
-        } else if stays {
+        } else if is_folder {
             operations.push(entry.unchanged(Version::Any));
         }
         let (directory, its_path) = if stays {
@@ -164,6 +164,9 @@ async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Res
             });
             (found.attributes.inode, path)
         } else {
+            if is_folder {
+                operations.extend(folders::still_removable(found));
+            }
             operations.push(entry.unlinking());
             (entry.parent, at.path.split().0)
         };

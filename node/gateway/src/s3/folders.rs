@@ -27,6 +27,8 @@ const CLEARING_STEPS_MAX: usize = 1024;
 const PRUNED_PER_COMMAND_MAX: usize = 64;
 /// The number of directories that one command removes. Each takes up to three operations, and the top needs a few more.
 const REMOVED_PER_COMMAND: usize = COMMAND_OPERATIONS_MAX / 4;
+/// The settings that keep S3 from removing a directory, for messages.
+pub(super) const SETTINGS: &str = "a quota, a mount token, a snapshot exclusion or public access";
 
 pub(super) fn has_data() -> S3Error {
     Code::InvalidKey.because("a key that ends in '/' is a directory and cannot hold data; remove the slash")
@@ -191,11 +193,26 @@ async fn remove(access: &Access, unused: &[Entry]) -> Result<Option<Outcome>, Ca
     unless_outdated(access.apply(operations).await)
 }
 
+/// Returns the operations that must precede the removal of `directory`. They fail if it has received a setting or a folder marker
+/// since it was looked up.
+pub(super) fn still_removable(directory: &Object) -> Vec<Operation> {
+    let inode = directory.attributes.inode;
+    let plain = Operation::Require(Condition::Plain { directory: inode });
+    if directory.is_implicit {
+        vec![Operation::Require(Condition::Implicit { directory: inode })]
+    } else if directory.record.is_some() {
+        let (inode, change) = (Target::Inode(inode), ObjectChange::Clear);
+        vec![Operation::SetObject { inode, change }, plain]
+    } else {
+        vec![plain]
+    }
+}
+
 /// The reason why a tree was not removed.
 #[derive(derive_more::From)]
 pub(super) enum Obstacle {
     Entry(FileKind, String),
-    /// The key of a subdirectory that has a quota, a mount token or an exclusion from snapshots.
+    /// The key of a subdirectory that has one of the [`SETTINGS`].
     Settings(String),
     /// The bucket is empty, but has such a setting itself.
     BucketSettings,
@@ -232,17 +249,26 @@ pub(super) async fn remove_empty_tree(access: &Access, top: &Entry, key: &str) -
             has_bucket_settings = true;
         } else if lookup.has_settings {
             return Err(Obstacle::Settings(key));
-        } else if object.is_implicit {
-            operations.push(Operation::Require(Condition::Implicit { directory }));
-        } else if object.record.is_none() {
-            operations.push(Operation::Require(Condition::Plain { directory }));
         }
+        operations.extend(still_removable(&object));
         let mut children = Entries::of(directory);
         while let Some(entry) = children.next(access).await? {
             let name = entry.name;
             let path = format!("{key}{name}");
             match entry.kind {
                 FileKind::Directory if path == UPLOADS_DIRECTORY => {
+                    let uploads = access.object(directory, vec![name.clone()]).await?;
+                    if uploads.has_settings {
+                        return Err(Obstacle::Settings(path + "/"));
+                    }
+                    let found = uploads.found.ok_or(CallError::Rejected(FsError::NotFound))?;
+                    operations.push(unchanged(
+                        directory,
+                        name.clone(),
+                        Some(&found.attributes),
+                        Version::Any,
+                    ));
+                    operations.extend(still_removable(&found));
                     operations.push(Operation::Remove {
                         parent: Target::Inode(directory),
                         name,
