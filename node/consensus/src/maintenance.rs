@@ -113,7 +113,7 @@ impl Consensus {
         2 * self.0.options.wal.file_bytes
     }
 
-    /// Whether enough of the metadata reserve is left for restores.
+    /// Whether enough of the metadata reserve is left for restores and for completing multipart uploads.
     pub fn has_metadata_reserve(&self) -> bool {
         self.0.has_metadata_reserve.load(Ordering::Relaxed)
     }
@@ -123,7 +123,7 @@ impl Consensus {
         let has_snapshots = || self.0.metadata.view().snapshots().next().is_some();
         match &command.body {
             _ if is_granted && self.has_metadata_reserve() => true,
-            LogBody::Call(call) if call.command.restore_source().is_some() => {
+            LogBody::Call(call) if call.command.may_use_metadata_reserve() => {
                 call.command.frees_space() || self.has_metadata_reserve()
             }
             LogBody::Call(call) if call.command.adds_history() && has_snapshots() => false,

@@ -241,7 +241,7 @@ impl WritePath {
             return Ok(self.reject(request, FsError::QuotaExceeded).await);
         }
         let grant = if (command.frees_space() && reserved_bytes == 0)
-            || (command.restore_source().is_some() && self.space.quorum_has_metadata_reserve())
+            || (command.may_use_metadata_reserve() && self.space.quorum_has_metadata_reserve())
         {
             Grant::FreeSpace
         } else {

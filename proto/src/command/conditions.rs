@@ -44,15 +44,15 @@ pub enum Condition {
     },
     /// The command completes a multipart upload whose directory still has a name. Otherwise it fails with
     /// [`crate::FsError::Stale`]. If the command removes that directory, the quotas that contain it disregard the parts, although
-    /// only later log entries free them.
+    /// only later log entries free them. Such a command may use the metadata reserve.
     Completing {
         /// The directory of the parts.
         upload: InodeNumber,
         /// The total size of the parts.
         part_bytes: u64,
     },
-    /// The directory has no folder marker, quota, mount token or exclusion from snapshots. Otherwise the command fails with
-    /// [`crate::FsError::Stale`].
+    /// The directory has no folder marker, and none of the settings of [`crate::object::ObjectLookup::has_settings`]. Otherwise the
+    /// command fails with [`crate::FsError::Stale`].
     Plain {
         /// The directory.
         directory: InodeNumber,

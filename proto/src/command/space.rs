@@ -24,6 +24,18 @@ impl Command {
         })
     }
 
+    /// Whether the command only gives names to data that is already stored, as a restore and the completion of a multipart upload
+    /// do. It may then use the metadata reserve of full disks.
+    pub fn may_use_metadata_reserve(&self) -> bool {
+        let is_marker = |operation: &Operation| {
+            matches!(
+                operation,
+                Operation::Require(Condition::Restoring { .. } | Condition::Completing { .. })
+            )
+        };
+        self.chunks.is_empty() && self.operations.iter().any(is_marker)
+    }
+
     /// Whether the command changes metadata without deleting anything. That takes space if snapshots preserve the earlier rows.
     /// Deferred changes do not count, because applications have already seen them.
     pub fn adds_history(&self) -> bool {

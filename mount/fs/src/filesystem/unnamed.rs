@@ -184,10 +184,10 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle unless it is linked
-    /// before. No quota applies until then, which suits a copy that only shares existing data.
-    pub async fn create_unnamed(&self, new: NewFile) -> Result<Handle, FsError> {
+    /// before. No quota applies until then, which suits a copy that only shares existing data. The command ends with `then`.
+    pub async fn create_unnamed(&self, new: NewFile, then: &[Operation]) -> Result<Handle, FsError> {
         let inode = new_inode(NewKind::File, new);
-        self.open_unnamed(Operation::CreateUnlinked { inode }).await
+        self.open_unnamed(Operation::CreateUnlinked { inode }, then).await
     }
 
     /// Like [`Filesystem::create_unnamed`], but the quotas of `directory` limit the file while it is written.
@@ -196,17 +196,22 @@ impl<C: Cluster> Filesystem<C> {
             parent: Target::Inode(directory),
             inode: new_inode(NewKind::File, new),
         };
-        match self.open_unnamed(create).await {
+        match self.open_unnamed(create, &[]).await {
             // The cluster is below feature level 15.
-            Err(FsError::InvalidArgument | FsError::NotSupported) => self.create_unnamed(new).await,
+            Err(FsError::InvalidArgument | FsError::NotSupported) => self.create_unnamed(new, &[]).await,
             created => created,
         }
     }
 
-    async fn open_unnamed(&self, create: Operation) -> Result<Handle, FsError> {
+    async fn open_unnamed(&self, create: Operation, then: &[Operation]) -> Result<Handle, FsError> {
         // Until the file is open, only this guard keeps it from being reported to the cluster as unused.
         let _pending = self.mount.unlinked.begin_call();
-        let attributes = entry_of(&self.metadata.mutate(create).await?)?;
+        let attributes = entry_of(
+            &self
+                .metadata
+                .mutate_with(create, then, Deferral::IfAllowed)
+                .await?,
+        )?;
         let opened = self.open_created(&attributes, OpenFlags::from(libc::O_RDWR));
         Ok(opened.handle)
     }

@@ -99,7 +99,7 @@ async fn a_name_refers_to_a_whole_file_or_to_nothing() {
         mount(&cluster, 2),
     );
     let data = pattern(20 * MIB as usize + 5, 1);
-    let handle = fs.create_unnamed(NEW).await.unwrap();
+    let handle = fs.create_unnamed(NEW, &[]).await.unwrap();
     for (n, part) in data.chunks(MIB as usize).enumerate() {
         write(&fs, handle, n as u64 * MIB, part).await;
     }
@@ -127,7 +127,7 @@ async fn a_name_refers_to_a_whole_file_or_to_nothing() {
 async fn a_file_with_lost_bytes_is_not_linked() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
-    let handle = fs.create_unnamed(NEW).await.unwrap();
+    let handle = fs.create_unnamed(NEW, &[]).await.unwrap();
     *cluster.put_fault.lock() = Some(FsError::NoSpace);
     write(&fs, handle, 0, &pattern(3 * MIB as usize, 1)).await;
     assert_eq!(fs.flush_all().await, Err(FsError::NoSpace));
@@ -150,7 +150,7 @@ async fn a_file_with_lost_bytes_is_not_linked() {
 async fn a_file_whose_last_bytes_fail_is_not_linked() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
-    let handle = fs.create_unnamed(NEW).await.unwrap();
+    let handle = fs.create_unnamed(NEW, &[]).await.unwrap();
     write(&fs, handle, 0, &pattern(2 * MIB as usize, 1)).await;
     fs.fsync(handle).await.unwrap();
     *cluster.put_fault.lock() = Some(FsError::NoSpace);
@@ -167,7 +167,7 @@ async fn a_discarded_file_is_not_committed_and_is_removed() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let inodes = cluster.inode_count();
-    let handle = fs.create_unnamed(NEW).await.unwrap();
+    let handle = fs.create_unnamed(NEW, &[]).await.unwrap();
     write(&fs, handle, 0, &pattern(3 * MIB as usize, 1)).await;
     let before = cluster.commands.lock().len();
     fs.discard(handle).await.unwrap();
@@ -247,7 +247,7 @@ async fn an_object_can_be_opened_after_a_late_poll_for_its_upload() {
     let fs = mount(&cluster, 1);
     let destination = at(ROOT, &[], "file", IfExists::Refuse);
     let key = vec![destination.name.clone()];
-    let handle = fs.create_unnamed(NEW).await.unwrap();
+    let handle = fs.create_unnamed(NEW, &[]).await.unwrap();
     let inode = fs.link_into(handle, NEW, destination).await.unwrap().inode;
     fs.discard(handle).await.unwrap();
     assert_eq!(fs.reclaimer.not_held(&[inode]), [inode]);
@@ -266,7 +266,7 @@ async fn an_upload_can_be_read_before_the_reply_to_its_link_arrives() {
         for _ in 0..earlier_calls {
             fs.open_object(ROOT, key.clone(), false).await.unwrap();
         }
-        let writer = fs.create_unnamed(NEW).await.unwrap();
+        let writer = fs.create_unnamed(NEW, &[]).await.unwrap();
         write(&fs, writer, 0, b"data").await;
         let before = cluster.commands.lock().len();
         let mut link = Box::pin(futures::future::maybe_done(fs.link_into(

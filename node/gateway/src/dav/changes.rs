@@ -394,7 +394,7 @@ impl Running {
             gid: self.parent.gid,
         };
         for _ in 0..ATTEMPTS_MAX {
-            let file = access.create_unnamed(new).await?;
+            let file = access.create_unnamed(new, Vec::new()).await?;
             let copy = file.attributes()?.inode;
             let before = access.attributes(source.inode).await?;
             share_range(access, source.inode, 0..before.size, copy).await?;

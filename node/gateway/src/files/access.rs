@@ -328,10 +328,14 @@ impl Access {
             .await
     }
 
-    /// Creates a file that has no name and counts against no quota until it is linked.
-    pub(crate) async fn create_unnamed(&self, new: NewFile) -> Result<OpenFile, CallError> {
+    /// Creates a file that has no name and counts against no quota until it is linked. The command ends with `then`.
+    pub(crate) async fn create_unnamed(
+        &self,
+        new: NewFile,
+        then: Vec<Operation>,
+    ) -> Result<OpenFile, CallError> {
         self.change(|filesystem| async move {
-            let handle = filesystem.create_unnamed(new).await?;
+            let handle = filesystem.create_unnamed(new, &then).await?;
             Ok(OpenFile::new(filesystem, handle))
         })
         .await

@@ -158,7 +158,7 @@ pub(super) async fn copy(request: S3Request) -> Result<Xml, S3Error> {
         }
         let mut write =
             ObjectWrite::prepare(&request, at.path.clone(), condition.clone(), Parents::Created).await?;
-        let (staged, inode) = write.create_unnamed().await?;
+        let (staged, inode) = write.create_unnamed(Vec::new()).await?;
         source.share(access, 0..source.size(), inode).await?;
         let mut before = Vec::new();
         if is_onto_itself {

@@ -109,7 +109,7 @@ pub(super) async fn copy_part(request: S3Request) -> Result<Response, S3Error> {
     let range = copied_range(&request.headers, source.size())?;
     keep_alive::respond(async move {
         let digests = source.digests(&request.access, range.clone(), algorithm).await?;
-        let (staged, file) = write.create_unnamed().await?;
+        let (staged, file) = write.create_unnamed(Vec::new()).await?;
         source.share(&request.access, range, file).await?;
         let part = write.commit(&staged, part_record(digests.clone())).await?;
         let mut xml = Xml::new("CopyPartResult");
@@ -319,20 +319,18 @@ async fn try_complete(request: &S3Request, completion: &Completion) -> Result<Op
     let (checksum, parts) = completion.verify(upload.record.checksum.as_ref(), &stored)?;
     let mut write =
         ObjectWrite::prepare(request, request.object()?.path, condition, Parents::Created).await?;
-    let (staged, file) = write.create_unnamed().await?;
+    let (staged, file) = write
+        .create_unnamed(vec![completing(upload.directory.inode, 0)])
+        .await?;
     if !share_parts(access, upload.directory.inode, pieces, file).await? {
         return Ok(None);
     }
     // A part with a hard link may outlive the upload, or count once for several parts, so its removal earns no room in a quota.
     let freed = found.iter().flatten().filter(|part| part.attributes.links == 1);
     let part_bytes = freed.map(|part| part.attributes.size).sum();
-    let completing = Condition::Completing {
-        upload: upload.directory.inode,
-        part_bytes,
-    };
     let before = vec![
         upload.unchanged(),
-        Operation::Require(completing),
+        completing(upload.directory.inode, part_bytes),
         upload.removal(),
     ];
     let record = ObjectRecord {
@@ -351,6 +349,11 @@ async fn try_complete(request: &S3Request, completion: &Completion) -> Result<Op
         prune(access, upload.bucket).await;
     }
     Ok(object)
+}
+
+/// Marks a command as a step of a completion. The parts are already stored, so full disks must not reject it.
+fn completing(upload: InodeNumber, part_bytes: u64) -> Operation {
+    Operation::Require(Condition::Completing { upload, part_bytes })
 }
 
 /// A part that is not yet shared in full.
@@ -391,6 +394,7 @@ async fn share_parts(
             bytes += part.size - piece.shared;
             batch.push(piece);
         }
+        operations.push(completing(directory, 0));
         let Some(outcome) = if_exists(access.apply(operations).await)? else {
             return Ok(false);
         };

@@ -81,9 +81,17 @@ impl ObjectWrite {
         Ok((staged, digests))
     }
 
-    /// Creates an empty file, which the caller fills by sharing extents. It therefore needs no quota until it is linked.
-    pub(super) async fn create_unnamed(&self) -> Result<(Staged, InodeNumber), S3Error> {
-        let file = self.upload.access.create_unnamed(self.target.new_file).await?;
+    /// Creates an empty file, which the caller fills by sharing extents. It therefore needs no quota until it is linked. The command
+    /// ends with `then`.
+    pub(super) async fn create_unnamed(
+        &self,
+        then: Vec<Operation>,
+    ) -> Result<(Staged, InodeNumber), S3Error> {
+        let file = self
+            .upload
+            .access
+            .create_unnamed(self.target.new_file, then)
+            .await?;
         let inode = file.attributes()?.inode;
         Ok((file.into(), inode))
     }
