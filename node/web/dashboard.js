@@ -191,6 +191,7 @@ export function Dashboard() {
   return html`<main class=${silentSince && 'silent'}>
     <${HealthBanner} ...${reports} />
     ${lacksMajority && html`<${MajorityAdvice} nodes=${nodes} />`}
+    ${status.public_buckets?.filter(bucket => bucket.served).map(bucket => html`<p class="note" key=${bucket.path}>Anybody can read the S3 bucket /${bucket.path}.</p>`)}
     ${layout?.rebalance && html`<${Rebalance} progress=${layout.rebalance} />`}
     ${maintains && html`<${MaintenanceDialog} member=${maintains} onClose=${() => setMaintains(null)} />`}
     ${nodes && html`<section><h2>Nodes</h2><div class="nodes">${nodes.filter(node => !node.replaced).map(node => html`<${Node} key=${node.slot} node=${node} own=${status.node.slot} health=${health}

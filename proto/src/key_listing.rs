@@ -15,6 +15,15 @@ use crate::object::ObjectSummary;
 pub const KEY_BYTES_MAX: usize = 1024;
 /// The directory of a bucket that holds its unfinished multipart uploads. It is hidden from S3.
 pub const UPLOADS_DIRECTORY: &str = ".s3-uploads";
+
+/// Whether `path` is or leads into the directory of an unfinished upload, whose name is 32 hexadecimal digits. Any directory may be
+/// some token's bucket, but further down, other names below [`UPLOADS_DIRECTORY`] are valid keys.
+pub fn is_in_unfinished_upload(path: &[u8]) -> bool {
+    let names = path.split(|byte| *byte == b'/');
+    names.clone().zip(names.skip(1)).any(|(parent, name)| {
+        parent == UPLOADS_DIRECTORY.as_bytes() && name.len() == 32 && name.iter().all(u8::is_ascii_hexdigit)
+    })
+}
 /// Maximum number of entries in a reply. It exceeds S3's 1,000, because one more entry shows whether a page is the last.
 pub const KEYS_REPLY_MAX: usize = 1024;
 

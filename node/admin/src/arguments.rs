@@ -121,6 +121,11 @@ pub enum Command {
         #[command(subcommand)]
         action: QuotaAction,
     },
+    /// List the S3 buckets that anybody may read, or change them.
+    Public {
+        #[command(subcommand)]
+        action: Option<PublicAction>,
+    },
     /// Show or set the default durability mode of mounts and the write-back settings.
     Durability(DurabilityArgs),
     /// List the mounts, or evict one.
@@ -480,6 +485,22 @@ fn seconds(text: &str) -> Result<f64, String> {
         .ok()
         .filter(|seconds| (0.1..=3600.0).contains(seconds));
     seconds.ok_or_else(|| String::from("expected a number from 0.1 to 3600"))
+}
+
+#[derive(Debug, Subcommand)]
+pub enum PublicAction {
+    /// List the public buckets.
+    List,
+    /// Let anybody read the objects of a bucket by their keys. Listings, snapshots and unfinished uploads stay private.
+    Add {
+        /// The bucket's directory, from the root of the filesystem.
+        path: String,
+    },
+    /// Make a bucket private again, within five seconds on every node.
+    Remove {
+        /// The path with which it was made public.
+        path: String,
+    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -19,12 +19,12 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Nodes, disks and mounts",
         &["members", "layout", "disk", "mounts", "durability"],
     ),
-    ("Access", &["token", "tls"]),
+    ("Access", &["token", "public", "tls"]),
     ("Integration", &["volume-plugin", "completions", "man"]),
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 27] = [
+const EXAMPLES: [&str; 28] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
@@ -51,6 +51,7 @@ const EXAMPLES: [&str; 27] = [
     "disk drain /mnt/disk1 --wait",
     "token create desk --mount --directory projects",
     "token create backups --s3",
+    "public add apps/media",
     "verify projects/plan.odt",
 ];
 

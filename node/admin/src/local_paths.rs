@@ -17,7 +17,7 @@ use anyhow::ensure;
 use quorumfs_api::files::FileEntry;
 use quorumfs_runtime::mount_table;
 
-use crate::arguments::{Command, PurgeArgs, QuotaAction, SnapshotAction, TokenAction};
+use crate::arguments::{Command, PublicAction, PurgeArgs, QuotaAction, SnapshotAction, TokenAction};
 use crate::node::Node;
 use crate::output::{complain, confirm};
 use crate::undo::is_or_was_there;
@@ -109,6 +109,9 @@ fn paths_of(command: &Command) -> Vec<&String> {
                     | SnapshotAction::Include { path }
                     | SnapshotAction::Purge(PurgeArgs { path, .. }),
                 ),
+        }
+        | Command::Public {
+            action: Some(PublicAction::Add { path } | PublicAction::Remove { path }),
         }
         | Command::Quota {
             action:

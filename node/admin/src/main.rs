@@ -28,6 +28,7 @@ mod node;
 mod omissions;
 mod output;
 mod progress;
+mod public;
 mod quota;
 mod s3_keys;
 mod settings;
@@ -125,6 +126,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Layout { action } => layout::run(&node()?, action.as_ref(), json)?,
         Command::Disk { action } => disk::run(arguments, action.as_ref())?,
         Command::Quota { action } => quota::run(&node()?, action, json)?,
+        Command::Public { action } => public::run(&node()?, action.as_ref(), json)?,
         Command::Durability(change) => durability::run(&node()?, change, json)?,
         Command::Mounts { action } => mounts::run(&node()?, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,

@@ -182,6 +182,8 @@ impl Status {
                 ));
             }
             lines.extend(self.own.s3_endpoint.iter().map(|url| format!("S3: {url}")));
+            let public = self.own.public_buckets.iter().flatten();
+            lines.extend(public.map(|bucket| format!("public bucket: {}", crate::public::describe(bucket))));
             let witness_bytes = self
                 .own
                 .cluster_space

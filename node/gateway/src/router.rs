@@ -14,7 +14,7 @@ use utoipa_axum::routes;
 use crate::files::error::{self, ApiError};
 use crate::files::{Gateway, RestState, Service, origin};
 use crate::openapi::with_empty_path;
-use crate::rest::{archive, download, durability, list, quota, status, upload};
+use crate::rest::{archive, download, durability, list, public, quota, status, upload};
 use crate::{backup, dav, s3, snapshots};
 
 /// The maximum size of a JSON request body.
@@ -61,6 +61,10 @@ fn routes() -> OpenApiRouter<Arc<Service>> {
     OpenApiRouter::new()
         .merge(with_empty_path(file, &["", "/"]))
         .merge(with_empty_path(routes!(quota::end_scope), &["/"]))
+        .merge(with_empty_path(
+            routes!(public::publish, public::withdraw),
+            &["/"],
+        ))
         .merge(with_empty_path(quota, &["", "/"]))
         .merge(with_empty_path(routes!(download::download), &["", "/"]))
         .merge(with_empty_path(routes!(archive::archive), &["/"]))

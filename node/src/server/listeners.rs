@@ -231,6 +231,7 @@ pub async fn serve_http(
             };
             let router = gateway.s3(S3Options {
                 credentials: authorizer,
+                scheme,
                 address: s3.address,
                 domains: s3.domains,
             });

@@ -82,6 +82,15 @@ pub struct StatusSpace {
     pub has_space: bool,
 }
 
+/// A directory that an administrator has made public.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct StatusPublicBucket {
+    /// The path at which it was made public, without a leading slash. Its last name is the name of the bucket.
+    pub path: String,
+    /// Whether the directory is still at that path. It is served only there.
+    pub served: bool,
+}
+
 /// The status of a node. A node that is still starting reports null for what it does not know.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct StatusReport {
@@ -93,6 +102,8 @@ pub struct StatusReport {
     pub node: StatusNode,
     /// The URL of this node's S3 service; null if it is off.
     pub s3_endpoint: Option<String>,
+    /// The buckets that anybody may read over S3; null while the node is starting.
+    pub public_buckets: Option<Vec<StatusPublicBucket>>,
     /// The node's role.
     #[serde(deserialize_with = "unread")]
     pub role: StatusRole,

@@ -9,6 +9,7 @@ pub mod invitations;
 pub mod log_frames;
 pub mod mount_options;
 pub mod paths_and_queries;
+pub mod s3_forms;
 pub mod s3_requests;
 pub mod segment_records;
 pub mod tar_intake;

@@ -6,9 +6,12 @@ use quorumfs_node_gateway::files::path::joined;
 use quorumfs_node_gateway::s3::syntax::address::{Address, copy_source};
 use quorumfs_node_gateway::s3::syntax::checksums::Expected;
 use quorumfs_node_gateway::s3::syntax::chunked::Decoder;
+use quorumfs_node_gateway::s3::syntax::cors::{Cors, CrossOrigin};
+use quorumfs_node_gateway::s3::syntax::error::RequestLabel;
 use quorumfs_node_gateway::s3::syntax::head::{self, Head};
 use quorumfs_node_gateway::s3::syntax::listing::{ListVersion, Listing};
 use quorumfs_node_gateway::s3::syntax::object_headers;
+use quorumfs_node_gateway::s3::syntax::tags::Tags;
 use quorumfs_node_gateway::s3::syntax::uri::encode_path;
 use quorumfs_node_gateway::s3::syntax::xml::{self, Xml};
 use quorumfs_node_gateway::s3::syntax::{multipart, unsupported};
@@ -23,6 +26,17 @@ pub fn check(input: &[u8]) {
         && let Ok(completion) = multipart::Completion::parse(&HeaderMap::new(), Some(document))
     {
         assert!(completion.numbers().is_sorted());
+    }
+    if let Ok(cors) = Cors::parse(input) {
+        let _ = cors.permit(CrossOrigin {
+            origin: "http://ä.b",
+            method: "PUT",
+            headers: "a, x-b",
+        });
+        assert_eq!(Cors::parse(cors.document().finish().as_bytes()), Ok(cors));
+    }
+    if let Ok(tags) = xml::parse(input, "Tagging").and_then(|document| Tags::from_document(&document)) {
+        assert_eq!(Tags::from_header(&tags.header()), Ok(tags));
     }
     if let Ok(document) = xml::parse(input, "Delete") {
         for key in document.all("Object").filter_map(|object| object.text_of("Key")) {
@@ -42,7 +56,9 @@ fn parse_head(text: &str) -> Option<Head> {
         request = request.header(name, value);
     }
     Head::parse(request.body(()).ok()?.into_parts().0, &[])
-        .inspect_err(|error| drop(roxmltree::Document::parse(&error.to_xml()).expect("well-formed XML")))
+        .inspect_err(|error| {
+            drop(roxmltree::Document::parse(&error.to_xml(&RequestLabel::new(uri))).expect("well-formed XML"))
+        })
         .ok()
 }
 
@@ -97,5 +113,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "GET /b?list-type=2&prefix=a/&delimiter=/&max-keys=1&continuation-token=YQ&response-content-type=a",
         "PUT /b/k\nx-amz-meta-a:b\nx-amz-checksum-crc32:AAAAAA==\nx-amz-checksum-algorithm:CRC32",
         "<Delete xmlns='a'><Object><Key> a&amp;&#13;<![CDATA[<]]><!--b-->ä</Key></Object></Delete>",
+        "<Delete><Object><Key>\u{1}&#2;&#x1f;\u{fdd0}&#xFDD0;<![CDATA[&#1;]]></Key></Object></Delete>",
+        "PUT /b/k?AWSAccessKeyId=k&Signature=c2ln&Expires=9&content-type=a&x-amz-tagging=a%3Db\nx-amz-meta-a:b",
+        "<Tagging><TagSet><Tag><Key>a+</Key><Value>ä&amp;</Value></Tag></TagSet></Tagging>",
+        "<CORSConfiguration><CORSRule><ID>a</ID><AllowedOrigin>http://*.b</AllowedOrigin><AllowedMethod>PUT</AllowedMethod>\
+         <AllowedHeader>*</AllowedHeader><ExposeHeader>ETag</ExposeHeader><MaxAgeSeconds>1</MaxAgeSeconds></CORSRule></CORSConfiguration>",
     ])
 }

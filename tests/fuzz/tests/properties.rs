@@ -53,6 +53,7 @@ targets!(
     log_frames,
     mount_options,
     paths_and_queries,
+    s3_forms,
     s3_requests,
     segment_records,
     tar_intake,

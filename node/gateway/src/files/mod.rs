@@ -15,6 +15,7 @@ pub(crate) mod idempotency;
 pub mod json_body;
 pub(crate) mod limiter;
 pub(crate) mod locate;
+pub(crate) mod media;
 pub(crate) mod omitted;
 pub mod origin;
 pub(crate) mod pairs;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{
-    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
-    HeaderValue, LAST_MODIFIED, RANGE, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue,
+    LAST_MODIFIED, RANGE,
 };
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
@@ -22,7 +22,7 @@ use crate::files::content::Content;
 use crate::files::error::ApiError;
 use crate::files::path::FilePath;
 use crate::files::range::Selected;
-use crate::files::{SMALL_BYTES_MAX, locate, times};
+use crate::files::{SMALL_BYTES_MAX, locate, media, times};
 
 /// Lets the writer finish. It may be on any node, so there is no event to wait for.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(5);
@@ -157,20 +157,8 @@ pub(crate) fn media_type(path: &FilePath) -> mime_guess::Mime {
 }
 
 fn describe(headers: &mut HeaderMap, path: &FilePath) {
-    let media_type = media_type(path);
-    headers.insert(CONTENT_TYPE, ascii(media_type.to_string()));
-    // The type is guessed from the name; browsers must not guess another one from the data.
-    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    // An uploaded HTML page must not run scripts in this node's origin, whose endpoints can change the cluster.
-    if may_have_scripts(&media_type) {
-        headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
-    }
-}
-
-/// Whether a browser may run scripts in this type: HTML, and XML including SVG.
-fn may_have_scripts(media_type: &mime_guess::Mime) -> bool {
-    let subtype = media_type.subtype();
-    subtype == "html" || subtype == "xml" || media_type.suffix().is_some_and(|suffix| suffix == "xml")
+    headers.insert(CONTENT_TYPE, ascii(media_type(path).to_string()));
+    media::confine(headers);
 }
 
 fn validators(headers: &mut HeaderMap, attributes: &Attributes) {

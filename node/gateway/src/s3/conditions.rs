@@ -5,8 +5,9 @@
 
 use axum::http::header::{IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE};
 use axum::http::{HeaderMap, HeaderValue};
-use quorumfs_proto::Timestamp;
-use quorumfs_proto::object::Object;
+use quorumfs_proto::object::{Object, ObjectRecord};
+use quorumfs_proto::{Timestamp, codec};
+use serde::{Deserialize, Serialize};
 
 use super::request::no_such_key;
 use super::syntax::error::{Code, S3Error};
@@ -80,8 +81,11 @@ pub(super) fn failed(object: &Object) -> S3Error {
     ))
 }
 
-/// The state that a key must have for a write or a delete.
-#[derive(Clone, Debug, Default)]
+/// The name under which the record of an unfinished upload has its condition, among the headers.
+const STORED_NAME: &str = "condition";
+
+/// The state that a key must have for a write or a delete. Unfinished uploads store it, so do not change its fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WriteCondition {
     /// The ETags of `If-Match`.
     tags: Vec<String>,
@@ -102,6 +106,25 @@ impl WriteCondition {
             tags: lists.flat_map(|list| tags(list.as_bytes())).collect(),
             wants_absent: headers.contains_key(IF_NONE_MATCH),
         })
+    }
+
+    /// Adds the condition to the record of a new multipart upload. Some clients state it only there, and expect it to hold at the end.
+    pub(super) fn store(&self, record: &mut ObjectRecord) {
+        if *self != WriteCondition::default() {
+            record.headers.push((STORED_NAME.into(), codec::encode(self)));
+        }
+    }
+
+    /// Removes the stored condition from `record`, and returns it unless the completion has one of its own.
+    pub(super) fn or_stored(self, record: &mut ObjectRecord) -> WriteCondition {
+        let stored = record
+            .headers
+            .extract_if(.., |(name, _)| name == STORED_NAME)
+            .last();
+        let stored = stored.and_then(|(_, value)| codec::decode(&value).ok());
+        stored
+            .filter(|_| self == WriteCondition::default())
+            .unwrap_or(self)
     }
 
     /// Returns the condition that the object has `etag`.

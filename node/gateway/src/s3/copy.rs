@@ -17,6 +17,7 @@ use super::request::S3Request;
 use super::syntax::checksums::{self, Digests, Expected};
 use super::syntax::error::{Code, S3Error};
 use super::syntax::object_headers;
+use super::syntax::tags::Tags;
 use super::syntax::xml::Xml;
 use super::write::ObjectWrite;
 use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, if_exists};
@@ -125,6 +126,13 @@ pub(super) async fn copy(request: S3Request) -> Result<Xml, S3Error> {
             return Err(Code::InvalidArgument.because("x-amz-metadata-directive must be COPY or REPLACE"));
         }
     };
+    let new_tags = match request.header("x-amz-tagging-directive") {
+        None | Some("COPY") => None,
+        Some("REPLACE") => Some(object_headers::requested_tags(&request.headers)?),
+        Some(_) => {
+            return Err(Code::InvalidArgument.because("x-amz-tagging-directive must be COPY or REPLACE"));
+        }
+    };
     if request.header("x-amz-copy-source-range").is_some() {
         return Err(
             Code::InvalidArgument.because("only a part can be copied from a range; use UploadPartCopy")
@@ -133,6 +141,7 @@ pub(super) async fn copy(request: S3Request) -> Result<Xml, S3Error> {
     let is_onto_itself = request.copy_source()?.path == at.path;
     if is_onto_itself
         && new_headers.is_none()
+        && new_tags.is_none()
         && algorithm.is_none()
         && request.header("x-amz-storage-class").is_none()
     {
@@ -146,9 +155,11 @@ pub(super) async fn copy(request: S3Request) -> Result<Xml, S3Error> {
             return Err(folders::has_data());
         }
         let (mut record, parts) = source.describe_copy(access, algorithm).await?;
+        let tags = new_tags.clone().unwrap_or_else(|| Tags::of(Some(&record)));
         if let Some(headers) = &new_headers {
             record.headers.clone_from(headers);
         }
+        tags.store(&mut record);
         if at.key.is_folder() {
             let record = ObjectRecord {
                 headers: record.headers,

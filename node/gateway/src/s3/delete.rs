@@ -66,16 +66,16 @@ async fn remove_items(request: &S3Request, document: &Element) -> Result<Xml, S3
             Ok(()) if is_quiet => {}
             Ok(()) => {
                 xml.open("Deleted")
-                    .text("Key", key)
+                    .echo("Key", key)
                     .optional("VersionId", version)
                     .close();
             }
             // Without a quorum, each of the other keys would wait for its own timeout. Clients repeat the whole request.
             Err(error) if error.code.status() == StatusCode::SERVICE_UNAVAILABLE => return Err(error),
             Err(error) => {
-                xml.open("Error").text("Key", key).optional("VersionId", version);
+                xml.open("Error").echo("Key", key).optional("VersionId", version);
                 xml.text("Code", error.code.name())
-                    .text("Message", &error.message)
+                    .echo("Message", &error.message)
                     .close();
             }
         }

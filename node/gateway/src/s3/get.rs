@@ -4,7 +4,7 @@
 //! same version. If a write in place makes that version unreadable, the response ends short, as for REST.
 
 use axum::http::header::{CONTENT_TYPE, ETAG, LAST_MODIFIED, RANGE};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quorumfs_proto::object::{Object, ObjectDetail};
 
@@ -14,6 +14,7 @@ use super::request::{self, S3Request};
 use super::syntax::error::{Code, S3Error};
 use super::syntax::multipart::write_object_parts;
 use super::syntax::operation::Operation;
+use super::syntax::tags::Tags;
 use super::syntax::xml::Xml;
 use super::syntax::{checksums, multipart, object_headers};
 use crate::files::access::changed_each_time;
@@ -82,6 +83,10 @@ async fn attempt(request: &S3Request, at: &request::Object) -> Result<Option<Res
             download::media_type(&at.path).to_string()
         })
     });
+    let tag_count = Tags::of(record).count();
+    if tag_count > 0 && at.bucket_inode.is_none() {
+        headers.insert("x-amz-tagging-count", tag_count.into());
+    }
     if let Some(count) = part_count {
         headers.insert("x-amz-mp-parts-count", count.into());
     }
@@ -90,6 +95,13 @@ async fn attempt(request: &S3Request, at: &request::Object) -> Result<Option<Res
         && mode.eq_ignore_ascii_case("ENABLED")
     {
         object_headers::add_checksum(headers, &checksum, record.part_count);
+        // The type is that of the object, even beside the checksum of a part.
+        if let Some(whole) = &record.checksum {
+            headers.insert(
+                "x-amz-checksum-type",
+                HeaderValue::from_static(checksums::kind(whole)),
+            );
+        }
     }
     Ok(Some(response))
 }
@@ -132,15 +144,11 @@ pub(super) async fn attributes(request: S3Request) -> Result<Response, S3Error> 
     }
     let record = object.record.as_ref();
     let mut xml = Xml::new("GetObjectAttributesResponse");
-    // In this response alone, S3 omits the quotes of the ETag and the part count of the checksum.
+    // In this response alone, S3 omits the quotes of the ETag.
     xml.optional("ETag", wanted.contains(&"ETag").then(|| object.etag()));
-    if let Some(checksum) = record.and_then(|record| record.checksum.as_ref())
-        && wanted.contains(&"Checksum")
-    {
-        xml.open("Checksum")
-            .part_checksum(Some(checksum))
-            .text("ChecksumType", checksums::kind(checksum))
-            .close();
+    if record.is_some_and(|record| record.checksum.is_some()) && wanted.contains(&"Checksum") {
+        xml.open("Checksum").object_checksum(&object);
+        xml.close();
     }
     write_object_parts(&mut xml, record, &parts, &request.headers)?;
     xml.optional(

@@ -12,7 +12,7 @@ use tokio::task::JoinError;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::syntax::error::S3Error;
+use super::syntax::error::{RequestLabel, S3Error};
 use super::syntax::xml::{DECLARATION, Xml};
 use crate::files::error::ApiError;
 
@@ -20,17 +20,17 @@ use crate::files::error::ApiError;
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// How an error is reported after the status 200 has been sent.
-#[derive(Clone, Copy)]
 enum LateError {
-    Document,
+    Document(RequestLabel),
     Disconnect,
 }
 
 /// Responds with the result of `work`, which is cancelled if the client disconnects.
 pub(super) async fn respond(
+    label: RequestLabel,
     work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
 ) -> Result<Response, S3Error> {
-    respond_within(SILENCE_MAX, LateError::Document, work).await
+    respond_within(SILENCE_MAX, LateError::Document(label), work).await
 }
 
 /// Like [`respond`], for an operation whose response some clients do not parse. They would take a late error document for success,
@@ -56,8 +56,8 @@ async fn respond_within(
         let document = loop {
             match timeout(silence / 4, &mut work).await.map(result_of) {
                 Ok(Ok(xml)) => break xml.finish(),
-                Ok(Err(error)) => match late_error {
-                    LateError::Document => break error.to_xml(),
+                Ok(Err(error)) => match &late_error {
+                    LateError::Document(label) => break error.to_xml(label),
                     LateError::Disconnect => {
                         yield Err(io::Error::other(error.message.to_string()));
                         return;
@@ -86,9 +86,11 @@ mod tests {
     #[tokio::test]
     async fn a_late_error_arrives_in_a_well_formed_body() {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        let response = respond_within(Duration::from_millis(4), LateError::Document, async {
-            Err(receiver.await.unwrap())
-        });
+        let response = respond_within(
+            Duration::from_millis(4),
+            LateError::Document(RequestLabel::new("/")),
+            async { Err(receiver.await.unwrap()) },
+        );
         let mut pieces = response
             .await
             .unwrap()

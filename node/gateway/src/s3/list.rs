@@ -1,4 +1,4 @@
-//! ListObjects and ListObjectsV2.
+//! ListObjects, ListObjectsV2 and ListObjectVersions.
 //!
 //! Invariant: snapshots are listed only if the prefix names a `.snapshots` directory, and [`Access`] decides which are visible.
 

@@ -134,6 +134,10 @@ pub(super) async fn find(
 ) -> Result<Found, S3Error> {
     let path = at.path.names();
     let (mut lookup, mut file) = look_up(access, InodeNumber::ROOT, path, detail).await?;
+    let bucket = lookup.directories.get(at.bucket_path.len());
+    if at.bucket_inode.is_some() && at.bucket_inode != bucket.map(|bucket| bucket.attributes.inode) {
+        return Err(Code::AccessDenied.because("the request must be signed"));
+    }
     if absent(path, &lookup).first().is_some_and(Name::is_of_snapshots) {
         // `resolve` decides which snapshots the token may enter.
         let Some(past) = if_exists(access.resolve(path).await)? else {

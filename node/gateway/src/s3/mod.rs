@@ -6,21 +6,26 @@
 mod buckets;
 mod conditions;
 mod copy;
+mod cors;
 mod delete;
 mod errors;
 mod folders;
+mod form;
 mod get;
 pub(crate) mod hashing;
 mod keep_alive;
 mod list;
 mod lookup;
 mod multipart;
+mod options;
+mod public;
 mod request;
 mod serve;
 mod settings;
 pub mod syntax;
+mod tagging;
 mod write;
 
 pub use multipart::AbandonedUploads;
+pub use options::{Credentials, Identity, Intent, Permits, PublicBucket, S3Options};
 pub(super) use serve::router;
-pub use serve::{Credentials, Identity, Intent, Permits, S3Options};

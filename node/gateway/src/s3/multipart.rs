@@ -59,6 +59,7 @@ pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
     }));
     // A key that cannot be stored, or a condition that does not hold, is rejected now, before the client sends its data.
     let condition = WriteCondition::of(&request.headers)?;
+    condition.store(&mut record);
     ObjectWrite::prepare(&request, object.path, condition, Parents::Created).await?;
     let (bucket, id) = (request.find_bucket().await?, new_id());
     let mut operations = Upload::creation(&bucket, &id, object.key.as_str(), record);
@@ -72,7 +73,7 @@ pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
     })?;
     let mut xml = Xml::new("InitiateMultipartUploadResult");
     xml.text("Bucket", request.bucket())
-        .text("Key", object.key.as_str())
+        .echo("Key", object.key.as_str())
         .text("UploadId", id);
     Ok((AppendHeaders(headers), xml).into_response())
 }
@@ -107,7 +108,7 @@ pub(super) async fn copy_part(request: S3Request) -> Result<Response, S3Error> {
     let (mut write, algorithm) = prepare_part(&request).await?;
     let source = Found::copy_source(&request).await?;
     let range = copied_range(&request.headers, source.size())?;
-    keep_alive::respond(async move {
+    keep_alive::respond(request.label.clone(), async move {
         let digests = source.digests(&request.access, range.clone(), algorithm).await?;
         let (staged, file) = write.create_unnamed(Vec::new()).await?;
         source.share(&request.access, range, file).await?;
@@ -159,7 +160,7 @@ pub(super) async fn list_parts(request: S3Request) -> Result<Response, S3Error> 
     Upload::find(&request).await?;
     let mut xml = Xml::new("ListPartsResult");
     xml.text("Bucket", request.bucket())
-        .text("Key", &upload.key)
+        .echo("Key", &upload.key)
         .text("UploadId", &upload.id)
         .text("PartNumberMarker", marker)
         .text(
@@ -267,7 +268,7 @@ pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error
     let body = request.xml("CompleteMultipartUpload").await?;
     let completion = Completion::parse(&request.headers, body)?;
     let permit = request.access.permit(|limits| &limits.completions).await?;
-    keep_alive::respond(async move {
+    keep_alive::respond(request.label.clone(), async move {
         let _permit = permit;
         for _ in 0..ATTEMPTS_MAX {
             let object = match try_complete(&request, &completion).await {
@@ -290,7 +291,8 @@ pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error
 async fn try_complete(request: &S3Request, completion: &Completion) -> Result<Option<Object>, S3Error> {
     let access = &request.access;
     let condition = WriteCondition::of(&request.headers)?;
-    let upload = Upload::find(request).await?;
+    let mut upload = Upload::find(request).await?;
+    let condition = condition.or_stored(&mut upload.record);
     let numbers = completion.numbers();
     let found = upload.parts(access, &numbers).await?;
     let (mut stored, mut pieces, mut size) = (Vec::new(), VecDeque::new(), 0);
@@ -423,11 +425,10 @@ async fn completed_earlier(request: &S3Request, completion: &Completion) -> Resu
 
 fn completed(request: &S3Request, object: &Object) -> Result<Xml, S3Error> {
     let key = request.object()?.key;
-    let location = format!("/{}/{}", request.bucket(), key.as_str());
     let mut xml = Xml::new("CompleteMultipartUploadResult");
-    xml.text("Location", encode_path(location.as_bytes()))
+    xml.text("Location", request.location(&key))
         .text("Bucket", request.bucket())
-        .text("Key", key.as_str())
+        .echo("Key", key.as_str())
         .text("ETag", quoted_etag(object))
         .object_checksum(object);
     Ok(xml)

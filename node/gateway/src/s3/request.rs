@@ -11,11 +11,14 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use quorumfs_proto::{Attributes, Name, Sha256};
+use quorumfs_proto::{Attributes, InodeNumber, Name, Sha256};
 
+use super::options::S3Options;
+use super::syntax::address;
 use super::syntax::checksums::Expected;
 use super::syntax::chunked::Decoder;
-use super::syntax::error::{Code, S3Error};
+use super::syntax::error::{Code, RequestLabel, S3Error};
+use super::syntax::form::Success;
 use super::syntax::head;
 use super::syntax::head::Encoding;
 use super::syntax::key::Key;
@@ -32,13 +35,18 @@ use crate::files::upload_body::UploadBody;
 /// An authorized request.
 pub(super) struct S3Request {
     pub(super) access: Access,
+    pub(super) options: Arc<S3Options>,
+    pub(super) label: RequestLabel,
     pub(super) operation: Operation,
+    pub(super) host: String,
     pub(super) headers: HeaderMap,
     pub(super) parameters: Parameters,
     /// The path of the bucket from the root. Buckets are in the caller's directory.
     pub(super) bucket_path: Vec<Name>,
     pub(super) object: Option<Object>,
     pub(super) copy_source: Option<Object>,
+    /// The response that a form asks for.
+    pub(super) success: Option<Success>,
     /// The mutex only makes the request `Sync`, which a body is not.
     pub(super) payload: Mutex<Option<Payload>>,
 }
@@ -47,6 +55,8 @@ pub(super) struct S3Request {
 #[derive(Clone)]
 pub(super) struct Object {
     pub(super) bucket_path: Vec<Name>,
+    /// The inode that the bucket must have, if the client may read it only because it is public.
+    pub(super) bucket_inode: Option<InodeNumber>,
     pub(super) key: Key,
     /// The path from the root.
     pub(super) path: FilePath,
@@ -58,6 +68,7 @@ impl Object {
             FilePath::from_names([bucket_path.as_slice(), key.names()].concat()).expect("a key has a name");
         Object {
             bucket_path,
+            bucket_inode: None,
             key,
             path,
         }
@@ -90,6 +101,16 @@ impl S3Request {
         self.copy_source.clone().ok_or_else(|| self.lacks("copy source"))
     }
 
+    /// Returns the URL of `key` in this bucket, as the client reaches it.
+    pub(super) fn location(&self, key: &Key) -> String {
+        // A reverse proxy that terminates TLS says so in this header.
+        let forwarded = self
+            .header("x-forwarded-proto")
+            .filter(|scheme| matches!(*scheme, "http" | "https"));
+        let location = address::location(&self.host, &self.options.domains, self.bucket(), key);
+        format!("{}://{location}", forwarded.unwrap_or(self.options.scheme))
+    }
+
     pub(super) fn header(&self, name: &str) -> Option<&str> {
         head::text(&self.headers, name)
     }
@@ -109,6 +130,12 @@ impl S3Request {
 
     fn lacks(&self, what: &str) -> S3Error {
         Code::InternalError.because(format!("{} has no {what}", self.operation.name()))
+    }
+
+    /// Like [`S3Request::xml`], for a request that must have a body.
+    pub(super) async fn required_xml(&mut self, root: &'static str) -> Result<Element, S3Error> {
+        let missing = || Code::MalformedXML.because(format!("the body must be a <{root}> document"));
+        self.xml(root).await?.ok_or_else(missing)
     }
 
     /// Receives, verifies and parses the body, whose outermost element must be `root`. Returns `None` if it is empty.
@@ -200,7 +227,7 @@ impl Trailers {
 }
 
 impl Payload {
-    /// Prepares to decode `body`. There is no `chain` if authentication is disabled.
+    /// Prepares to decode `body`. There is a `chain` only if a signature of version 4 has been verified.
     pub(super) fn new(
         body: Body,
         encoding: Encoding,

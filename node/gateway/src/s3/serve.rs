@@ -1,7 +1,8 @@
 //! Authenticates and authorizes S3 requests, and passes them to their handlers.
 //!
-//! Invariants: a request that is rejected here causes no filesystem call, and none of its body is kept. Every response is
-//! sandboxed, because browsers send the dashboard's cookie to all ports of a host, and carries its [`Operation`] as an extension.
+//! Invariants: a request that is rejected here changes nothing, and none of its body is kept. It reads at most the CORS rules of its
+//! bucket. Every response is [confined](media::confine), because browsers send the dashboard's cookie to all ports of a host, and
+//! carries its [`Operation`] as an extension.
 //!
 //! A handler is dropped when its client disconnects, so that it cannot overwrite what that client does next. Each of its steps must
 //! therefore leave a valid state, as it must for a crash.
@@ -13,78 +14,101 @@ use std::time::SystemTime;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
-use axum::http::header::{CONNECTION, CONTENT_SECURITY_POLICY, EXPECT, X_CONTENT_TYPE_OPTIONS};
-use axum::http::{HeaderValue, Method, Version};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::header::{CONNECTION, EXPECT, VARY};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, Version};
+use axum::response::Response;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_proto::{Name, Timestamp};
+use quorumfs_proto::{InodeNumber, Name, Timestamp};
 
+use super::options::{Identity, Intent, S3Options};
 use super::request::{Object, Payload, S3Request};
 use super::syntax::address::{self, Address};
-use super::syntax::error::{Code, S3Error};
+use super::syntax::error::{Code, REQUEST_ID, RequestLabel, S3Error};
+use super::syntax::form::Success;
 use super::syntax::head::{self, Head};
 use super::syntax::listing::ListVersion;
 use super::syntax::operation::Operation;
-use super::syntax::{signature, unsupported};
-use super::{buckets, copy, delete, get, keep_alive, list, multipart, settings, write};
+use super::syntax::signature::{self, SignatureChain};
+use super::syntax::unsupported;
+use super::{
+    buckets, copy, cors, delete, form, get, keep_alive, list, multipart, public, settings, tagging, write,
+};
 use crate::connections::{ClientProgress, lingering};
 use crate::files::access::Caller;
-use crate::files::error::ApiError;
-use crate::files::{Service, origin};
+use crate::files::{Service, media, origin};
 
-/// The dependencies of the S3 API.
-pub struct S3Options {
-    /// The source of secrets and permissions.
-    pub credentials: Arc<dyn Credentials>,
-    /// The advertised `HOST:PORT`.
-    pub address: String,
-    /// The domains, besides `localhost`, whose subdomains name buckets.
-    pub domains: Vec<String>,
-}
-
+#[derive(Clone)]
 struct Server {
     service: Arc<Service>,
-    options: S3Options,
+    options: Arc<S3Options>,
 }
 
 pub(crate) fn router(service: Arc<Service>, options: S3Options) -> Router {
+    let options = Arc::new(options);
     Router::new()
         .fallback(serve)
-        .with_state(Arc::new(Server { service, options }))
+        .with_state(Server { service, options })
 }
 
-async fn serve(State(server): State<Arc<Server>>, request: Request) -> Response {
+/// A request in progress, with what its response needs even if it fails.
+struct Exchange {
+    server: Server,
+    method: Method,
+    label: RequestLabel,
+    progress: Arc<ClientProgress>,
+    operation: Operation,
+    /// The headers that let a page of another origin read the response.
+    cors: HeaderMap,
+}
+
+/// An authenticated client.
+struct Client {
+    identity: Identity,
+    chain: Option<SignatureChain>,
+    /// The directory of the public bucket that admits a client without credentials.
+    visited: Option<InodeNumber>,
+    /// The response that a form asks for.
+    success: Option<Success>,
+}
+
+async fn serve(State(server): State<Server>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let progress = ClientProgress::of(&parts, server.service.node.timeouts);
     let expects_continue = parts.version == Version::HTTP_11 && parts.headers.contains_key(EXPECT);
-    let (method, is_empty) = (parts.method.clone(), body.is_end_stream());
-    let body = lingering(body, expects_continue);
-    let mut operation = Operation::Unknown;
-    let handling = async {
-        let options = &server.options;
-        address::check_host(signature::host(&parts), &options.address, &options.domains)?;
-        let head = Head::parse(parts, &options.domains)?;
-        operation = head.operation;
-        handle(server.admit(method, head, body, progress).await?).await
+    let is_empty = body.is_end_stream();
+    let mut exchange = Exchange {
+        method: parts.method.clone(),
+        label: RequestLabel::new(parts.uri.path()),
+        progress: ClientProgress::of(&parts, server.service.node.timeouts),
+        operation: Operation::Unknown,
+        cors: HeaderMap::new(),
+        server,
     };
-    let result = AssertUnwindSafe(handling)
+    let result = AssertUnwindSafe(exchange.run(parts, lingering(body, expects_continue)))
         .catch_unwind()
         .await
         .unwrap_or_else(|_| Err(crashed()));
-    let id = rand::random::<u64>();
+    let Exchange {
+        label,
+        operation,
+        cors,
+        ..
+    } = exchange;
     if let Err(error) = &result {
-        tracing::debug!(id, ?operation, code = ?error.code, reason = ?error.message, "rejected an S3 request");
+        tracing::debug!(id = label.id, ?operation, code = ?error.code, reason = ?error.message, "rejected an S3 request");
     }
     // Without a `100 Continue`, the two sides may disagree on what comes next on the connection.
     let must_close = expects_continue && (is_empty || result.is_err());
-    let mut response = result.into_response();
+    let mut response = result.unwrap_or_else(|error| error.respond(&label));
     response.extensions_mut().insert(operation);
     let headers = response.headers_mut();
-    headers.insert("x-amz-request-id", HeaderValue::from(id));
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
-    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(REQUEST_ID, label.id.into());
+    headers.extend(cors);
+    // Also without `Origin`: a browser would otherwise answer a script's request with what it has cached for an `<img>`.
+    headers.entry(VARY).or_insert(HeaderValue::from_static("Origin"));
+    media::confine(headers);
     if must_close {
         headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
@@ -95,46 +119,104 @@ fn crashed() -> S3Error {
     Code::InternalError.because("the request ended unexpectedly; see the node's log")
 }
 
-impl Server {
-    async fn admit(
-        &self,
-        method: Method,
-        head: Head,
-        body: Body,
-        progress: Arc<ClientProgress>,
-    ) -> Result<S3Request, S3Error> {
+impl Exchange {
+    async fn run(&mut self, parts: Parts, mut body: Body) -> Result<Response, S3Error> {
+        let options = &self.server.options;
+        address::check_host(signature::host(&parts), &options.address, &options.domains)?;
+        let mut head = Head::parse(parts, &options.domains)?;
+        self.operation = head.operation;
+        if head.operation == Operation::Preflight {
+            return Box::pin(cors::preflight(self.caller(&[]), options, &head)).await;
+        }
+        let client = self.authenticate(&mut head, &mut body).await?;
+        let is_visitor = client.visited.is_some();
+        let result = async { handle(self.authorize(client, head, body).await?).await }.await;
+        result.map_err(|error| {
+            if is_visitor {
+                public::for_visitor(error)
+            } else {
+                error
+            }
+        })
+    }
+
+    fn caller(&self, home: &[Name]) -> Caller {
+        Caller {
+            service: Arc::clone(&self.server.service),
+            progress: Arc::clone(&self.progress),
+            home: if home.is_empty() {
+                Arc::default()
+            } else {
+                home.into()
+            },
+        }
+    }
+
+    /// Verifies the signature. A form has it among its fields, and is rewritten into the upload that it asks for.
+    async fn authenticate(&mut self, head: &mut Head, body: &mut Body) -> Result<Client, S3Error> {
+        let mut form = None;
+        if head.operation == Operation::PostObject {
+            form = Some(Box::pin(form::receive_fields(head, body, &self.progress)).await?);
+        }
+        let credentials = &*self.server.options.credentials;
         let access_key = head
             .signature
             .as_ref()
             .map(|signature| signature.access_key.as_str());
-        let identity = self.options.credentials.look_up(access_key).await?;
-        let chain = match (&identity.secret, head.signature) {
-            (Some(secret), Some(signature)) => {
-                Some(signature.verify(secret, Timestamp::from(SystemTime::now()).seconds)?)
+        let (identity, visited) = match credentials.look_up(access_key).await {
+            Ok(identity) => (identity, None),
+            Err(denial) => {
+                let (identity, directory) = public::visitor(credentials, head).await?.ok_or(denial)?;
+                (identity, Some(directory))
             }
+        };
+        // This precedes the verification, so that a page can learn that its link has expired.
+        if let (Some(request), Some(bucket)) = (
+            cors::cross_origin(&self.method, &head.headers),
+            head.address.bucket(),
+        ) {
+            let path = identity.path_of(bucket);
+            let permitted = Box::pin(cors::permit(self.caller(&[]), &path, request)).await;
+            self.cors = permitted.map_err(public::for_visitor)?.unwrap_or_default();
+        }
+        let now_s = Timestamp::from(SystemTime::now()).seconds;
+        let chain = match (&identity.secret, head.signature.take()) {
+            (Some(secret), Some(signature)) => signature.verify(secret, now_s)?,
             (Some(_), None) => return Err(Code::AccessDenied.because("the request must be signed")),
-            (None, _) if origin::is_cross_site(&method, &head.headers) => {
+            (None, _) if origin::is_cross_site(&self.method, &head.headers) => {
                 return Err(Code::AccessDenied
                     .because("a cross-site request must be signed with the keys of a token"));
             }
             (None, _) => None,
         };
+        let success = form
+            .map(|form| form::into_upload(form, head, body, now_s))
+            .transpose()?;
+        Ok(Client {
+            identity,
+            chain,
+            visited,
+            success,
+        })
+    }
 
-        let path_of = |bucket: Name| {
-            identity
-                .home
-                .iter()
-                .cloned()
-                .chain([bucket])
-                .collect::<Vec<Name>>()
-        };
+    async fn authorize(&self, client: Client, head: Head, body: Body) -> Result<S3Request, S3Error> {
+        let Client {
+            identity,
+            chain,
+            visited,
+            success,
+        } = client;
         let (bucket_path, key) = match head.address {
             Address::Service => (identity.home.clone(), None),
-            Address::Bucket(bucket) => (path_of(bucket), None),
-            Address::Object(bucket, key) => (path_of(bucket), Some(key)),
+            Address::Bucket(bucket) => (identity.path_of(&bucket), None),
+            Address::Object(bucket, key) => (identity.path_of(&bucket), Some(key)),
         };
-        let object = key.map(|key| Object::new(bucket_path.clone(), key));
-        let intent = if method.is_safe() {
+        let object = key.map(|key| Object {
+            bucket_inode: visited,
+            ..Object::new(bucket_path.clone(), key)
+        });
+        let intent = if self.method.is_safe() {
             Intent::Read
         } else {
             Intent::Write
@@ -148,39 +230,36 @@ impl Server {
         let source = head::text(&head.headers, "x-amz-copy-source").map(address::copy_source);
         let copy_source = source
             .transpose()?
-            .map(|(bucket, key)| Object::new(path_of(bucket), key));
+            .map(|(bucket, key)| Object::new(identity.path_of(&bucket), key));
         if let Some(source) = &copy_source {
             (identity.permits)(Intent::Read, source.path.names())?;
         }
-        unsupported::check_headers(&head.headers)?;
         head.operation.check_conditions(&head.headers)?;
-        unsupported::check_version(&head.parameters)?;
+        unsupported::check_version(head.parameters.get("versionId"))?;
 
-        let caller = Caller {
-            service: Arc::clone(&self.service),
-            progress,
-            home: if identity.home.is_empty() {
-                Arc::default()
-            } else {
-                identity.home.into()
-            },
-        };
-        let access = caller.access().await?;
+        let access = self.caller(&identity.home).access().await?;
         if !access.has_objects {
             return Err(Code::ServiceUnavailable.because(
                 "S3 becomes available when all nodes have been upgraded; `quorumfs status` shows their versions",
             ));
         }
-        Ok(S3Request {
+        let mut request = S3Request {
             access,
+            options: Arc::clone(&self.server.options),
+            label: self.label.clone(),
             operation: head.operation,
+            host: head.host,
             headers: head.headers,
             parameters: head.parameters,
             bucket_path,
             object,
             copy_source,
+            success,
             payload: Mutex::new(Some(Payload::new(body, head.encoding, head.length, chain))),
-        })
+        };
+        public::accept_public_acl(&mut request).await?;
+        unsupported::check_headers(&request.headers)?;
+        Ok(request)
     }
 }
 
@@ -193,11 +272,21 @@ fn handle(request: S3Request) -> BoxFuture<'static, Result<Response, S3Error>> {
         Operation::DeleteBucket => buckets::delete(request).boxed(),
         Operation::GetBucketLocation => buckets::location(request).boxed(),
         Operation::GetBucketSetting | Operation::GetObjectSetting => settings::get(request).boxed(),
+        Operation::PutBucketSetting | Operation::PutObjectSetting => settings::put(request).boxed(),
+        Operation::DeleteBucketSetting => settings::delete(request).boxed(),
+        Operation::GetBucketCors => cors::get(request).boxed(),
+        Operation::PutBucketCors => cors::put(request).boxed(),
+        Operation::DeleteBucketCors => cors::delete(request).boxed(),
+        Operation::GetObjectTagging => tagging::get(request).boxed(),
+        Operation::PutObjectTagging => tagging::put(request).boxed(),
+        Operation::DeleteObjectTagging => tagging::delete(request).boxed(),
+        Operation::ListObjectVersions => list::list(request, ListVersion::Versions).boxed(),
+        Operation::PostObject => form::post(request).boxed(),
         Operation::ListObjects => list::list(request, ListVersion::V1).boxed(),
         Operation::ListObjectsV2 => list::list(request, ListVersion::V2).boxed(),
         Operation::PutObject => write::put(request).boxed(),
         Operation::GetObject | Operation::HeadObject => get::get(request).boxed(),
-        Operation::CopyObject => keep_alive::respond(copy::copy(request)).boxed(),
+        Operation::CopyObject => keep_alive::respond(request.label.clone(), copy::copy(request)).boxed(),
         Operation::DeleteObject => delete::delete(request).boxed(),
         Operation::DeleteObjects => delete::delete_many(request).boxed(),
         Operation::GetObjectAttributes => get::attributes(request).boxed(),
@@ -208,36 +297,6 @@ fn handle(request: S3Request) -> BoxFuture<'static, Result<Response, S3Error>> {
         Operation::AbortMultipartUpload => multipart::abort(request).boxed(),
         Operation::ListParts => multipart::list_parts(request).boxed(),
         Operation::ListMultipartUploads => multipart::list_uploads(request).boxed(),
-        Operation::Unknown => async { Err(crashed()) }.boxed(),
+        Operation::Preflight | Operation::Unknown => async { Err(crashed()) }.boxed(),
     }
-}
-
-/// The source of secrets and permissions. The gateway verifies signatures, but does not know tokens and decides nothing about who may
-/// do what.
-pub trait Credentials: Send + Sync {
-    /// Returns the holder of `access_key`, which is `None` for an unsigned request. The result is never cached, so revoking a token
-    /// also ends its presigned URLs.
-    fn look_up<'a>(&'a self, access_key: Option<&'a str>) -> BoxFuture<'a, Result<Identity, S3Error>>;
-}
-
-/// What a request does with a path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Intent {
-    /// It reads the path, or what is below it.
-    Read,
-    /// It changes the path, or what is below it.
-    Write,
-}
-
-/// Decides whether a request may use a path, which starts at the root.
-pub type Permits = Box<dyn Fn(Intent, &[Name]) -> Result<(), ApiError> + Send + Sync>;
-
-/// The holder of an access key.
-pub struct Identity {
-    /// The secret access key; `None` if authentication is disabled, in which case no signature is verified.
-    pub secret: Option<String>,
-    /// The directory that contains the buckets.
-    pub home: Vec<Name>,
-    /// The holder's permissions.
-    pub permits: Permits,
 }

@@ -1,16 +1,22 @@
-//! Reads the settings of unsupported features, such as ACLs and tags, which clients do in the course of ordinary work.
+//! Reads, sets and deletes the [`Setting`]s of unsupported features. Nothing is stored, but only a bucket or an object that exists has them.
 //!
-//! The responses are fixed ([`unsupported`]), but only a bucket or an object that exists has them.
+//! A public bucket reports that it is, and no request may claim to change that.
 
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::FileKind;
+use serde_json::json;
 
+use super::public::is_public;
 use super::request::S3Request;
 use super::syntax::error::{Code, S3Error};
-use super::syntax::unsupported;
+use super::syntax::settings::Setting;
+use super::syntax::xml::{Element, Xml};
 use crate::files::access::if_exists;
 
-pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
+/// Returns the setting that the request names.
+async fn find(request: &S3Request) -> Result<Setting, S3Error> {
     let setting = if let Some(object) = &request.object {
         let kind = if object.key.is_folder() {
             FileKind::Directory
@@ -21,11 +27,65 @@ pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
         if found.is_none_or(|found| found.kind != kind) {
             return Err(object.missing(&request.access).await);
         }
-        unsupported::object_setting(&request.parameters)
+        Setting::of_object(&request.parameters)
     } else {
         request.find_bucket().await?;
-        unsupported::bucket_setting(&request.parameters)
+        Setting::of_bucket(&request.parameters)
     };
-    let setting = setting.ok_or_else(|| Code::InternalError.because("the request names no setting"))?;
-    Ok(setting?.into_response())
+    setting.ok_or_else(|| Code::InternalError.because("the request names no setting"))
+}
+
+pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
+    let setting = find(&request).await?;
+    Ok(match setting.name {
+        "policy" if is_public(&request).await? => {
+            let statement = json!({
+                "Effect": "Allow",
+                "Principal": {"AWS": ["*"]},
+                "Action": ["s3:GetObject"],
+                "Resource": [format!("arn:aws:s3:::{}/*", request.bucket())],
+            });
+            let policy = json!({"Version": "2012-10-17", "Statement": [statement]});
+            ([(CONTENT_TYPE, "application/json")], policy.to_string()).into_response()
+        }
+        "policyStatus" if is_public(&request).await? => {
+            let mut xml = Xml::new("PolicyStatus");
+            xml.text("IsPublic", true);
+            xml.into_response()
+        }
+        _ => setting.read(&request.parameters)?.into_response(),
+    })
+}
+
+pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
+    let setting = find(&request).await?;
+    // Headers can stand for the document of an ACL, and have been checked.
+    let document = match setting.name {
+        "acl" => request.xml(setting.root).await?,
+        _ => Some(request.required_xml(setting.root).await?),
+    };
+    if let Some(document) = &document {
+        setting.check(document)?;
+        let blocks = |switch: &Element| !switch.text.trim().eq_ignore_ascii_case("false");
+        if setting.name == "publicAccessBlock" && document.children.iter().any(blocks) {
+            require_private(&request).await?;
+        }
+    }
+    Ok(StatusCode::OK.into_response())
+}
+
+pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
+    if find(&request).await?.name == "policy" {
+        require_private(&request).await?;
+    }
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+async fn require_private(request: &S3Request) -> Result<(), S3Error> {
+    if is_public(request).await? {
+        return Err(Code::AccessDenied.because(
+            "the bucket is public, and only an administrator can change that, with `quorumfs public remove`",
+        ));
+    }
+    Ok(())
 }

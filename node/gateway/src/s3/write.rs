@@ -179,8 +179,12 @@ async fn resolve(
     Ok(target)
 }
 
-/// A small object costs one query and one command, and a rejected one changes nothing.
 pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
+    Ok(stored(&store(&mut request).await?))
+}
+
+/// Stores the body of `request` at its key. A small object costs one query and one command, and a rejected one changes nothing.
+pub(super) async fn store(request: &mut S3Request) -> Result<Object, S3Error> {
     let at = request.object()?;
     let condition = WriteCondition::of(&request.headers)?;
     let expected = Expected::of(&request.headers)?;
@@ -201,12 +205,12 @@ pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
             .checksum;
         Box::pin(folders::put(&request.access, &at, &condition, record)).await?
     } else {
-        let mut write = ObjectWrite::prepare(&request, at.path, condition, Parents::Created).await?;
+        let mut write = ObjectWrite::prepare(request, at.path, condition, Parents::Created).await?;
         let (staged, digests) = write.receive(request.payload()?, expected).await?;
         (record.md5, record.checksum) = (Some(digests.md5), digests.checksum);
         write.commit(&staged, ObjectChange::record(record)).await?
     };
-    Ok(stored(&object))
+    Ok(object)
 }
 
 /// Returns the response to the upload of an object or a part.

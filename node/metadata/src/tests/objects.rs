@@ -292,6 +292,70 @@ fn a_directory_with_its_own_permissions_is_never_pruned() {
     }
 }
 
+/// Creates a directory as an upload does.
+fn implicit(node: &mut Node, parent: InodeNumber, text: &str) -> InodeNumber {
+    let marking = Operation::SetObject {
+        inode: Target::Created(0),
+        change: ObjectChange::ImplicitIfNew,
+    };
+    let command = Command::of(vec![create(parent, text, NewKind::Directory), marking]);
+    node.call(1, command).0.unwrap();
+    node.view().lookup(parent, &name(text)).unwrap().inode
+}
+
+#[test]
+fn recursive_changes_keep_directories_implicit() {
+    let mut node = Node::at_newest_level(1);
+    let bucket = directory(&mut node, ROOT, "bucket");
+    let inner = implicit(&mut node, bucket, "inner");
+    for (uid, mode) in [(Some(77), None), (None, Some(0o700))] {
+        let changes = AttributeChanges {
+            uid,
+            mode,
+            ..AttributeChanges::default()
+        };
+        node.entry(set(inner, changes.clone()));
+        assert!(!found(&node, inner).is_implicit);
+        node.entry(set(bucket, changes));
+        assert!(found(&node, inner).is_implicit);
+    }
+    node.entry(set_object(inner, described()));
+    assert!(!found(&node, inner).is_implicit);
+    node.entry(set_object(inner, ObjectChange::Implicit));
+    assert!(found(&node, inner).is_implicit);
+}
+
+#[test]
+fn public_names_are_unique_and_end_with_their_directory() {
+    let mut node = Node::at_newest_level(1);
+    let set_public = |node: &mut Node, path: &[&str], is_public| {
+        let path = Vec::from_iter(path.iter().copied().map(name));
+        node.operate(Operation::SetPublic { path, is_public }).err()
+    };
+    let outer = implicit(&mut node, ROOT, "a");
+    let inner = implicit(&mut node, outer, "a");
+    assert_eq!(set_public(&mut node, &["a", "a"], true), None);
+    assert_eq!(set_public(&mut node, &["a", "a"], true), None);
+    assert!(!found(&node, inner).is_implicit);
+    assert_eq!(set_public(&mut node, &["a"], true), Some(FsError::Exists));
+    assert_eq!(set_public(&mut node, &["a"], false), Some(FsError::NoAttribute));
+    assert_eq!(set_public(&mut node, &[], true), Some(FsError::InvalidArgument));
+    let stored = |node: &Node| {
+        crate::store::summary::Summary::load(&node.view().layers)
+            .unwrap()
+            .public_buckets
+    };
+    assert_eq!(Vec::from_iter(stored(&node).keys().copied()), [inner]);
+    node.operate(Operation::RemoveDirectory {
+        parent: Target::Inode(outer),
+        name: name("a"),
+    })
+    .unwrap();
+    node.free_all();
+    assert!(stored(&node).is_empty());
+    assert_eq!(set_public(&mut node, &["a"], true), None);
+}
+
 #[test]
 fn an_upload_completes_once_and_its_parts_count_once() {
     let mut node = Node::at_newest_level(1);

@@ -7,7 +7,7 @@ use quorumfs_proto::Name;
 use super::error::{Code, S3Error};
 use super::key::{Key, bucket_name};
 use super::unsupported::check_version;
-use super::uri::{Parameters, decode};
+use super::uri::{Parameters, decode, encode_path};
 
 /// What a request addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +21,14 @@ pub enum Address {
 }
 
 impl Address {
+    /// Returns the name of the bucket.
+    pub fn bucket(&self) -> Option<&Name> {
+        match self {
+            Address::Service => None,
+            Address::Bucket(bucket) | Address::Object(bucket, _) => Some(bucket),
+        }
+    }
+
     /// Parses a percent-encoded path. The host names the bucket if it is a subdomain of `localhost` or of one of `domains`.
     pub fn parse(host: &str, path: &str, domains: &[String]) -> Result<Address, S3Error> {
         let path = decode(path)?;
@@ -50,6 +58,15 @@ pub fn check_host(host: &str, address: &str, domains: &[String]) -> Result<(), S
         return Err(unknown_domain());
     }
     Ok(())
+}
+
+/// Returns the URL of an object without its scheme, in the style of a request that was sent to `host`.
+pub fn location(host: &str, domains: &[String], bucket: &str, key: &Key) -> String {
+    let path = match bucket_in_host(&host.to_ascii_lowercase(), domains) {
+        Some(_) => key.as_str().to_string(),
+        None => format!("{bucket}/{}", key.as_str()),
+    };
+    format!("{host}/{}", encode_path(path.as_bytes()))
 }
 
 /// Returns the error for a request in virtual-host style whose domain is not configured.
@@ -83,7 +100,7 @@ fn bucket_in_host<'a>(host: &'a str, domains: &[String]) -> Option<&'a str> {
 pub fn copy_source(value: &str) -> Result<(Name, Key), S3Error> {
     let (path, query) = value.split_once('?').unwrap_or((value, ""));
     let parameters = Parameters::parse(query)?;
-    check_version(&parameters)?;
+    check_version(parameters.get("versionId"))?;
     // Anything else after a question mark is probably part of a key that was not encoded.
     let is_plain = !value.ends_with('?') && parameters.iter().all(|(name, _)| name == "versionId");
     // Unlike in the path of a request, a plus sign stands for a space here.

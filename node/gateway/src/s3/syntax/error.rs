@@ -12,6 +12,9 @@ use crate::dav::syntax::xml::escaped;
 /// The beginning of every XML response.
 pub const DECLARATION: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";
 
+/// The header with the ID of a request.
+pub const REQUEST_ID: &str = "x-amz-request-id";
+
 macro_rules! codes {
     ($($code:ident $status:ident,)*) => {
         /// The code of an error.
@@ -61,20 +64,25 @@ codes! {
     InvalidPart BAD_REQUEST,
     InvalidPartNumber RANGE_NOT_SATISFIABLE,
     InvalidPartOrder BAD_REQUEST,
+    InvalidPolicyDocument BAD_REQUEST,
     InvalidRange RANGE_NOT_SATISFIABLE,
     InvalidRequest BAD_REQUEST,
     InvalidStorageClass BAD_REQUEST,
+    InvalidTag BAD_REQUEST,
     InvalidURI BAD_REQUEST,
     KeyTooLongError BAD_REQUEST,
+    MalformedPOSTRequest BAD_REQUEST,
     MalformedTrailerError BAD_REQUEST,
     MalformedXML BAD_REQUEST,
     MaxMessageLengthExceeded BAD_REQUEST,
+    MaxPostPreDataLengthExceededError BAD_REQUEST,
     MetadataTooLarge BAD_REQUEST,
     MethodNotAllowed METHOD_NOT_ALLOWED,
     MissingContentLength LENGTH_REQUIRED,
     NoSuchBucket NOT_FOUND,
     NoSuchBucketPolicy NOT_FOUND,
     NoSuchCORSConfiguration NOT_FOUND,
+    NoSuchConfiguration NOT_FOUND,
     NoSuchKey NOT_FOUND,
     NoSuchLifecycleConfiguration NOT_FOUND,
     NoSuchObjectLockConfiguration NOT_FOUND,
@@ -126,22 +134,52 @@ pub struct S3Error {
     pub headers: Vec<(HeaderName, HeaderValue)>,
 }
 
-impl S3Error {
-    /// Returns the error document. Unlike other documents, it has no namespace.
-    pub fn to_xml(&self) -> String {
-        let (code, message) = (self.code.name(), escaped(&self.message));
-        format!("{DECLARATION}<Error><Code>{code}</Code><Message>{message}</Message></Error>")
+/// What identifies a request in its response and in the log.
+#[derive(Clone, Debug)]
+pub struct RequestLabel {
+    /// The value of [`REQUEST_ID`].
+    pub id: u64,
+    /// The path of the URL.
+    pub resource: String,
+}
+
+impl RequestLabel {
+    /// Labels a request for `resource` with a random ID.
+    pub fn new(resource: &str) -> RequestLabel {
+        RequestLabel {
+            id: rand::random(),
+            resource: resource.to_string(),
+        }
     }
 }
 
-impl IntoResponse for S3Error {
-    fn into_response(self) -> Response {
+impl S3Error {
+    /// Returns the error document. Unlike other documents, it has no namespace.
+    pub fn to_xml(&self, label: &RequestLabel) -> String {
+        let (code, message) = (self.code.name(), escaped(&self.message));
+        let (resource, id) = (escaped(&label.resource), label.id);
+        format!(
+            "{DECLARATION}<Error><Code>{code}</Code><Message>{message}</Message><Resource>{resource}</Resource>\
+             <RequestId>{id}</RequestId></Error>"
+        )
+    }
+
+    /// Returns the response to the request with `label`.
+    pub fn respond(self, label: &RequestLabel) -> Response {
         if self.code == Code::InternalError {
-            tracing::error!(message = %self.message, "S3 request failed");
+            tracing::error!(id = label.id, message = %self.message, "S3 request failed");
         }
         let media_type = [(CONTENT_TYPE, "application/xml")];
-        let mut response = (self.code.status(), media_type, self.to_xml()).into_response();
+        let mut response = (self.code.status(), media_type, self.to_xml(label)).into_response();
         response.headers_mut().extend(self.headers);
+        response.headers_mut().insert(REQUEST_ID, label.id.into());
         response
+    }
+}
+
+/// For a request that is rejected before it reaches the S3 router.
+impl IntoResponse for S3Error {
+    fn into_response(self) -> Response {
+        self.respond(&RequestLabel::new("/"))
     }
 }

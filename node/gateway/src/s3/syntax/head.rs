@@ -1,16 +1,18 @@
 //! Parses the request line and the headers: what a request asks for, who signed it, and how its body is encoded.
 //!
-//! Invariant: the signature is computed over the request as it arrived, before any header is rewritten.
+//! Invariant: a signature covers the headers that the handlers see. Version 4 signs the request as it arrived, with its query, and
+//! version 2 signs the headers after those in the query have been added.
 
-use axum::http::header::CONTENT_ENCODING;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use quorumfs_proto::Sha256;
 
 use super::address::Address;
 use super::error::{Code, S3Error};
+use super::object_headers::{drop_transfer_coding, is_upload_header, joined_values};
 use super::operation::Operation;
 use super::signature::{self, CONTENT_SHA256, Signature};
+use super::signature_v2;
 use super::uri::Parameters;
 
 /// The maximum total size of the URL and the headers.
@@ -35,6 +37,8 @@ pub enum Encoding {
 pub struct Head {
     /// What the request does.
     pub operation: Operation,
+    /// The host that it was sent to, with the port.
+    pub host: String,
     /// Its bucket and key.
     pub address: Address,
     /// Its query.
@@ -62,12 +66,17 @@ impl Head {
             return Err(Code::RequestHeaderSectionTooLarge.because(message));
         }
         let parameters = Parameters::parse(query)?;
-        let signature = Signature::of(&head, &parameters)?;
-        let address = Address::parse(signature::host(&head), path, domains)?;
+        let mut signature = Signature::of(&head, &parameters)?;
+        let host = signature::host(&head).to_string();
+        let address = Address::parse(&host, path, domains)?;
         let mut headers = head.headers;
         join_repeated(&mut headers);
         add_from_query(&mut headers, &parameters)?;
-        let encoding = take_encoding(&mut headers)?;
+        if signature.is_none() {
+            signature = Signature::of_version_2(&head.method, path, &address, &parameters, &headers)?;
+        }
+        let encoding = encoding_of(&headers)?;
+        drop_transfer_coding(&mut headers);
         let name = match encoding {
             Encoding::Plain(_) => "content-length",
             Encoding::Chunked { .. } => "x-amz-decoded-content-length",
@@ -76,6 +85,7 @@ impl Head {
         Ok(Head {
             operation: Operation::of(&head.method, &address, &parameters, &headers)?,
             length: length.map_err(|_| Code::InvalidArgument.because(format!("{name} is not a number")))?,
+            host,
             address,
             parameters,
             headers,
@@ -107,15 +117,13 @@ fn join_repeated(headers: &mut HeaderMap) {
     *headers = joined.collect();
 }
 
-/// Adds the `x-amz-*` headers that presigning has moved into the query.
+/// Adds the headers that presigning has moved into the query.
 fn add_from_query(headers: &mut HeaderMap, parameters: &Parameters) -> Result<(), S3Error> {
     // The JavaScript SDK presigns uploads with the checksum of an empty body, because it does not know the real one.
     let has_placeholder = parameters.get("x-amz-checksum-crc32") == Some("AAAAAA==");
     for (name, value) in parameters.iter() {
-        let is_header = name
-            .get(..6)
-            .is_some_and(|start| start.eq_ignore_ascii_case("x-amz-"));
-        if !is_header
+        if !is_upload_header(name)
+            || (name == signature_v2::EXPIRES && parameters.has(signature_v2::ACCESS_KEY))
             || (has_placeholder && matches!(name, "x-amz-checksum-crc32" | "x-amz-sdk-checksum-algorithm"))
         {
             continue;
@@ -133,8 +141,8 @@ fn add_from_query(headers: &mut HeaderMap, parameters: &Parameters) -> Result<()
     Ok(())
 }
 
-/// Determines the encoding of the body, and removes `aws-chunked` from `Content-Encoding`.
-fn take_encoding(headers: &mut HeaderMap) -> Result<Encoding, S3Error> {
+/// Determines the encoding of the body.
+fn encoding_of(headers: &HeaderMap) -> Result<Encoding, S3Error> {
     let trailer = text(headers, "x-amz-trailer").map(str::to_ascii_lowercase);
     let is_signed = match text(headers, CONTENT_SHA256) {
         Some("STREAMING-UNSIGNED-PAYLOAD-TRAILER") => false,
@@ -155,18 +163,5 @@ fn take_encoding(headers: &mut HeaderMap) -> Result<Encoding, S3Error> {
             return Ok(Encoding::Plain(Some(sha256)));
         }
     };
-    let codings = text(headers, "content-encoding").unwrap_or_default().split(',');
-    let others: Vec<&str> = codings
-        .filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked"))
-        .collect();
-    match HeaderValue::from_str(others.join(",").trim()) {
-        Ok(others) if !others.is_empty() => headers.insert(CONTENT_ENCODING, others),
-        _ => headers.remove(CONTENT_ENCODING),
-    };
     Ok(Encoding::Chunked { is_signed, trailer })
-}
-
-/// Returns all values of a header, separated by commas.
-pub(super) fn joined_values(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
-    Vec::from_iter(headers.get_all(name).iter().map(HeaderValue::as_bytes)).join(&b',')
 }

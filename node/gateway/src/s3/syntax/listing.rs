@@ -1,4 +1,4 @@
-//! The parameters and documents of ListObjects and ListObjectsV2.
+//! The parameters and documents of ListObjects, ListObjectsV2 and ListObjectVersions.
 //!
 //! Invariant: a continuation token contains only the last key. It needs no signature, because `start-after` can say the same.
 
@@ -10,6 +10,7 @@ use quorumfs_proto::key_listing::{KeyEntry, KeyQuery};
 use quorumfs_proto::{InodeNumber, Name};
 
 use super::error::{Code, S3Error};
+use super::unsupported::check_version;
 use super::uri::{Parameters, encode_path};
 use super::xml::Xml;
 
@@ -20,6 +21,8 @@ pub enum ListVersion {
     V1,
     /// Continues from a token.
     V2,
+    /// ListObjectVersions. As in a bucket that never had versioning, each object has the one version `null`.
+    Versions,
 }
 
 /// A validated request for a page of keys.
@@ -37,6 +40,10 @@ impl<'a> Listing<'a> {
     pub fn parse(version: ListVersion, parameters: &'a Parameters) -> Result<Listing<'a>, S3Error> {
         let after = match (version, parameters.given("continuation-token")) {
             (ListVersion::V1, _) => parameters.text("marker").to_string(),
+            (ListVersion::Versions, _) => {
+                check_version(parameters.given("version-id-marker"))?;
+                parameters.text("key-marker").to_string()
+            }
             (ListVersion::V2, None) => parameters.text("start-after").to_string(),
             (ListVersion::V2, Some(token)) => decode_token(token)?,
         };
@@ -72,7 +79,11 @@ impl<'a> Listing<'a> {
         let entries = &found[..found.len().min(self.keys_max)];
         let last = entries.last().filter(|_| found.len() > entries.len());
         let delimiter = self.parameters.given("delimiter");
-        let mut xml = Xml::new("ListBucketResult");
+        let (root, element) = match self.version {
+            ListVersion::V1 | ListVersion::V2 => ("ListBucketResult", "Contents"),
+            ListVersion::Versions => ("ListVersionsResult", "Version"),
+        };
+        let mut xml = Xml::new(root);
         xml.text("Name", bucket)
             .text("Prefix", self.encode(self.parameters.text("prefix")))
             .optional("Delimiter", delimiter.map(|text| self.encode(text)))
@@ -83,6 +94,11 @@ impl<'a> Listing<'a> {
             ListVersion::V1 => xml
                 .text("Marker", self.encode(&self.after))
                 .optional("NextMarker", last.map(|last| self.encode(&last.key))),
+            ListVersion::Versions => xml
+                .text("KeyMarker", self.encode(&self.after))
+                .text("VersionIdMarker", self.parameters.text("version-id-marker"))
+                .optional("NextKeyMarker", last.map(|last| self.encode(&last.key)))
+                .optional("NextVersionIdMarker", last.map(|_| "null")),
             ListVersion::V2 => xml
                 .text("KeyCount", entries.len())
                 .optional(
@@ -92,16 +108,19 @@ impl<'a> Listing<'a> {
                 .optional("ContinuationToken", self.parameters.get("continuation-token"))
                 .optional("NextContinuationToken", last.map(|last| encode_token(&last.key))),
         };
-        let has_owner = self.version == ListVersion::V1
+        let has_owner = self.version != ListVersion::V2
             || self.parameters.text("fetch-owner").eq_ignore_ascii_case("true");
         for entry in entries {
             let Some(object) = &entry.object else { continue };
-            xml.open("Contents")
+            xml.open(element)
                 .text("Key", self.encode(&entry.key))
                 .time("LastModified", object.mtime)
                 .text("ETag", format_args!("\"{}\"", object.etag))
                 .text("Size", object.size)
                 .text("StorageClass", "STANDARD");
+            if self.version == ListVersion::Versions {
+                xml.text("VersionId", "null").text("IsLatest", true);
+            }
             if has_owner {
                 xml.owner("Owner");
             }

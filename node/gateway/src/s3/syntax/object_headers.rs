@@ -3,13 +3,14 @@
 //! Only the headers named here are ever returned, whatever a record contains. A record therefore cannot set a cookie or lift the
 //! sandbox.
 
+use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use quorumfs_proto::object::{Checksum, ObjectRecord};
 
 use super::checksums;
 use super::error::{Code, S3Error};
-use super::head::joined_values;
+use super::tags::{self, Tags};
 use super::uri::Parameters;
 
 /// The standard headers that are stored, each with the parameter that overrides it in a download.
@@ -31,7 +32,42 @@ fn is_stored(name: &str) -> bool {
     name.starts_with(METADATA_PREFIX) || STANDARD.iter().any(|(header, _)| *header == name)
 }
 
-/// Returns a record with the headers of a request that are to be stored. It has no digests yet.
+/// Whether a parameter of a presigned URL or a field of a form stands for the header of that name.
+pub(super) fn is_upload_header(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    name.starts_with("x-amz-") || name == "content-md5" || is_stored(&name)
+}
+
+/// Returns all values of a header, separated by commas.
+pub(super) fn joined_values(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
+    Vec::from_iter(headers.get_all(name).iter().map(HeaderValue::as_bytes)).join(&b',')
+}
+
+/// Removes `aws-chunked` from `Content-Encoding`. It describes a transfer, and browsers reject a response that has it.
+pub(super) fn drop_transfer_coding(headers: &mut HeaderMap) {
+    let Some(codings) = headers
+        .get(CONTENT_ENCODING)
+        .and_then(|value| value.to_str().ok())
+    else {
+        return;
+    };
+    let others = codings
+        .split(',')
+        .filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked"));
+    match HeaderValue::from_str(Vec::from_iter(others).join(",").trim()) {
+        Ok(others) if !others.is_empty() => headers.insert(CONTENT_ENCODING, others),
+        _ => headers.remove(CONTENT_ENCODING),
+    };
+}
+
+/// Returns the tags that a request sets.
+pub fn requested_tags(headers: &HeaderMap) -> Result<Tags, S3Error> {
+    let value = headers.get(tags::HEADER).map(HeaderValue::as_bytes);
+    let text = str::from_utf8(value.unwrap_or_default());
+    Tags::from_header(text.map_err(|_| Code::InvalidTag.because("tags must be UTF-8"))?)
+}
+
+/// Returns a record with the tags and the headers of a request that are to be stored. It has no digests yet.
 pub fn from_request(headers: &HeaderMap) -> Result<ObjectRecord, S3Error> {
     let mut record = ObjectRecord::default();
     let mut bytes = 0;
@@ -47,6 +83,7 @@ pub fn from_request(headers: &HeaderMap) -> Result<ObjectRecord, S3Error> {
              {STORED_COUNT_MAX} headers"
         )));
     }
+    requested_tags(headers)?.store(&mut record);
     Ok(record)
 }
 
@@ -57,6 +94,8 @@ pub fn add_stored(headers: &mut HeaderMap, record: &ObjectRecord) {
             headers.insert(name, value);
         }
     }
+    // Earlier releases stored it if the body had no chunks.
+    drop_transfer_coding(headers);
 }
 
 /// Adds the checksum of an object with `part_count` parts to a response.

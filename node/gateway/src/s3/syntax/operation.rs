@@ -1,19 +1,21 @@
 //! Decides which operation a request asks for.
 //!
 //! Invariant: a request that changes something has only the parameters of its operation. S3 selects operations by parameters, so
-//! ignoring an unknown one would turn `DELETE /bucket?cors` into the deletion of the bucket.
+//! ignoring an unknown one would turn `DELETE /bucket?policy` into the deletion of the bucket.
 
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, Method};
 
 use super::address::{Address, unknown_domain};
 use super::error::{Code, S3Error};
-use super::unsupported;
+use super::object_headers::is_upload_header;
+use super::settings::Setting;
 use super::uri::Parameters;
+use super::{signature_v2, unsupported};
 
 macro_rules! operations {
     ($($name:ident $parameters:literal,)*) => {
-        /// An operation of S3. `GetBucketSetting` and `GetObjectSetting` stand for all that read the setting of an unsupported
+        /// An operation of S3. Those that end in `Setting` stand for all that concern the setting of an unsupported
         /// feature, and `Unknown` for requests that are rejected before their operation is known.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[allow(missing_docs, reason = "the protocol defines the names")]
@@ -43,6 +45,13 @@ operations! {
     DeleteBucket "",
     GetBucketLocation "location",
     GetBucketSetting "",
+    PutBucketSetting "",
+    DeleteBucketSetting "",
+    GetBucketCors "cors",
+    PutBucketCors "cors",
+    DeleteBucketCors "cors",
+    Preflight "",
+    ListObjectVersions "delimiter encoding-type key-marker max-keys prefix version-id-marker versions",
     ListObjects "delimiter encoding-type marker max-keys prefix",
     ListObjectsV2 "continuation-token delimiter encoding-type fetch-owner list-type marker max-keys prefix start-after",
     PutObject "",
@@ -52,7 +61,12 @@ operations! {
     DeleteObject "versionId",
     DeleteObjects "delete",
     GetObjectAttributes "attributes versionId",
-    GetObjectSetting "",
+    GetObjectSetting "versionId",
+    PutObjectSetting "versionId",
+    GetObjectTagging "tagging versionId",
+    PutObjectTagging "tagging versionId",
+    DeleteObjectTagging "tagging versionId",
+    PostObject "",
     CreateMultipartUpload "uploads",
     UploadPart "partNumber uploadId",
     UploadPartCopy "partNumber uploadId",
@@ -64,7 +78,7 @@ operations! {
 }
 
 impl Operation {
-    /// Returns the operation of a request, which is never `Unknown`. Only GET and HEAD lead to operations that change nothing.
+    /// Returns the operation of a request, which is never `Unknown`. Only GET, HEAD and OPTIONS lead to operations that change nothing.
     pub fn of(
         method: &Method,
         address: &Address,
@@ -78,16 +92,25 @@ impl Operation {
         let is_for_object = parameters
             .get("x-id")
             .is_some_and(|name| name.ends_with("Object"));
+        let setting = Setting::named_in(address, parameters);
         let operation = match (address, method.as_str()) {
+            // A preflight has the query of the request that it announces.
+            (_, "OPTIONS") => return Ok(Operation::Preflight),
             // A client would read the list of buckets as an empty bucket, and a sync would then delete its local files.
             (Service, "GET") if ["list-type", "encoding-type", "max-keys"].into_iter().any(has) => {
                 return Err(unknown_domain());
             }
             (Bucket(_), _) if is_for_object => return Err(unknown_domain()),
             (Service, "GET") => Operation::ListBuckets,
-            (Bucket(_), "GET") if unsupported::bucket_setting(parameters).is_some() => {
-                return Ok(Operation::GetBucketSetting);
+            (Bucket(_), "GET") if setting.is_some() => Operation::GetBucketSetting,
+            (Bucket(_), "PUT") if setting.is_some_and(Setting::may_be_set) => Operation::PutBucketSetting,
+            (Bucket(_), "DELETE") if setting.is_some_and(Setting::may_be_deleted) => {
+                Operation::DeleteBucketSetting
             }
+            (Bucket(_), "GET") if has("cors") => Operation::GetBucketCors,
+            (Bucket(_), "PUT") if has("cors") => Operation::PutBucketCors,
+            (Bucket(_), "DELETE") if has("cors") => Operation::DeleteBucketCors,
+            (Bucket(_), "GET") if has("versions") => Operation::ListObjectVersions,
             (Bucket(_), "GET") if has("location") => Operation::GetBucketLocation,
             (Bucket(_), "GET") if has("uploads") => Operation::ListMultipartUploads,
             (Bucket(_), "GET") if parameters.get("list-type") == Some("2") => Operation::ListObjectsV2,
@@ -96,13 +119,12 @@ impl Operation {
             (Bucket(_), "PUT") if !is_copy => Operation::CreateBucket,
             (Bucket(_), "DELETE") => Operation::DeleteBucket,
             (Bucket(_), "POST") if has("delete") => Operation::DeleteObjects,
-            (Bucket(_), "POST") if parameters.iter().next().is_none() => {
-                return Err(Code::NotImplemented
-                    .because("QuorumFS does not support form uploads; use a presigned PUT"));
-            }
-            (Object(..), "GET") if unsupported::object_setting(parameters).is_some() => {
-                return Ok(Operation::GetObjectSetting);
-            }
+            (Bucket(_), "POST") => Operation::PostObject,
+            (Object(..), "GET") if setting.is_some() => Operation::GetObjectSetting,
+            (Object(..), "PUT") if setting.is_some_and(Setting::may_be_set) => Operation::PutObjectSetting,
+            (Object(..), "GET") if has("tagging") => Operation::GetObjectTagging,
+            (Object(..), "PUT") if has("tagging") => Operation::PutObjectTagging,
+            (Object(..), "DELETE") if has("tagging") => Operation::DeleteObjectTagging,
             (Object(..), "GET") if has("uploadId") => Operation::ListParts,
             (Object(..), "GET") if has("attributes") => Operation::GetObjectAttributes,
             (Object(..), "GET") => Operation::GetObject,
@@ -115,15 +137,15 @@ impl Operation {
             (Object(..), "DELETE") => Operation::DeleteObject,
             (Object(..), "POST") if has("uploads") => Operation::CreateMultipartUpload,
             (Object(..), "POST") if has("uploadId") => Operation::CompleteMultipartUpload,
-            (_, "OPTIONS") => {
-                return Err(Code::AccessForbidden
-                    .because("QuorumFS does not support CORS; configure it in a reverse proxy"));
-            }
             _ => Operation::Unknown,
         };
+        let setting = setting.filter(|_| operation.name().ends_with("Setting"));
         for (name, value) in parameters.iter() {
             // Parameters that select an operation have no value. Those that begin with `x-` belong to signatures and to SDKs.
             let is_harmless = matches!(name.as_bytes(), [b'x' | b'X', b'-', ..])
+                || [signature_v2::ACCESS_KEY, signature_v2::SIGNATURE].contains(&name)
+                || is_upload_header(name)
+                || setting.is_some_and(|setting| setting.name == name)
                 || (method.is_safe() && (!value.is_empty() || name.starts_with("response-")));
             if !is_harmless && !operation.has_parameter(name) {
                 return Err(unsupported::parameter(name));

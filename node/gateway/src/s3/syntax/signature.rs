@@ -1,14 +1,17 @@
-//! Verifies AWS signature version 4, in the `Authorization` header and in presigned URLs.
+//! Verifies signatures: version 4 in the `Authorization` header, and versions 2 and 4 in presigned URLs and forms.
 //!
-//! Invariants: the host and every `x-amz-*` header are signed, so the holder of a presigned upload cannot turn it into a copy.
-//! Signatures are compared in constant time. Any region is accepted, and signature version 2 never is.
+//! Invariants: the bucket and every `x-amz-*` header are signed, so the holder of a presigned upload cannot turn it into a copy.
+//! Signatures are compared in constant time. Any region is accepted.
 
-use axum::http::HeaderMap;
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorumfs_proto::Sha256;
 use ring::hmac;
 
+use super::address::Address;
 use super::error::{Code, S3Error};
+use super::signature_v2;
 use super::uri::{Parameters, decode, encode_component, encode_path};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
@@ -24,6 +27,29 @@ pub const CONTENT_SHA256: &str = "x-amz-content-sha256";
 pub struct Signature {
     /// The access key ID.
     pub access_key: String,
+    claimed: String,
+    signed: Signed,
+}
+
+/// What a signature covers.
+#[derive(Debug)]
+enum Signed {
+    Request(SignedRequest),
+    /// The policy of a form, which states its own expiry, with the scope of version 4.
+    Policy {
+        scope: String,
+        policy: String,
+    },
+    /// One of `texts`, with version 2. A URL expires at a Unix time.
+    Version2 {
+        texts: Vec<Vec<u8>>,
+        until_s: Option<i64>,
+    },
+}
+
+/// A request that is signed with version 4.
+#[derive(Debug)]
+struct SignedRequest {
     /// `DATE/REGION/s3/aws4_request`.
     scope: String,
     /// The time of signing, as it is signed.
@@ -33,7 +59,6 @@ pub struct Signature {
     expires_s: Option<i64>,
     /// The digests of the canonical forms that the request can have.
     requests: Vec<Sha256>,
-    claimed: String,
 }
 
 /// The fields of a signature, from either of its two places.
@@ -193,8 +218,8 @@ impl<'a> Fields<'a> {
 }
 
 impl Signature {
-    /// Returns the signature of a request, or `None` if it is unsigned.
-    pub fn of(head: &Parts, parameters: &Parameters) -> Result<Option<Signature>, S3Error> {
+    /// Returns the signature of a request, or `None` if it has none of version 4.
+    pub(super) fn of(head: &Parts, parameters: &Parameters) -> Result<Option<Signature>, S3Error> {
         let is_presigned = parameters.has("X-Amz-Algorithm") || parameters.has("X-Amz-Signature");
         let fields = match text_in(&head.headers, "authorization") {
             Some(_) if is_presigned => {
@@ -203,50 +228,120 @@ impl Signature {
             }
             Some(authorization) => Fields::in_header(head, authorization)?,
             None if is_presigned => Fields::in_query(head, parameters)?,
-            None if parameters.has("AWSAccessKeyId") => {
-                return Err(Code::InvalidRequest.because(
-                    "this URL has signature version 2; presign it with AWS4-HMAC-SHA256: in boto3, pass \
-                     Config(signature_version='s3v4'); for aws, run `aws configure set s3.signature_version s3v4`",
-                ));
-            }
             None => return Ok(None),
         };
-        let (16, Ok(time)) = (fields.time.len(), fields.time.parse::<jiff::Timestamp>()) else {
-            return Err(fields
-                .malformed
-                .because("X-Amz-Date must be a time such as 20260131T235959Z"));
-        };
-        let (access_key, scope) = fields.credential.split_once('/').unwrap_or_default();
-        let parts: Vec<&str> = scope.split('/').collect();
-        if !matches!(parts[..], [day, _region, "s3", "aws4_request"] if Some(day) == fields.time.get(..8)) {
-            return Err(fields.malformed.because(
-                "the credential must be KEY/DAY/REGION/s3/aws4_request, with the day of X-Amz-Date",
-            ));
-        }
+        let time_s = parse_time(&fields.time, fields.malformed)?;
+        let (access_key, scope) = parse_credential(fields.credential, &fields.time, fields.malformed)?;
         fields.check_coverage(head)?;
         // Some clients sign the path as they send it, and some proxies change its encoding. Both forms name the same key.
         let canonical = encode_path(decode(head.uri.path())?.as_bytes());
         let mut paths = vec![canonical.as_str(), head.uri.path()];
         paths.dedup();
+        let requests = paths.iter().map(|path| fields.digest(head, path, parameters));
         Ok(Some(Signature {
             access_key: access_key.to_string(),
-            scope: scope.to_string(),
-            requests: paths
-                .iter()
-                .map(|path| fields.digest(head, path, parameters))
-                .collect(),
             claimed: fields.signature.to_string(),
-            time_s: time.as_second(),
-            expires_s: fields.expires_s,
-            time: fields.time,
+            signed: Signed::Request(SignedRequest {
+                scope: scope.to_string(),
+                requests: requests.collect(),
+                time_s,
+                expires_s: fields.expires_s,
+                time: fields.time,
+            }),
         }))
     }
 
-    /// Checks that the signature was made with `secret`, and is valid at the Unix time `now_s`.
-    pub fn verify(self, secret: &str, now_s: i64) -> Result<SignatureChain, S3Error> {
+    /// Returns the signature of a URL that is presigned with version 2. `headers` includes those in the query.
+    pub(super) fn of_version_2(
+        method: &Method,
+        path: &str,
+        address: &Address,
+        parameters: &Parameters,
+        headers: &HeaderMap,
+    ) -> Result<Option<Signature>, S3Error> {
+        let Some(access_key) = parameters.get(signature_v2::ACCESS_KEY) else {
+            return Ok(None);
+        };
+        let until_s = parameters.text(signature_v2::EXPIRES).parse();
+        let (Some(claimed), Ok(until_s)) = (parameters.get(signature_v2::SIGNATURE), until_s) else {
+            return Err(Code::AccessDenied.because(
+                "the presigned URL lacks Signature or a number in Expires; in a shell, put it in quotes",
+            ));
+        };
+        Ok(Some(Signature {
+            access_key: access_key.to_string(),
+            // Some clients do not encode the plus signs of Base64.
+            claimed: claimed.replace(' ', "+"),
+            signed: Signed::Version2 {
+                texts: signature_v2::signed_texts(method, path, address, parameters, headers),
+                until_s: Some(until_s),
+            },
+        }))
+    }
+
+    /// Returns the signature of a form, given its fields by lowercase name, or `None` if it has no access key.
+    pub(super) fn of_form<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Result<Option<Signature>, S3Error> {
+        let malformed = Code::InvalidArgument;
+        let required = |name: &str| {
+            field(name).ok_or_else(|| {
+                malformed.because(format!("the signed form lacks the field {name} before its file"))
+            })
+        };
+        let (access_key, claimed, signed) = if let Some(credential) = field("x-amz-credential") {
+            if required("x-amz-algorithm")? != ALGORITHM {
+                return Err(malformed.because(format!("x-amz-algorithm must be {ALGORITHM}")));
+            }
+            let (access_key, scope) = parse_credential(credential, required("x-amz-date")?, malformed)?;
+            let (scope, policy) = (scope.to_string(), required("policy")?.to_string());
+            (
+                access_key,
+                required("x-amz-signature")?,
+                Signed::Policy { scope, policy },
+            )
+        } else if let Some(access_key) = field("awsaccesskeyid") {
+            let (texts, until_s) = (vec![required("policy")?.into()], None);
+            (
+                access_key,
+                required("signature")?,
+                Signed::Version2 { texts, until_s },
+            )
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Signature {
+            access_key: access_key.to_string(),
+            claimed: claimed.to_string(),
+            signed,
+        }))
+    }
+
+    /// Checks that the signature was made with `secret`, and is valid at the Unix time `now_s`. Returns the means to verify a streamed
+    /// body, which only a request of version 4 can have.
+    pub fn verify(self, secret: &str, now_s: i64) -> Result<Option<SignatureChain>, S3Error> {
+        let is_valid = match self.signed {
+            Signed::Request(request) => return request.verify(secret, self.claimed, now_s).map(Some),
+            Signed::Policy { scope, policy } => signs(&signing_key(secret, &scope), &policy, &self.claimed),
+            Signed::Version2 {
+                until_s: Some(until_s),
+                ..
+            } if now_s > until_s => return Err(expired()),
+            Signed::Version2 { texts, .. } => {
+                let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
+                let claimed = BASE64_STANDARD.decode(&self.claimed).unwrap_or_default();
+                texts
+                    .iter()
+                    .any(|text| hmac::verify(&key, text, &claimed).is_ok())
+            }
+        };
+        if is_valid { Ok(None) } else { Err(mismatch()) }
+    }
+}
+
+impl SignedRequest {
+    fn verify(self, secret: &str, claimed: String, now_s: i64) -> Result<SignatureChain, S3Error> {
         let age_s = now_s - self.time_s;
         if self.expires_s.is_some_and(|expires_s| age_s > expires_s) {
-            return Err(Code::AccessDenied.because("the presigned URL has expired; ask for a new one"));
+            return Err(expired());
         }
         if age_s < -SKEW_MAX_S || (self.expires_s.is_none() && age_s > SKEW_MAX_S) {
             return Err(Code::RequestTimeTooSkewed.because(format!(
@@ -254,29 +349,65 @@ impl Signature {
                 age_s.abs()
             )));
         }
-        let mut key = hmac::Key::new(hmac::HMAC_SHA256, format!("AWS4{secret}").as_bytes());
-        for part in self.scope.split('/') {
-            key = hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref());
-        }
-        let context = format!("{}\n{}", self.time, self.scope);
+        let (key, context) = (
+            signing_key(secret, &self.scope),
+            format!("{}\n{}", self.time, self.scope),
+        );
         let matches = |request: &Sha256| {
             signs(
                 &key,
                 &format!("{ALGORITHM}\n{context}\n{}", hex::encode(request.0)),
-                &self.claimed,
+                &claimed,
             )
         };
         if !self.requests.iter().any(matches) {
-            return Err(Code::SignatureDoesNotMatch.because(
-                "the signature does not match the request; check the secret access key, and that no proxy changes the Host header",
-            ));
+            return Err(mismatch());
         }
         Ok(SignatureChain {
             key,
             context,
-            previous: self.claimed,
+            previous: claimed,
         })
     }
+}
+
+/// Returns the Unix time of an `X-Amz-Date`.
+fn parse_time(time: &str, malformed: Code) -> Result<i64, S3Error> {
+    match (time.len(), time.parse::<jiff::Timestamp>()) {
+        (16, Ok(time)) => Ok(time.as_second()),
+        _ => Err(malformed.because("X-Amz-Date must be a time such as 20260131T235959Z")),
+    }
+}
+
+/// Splits a credential into the access key and the scope.
+fn parse_credential<'a>(
+    credential: &'a str,
+    time: &str,
+    malformed: Code,
+) -> Result<(&'a str, &'a str), S3Error> {
+    let (access_key, scope) = credential.split_once('/').unwrap_or_default();
+    match Vec::from_iter(scope.split('/'))[..] {
+        [day, _region, "s3", "aws4_request"] if Some(day) == time.get(..8) => Ok((access_key, scope)),
+        _ => Err(malformed
+            .because("the credential must be KEY/DAY/REGION/s3/aws4_request, with the day of X-Amz-Date")),
+    }
+}
+
+fn signing_key(secret: &str, scope: &str) -> hmac::Key {
+    let first = hmac::Key::new(hmac::HMAC_SHA256, format!("AWS4{secret}").as_bytes());
+    scope.split('/').fold(first, |key, part| {
+        hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&key, part.as_bytes()).as_ref())
+    })
+}
+
+fn expired() -> S3Error {
+    Code::AccessDenied.because("the presigned URL has expired; ask for a new one")
+}
+
+fn mismatch() -> S3Error {
+    Code::SignatureDoesNotMatch.because(
+        "the signature does not match the request; check the secret access key, and that no proxy changes the Host header",
+    )
 }
 
 fn signs(key: &hmac::Key, text: &str, signature: &str) -> bool {

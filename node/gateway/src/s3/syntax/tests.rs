@@ -1,15 +1,19 @@
-//! Tests of request parsing. The signatures are the test vectors that AWS publishes for signature version 4.
+//! Tests of request parsing. The signatures are the test vectors that AWS publishes.
 
 use axum::http::Request;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use quorumfs_proto::Timestamp;
 
 use super::address::{Address, check_host, copy_source};
 use super::chunked::Decoder;
+use super::cors::{Cors, CrossOrigin};
 use super::error::{Code, S3Error};
+use super::form::FieldReader;
 use super::head::Head;
 use super::key::{Key, bucket_name, check_new_bucket};
 use super::signature::SignatureChain;
+use super::tags::Tags;
 use super::xml::{self, Xml};
 
 const SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
@@ -44,7 +48,7 @@ fn signed(text: &str, signature: &str) -> String {
     )
 }
 
-fn verify(text: &str, age_s: i64) -> Result<SignatureChain, Code> {
+fn verify(text: &str, age_s: i64) -> Result<Option<SignatureChain>, Code> {
     parse(text)
         .and_then(|head| head.signature.unwrap().verify(SECRET, SIGNED_AT_S + age_s))
         .map_err(|error| error.code)
@@ -125,15 +129,33 @@ fn a_presigned_url_lasts_as_long_as_it_was_signed_for() {
 }
 
 #[test]
-fn signature_version_2_is_rejected_with_the_remedy() {
-    for request in [
-        "GET /b/k\nauthorization: AWS key:c2ln",
-        "PUT /b/k?AWSAccessKeyId=key&Signature=c2ln&Expires=1",
+fn version_2_works_only_in_urls() {
+    const UNTIL_S: i64 = 1_175_139_620 - SIGNED_AT_S;
+    let url = "GET /johnsmith/photos/puppy.jpg?AWSAccessKeyId=key&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D&Expires=1175139620";
+    verify(url, UNTIL_S).unwrap();
+    verify(
+        &format!("{}\nhost: johnsmith.localhost", url.replace("/johnsmith", "")),
+        UNTIL_S,
+    )
+    .unwrap();
+    assert!(!parse(url).unwrap().headers.contains_key("expires"));
+    assert_eq!(verify(url, UNTIL_S + 1).err(), Some(Code::AccessDenied));
+    for (old, new) in [
+        ("GET", "DELETE"),
+        ("puppy", "kitten"),
+        ("620", "621"),
+        ("620", "620&tagging"),
+        ("620", "620&response-content-type=text/html"),
+        ("620", "620&X-Amz-Copy-Source=b/k"),
+        ("620", "620\nx-amz-copy-source: b/k"),
+        ("620", "620\nhost: other.localhost"),
     ] {
-        let error = parse(request).unwrap_err();
-        assert_eq!(error.code, Code::InvalidRequest);
-        assert!(error.message.contains("AWS4-HMAC-SHA256"));
+        let error = verify(&url.replace(old, new), UNTIL_S).err();
+        assert_eq!(error, Some(Code::SignatureDoesNotMatch), "{new}");
     }
+    let error = parse("GET /b/k\nauthorization: AWS key:c2ln").unwrap_err();
+    assert_eq!(error.code, Code::InvalidRequest);
+    assert!(error.message.contains("AWS4-HMAC-SHA256"));
 }
 
 #[test]
@@ -167,12 +189,7 @@ fn signed_chunks_and_their_trailer_cannot_be_changed_or_dropped() {
         "x-amz-checksum-crc32c:sOO8/Q==\r\n",
         "x-amz-trailer-signature:d81f82fc3505edab99d459891051a732e8730629a2e4a59689829ca17fe2e435\r\n\r\n",
     ];
-    let decoder = || {
-        Decoder::new(
-            Some(verify(&request, 0).unwrap()),
-            Some("x-amz-checksum-crc32c".into()),
-        )
-    };
+    let decoder = || Decoder::new(verify(&request, 0).unwrap(), Some("x-amz-checksum-crc32c".into()));
     let body = parts.concat();
     let (data, trailer) = decode(decoder(), &body).unwrap();
     assert!(data == [b'a'; 66_560]);
@@ -197,7 +214,7 @@ fn signed_chunks_and_their_trailer_cannot_be_changed_or_dropped() {
 
 #[test]
 fn a_chunk_is_not_buffered_whatever_size_it_declares() {
-    let mut decoder = Decoder::new(verify(PRESIGNED, 0).ok(), None);
+    let mut decoder = Decoder::new(verify(PRESIGNED, 0).unwrap(), None);
     let mut input = Bytes::from("ffffffffffffffff;chunk-signature=00\r\ndata");
     assert_eq!(decoder.decode(&mut input).unwrap().unwrap(), "data");
     for endless in ["0".repeat(2000), "0\r\n".repeat(2000)] {
@@ -244,11 +261,21 @@ fn a_request_is_never_taken_for_another() {
         ("GET /b/k?nocache=1", "GetObject"),
         ("GET /b/?list-type=2&prefix=&delimiter=", "ListObjectsV2"),
         ("DELETE /b/k?uploadId=", "AbortMultipartUpload"),
-        ("DELETE /b?cors", "NotImplemented"),
+        ("DELETE /b?cors", "DeleteBucketCors"),
+        ("DELETE /b?policy", "DeleteBucketSetting"),
+        ("DELETE /b?versioning", "NotImplemented"),
+        ("DELETE /b?cors&policy", "NotImplemented"),
+        ("PUT /b?policy", "NotImplemented"),
+        ("PUT /b/k?acl", "PutObjectSetting"),
+        ("DELETE /b/k?acl", "NotImplemented"),
+        ("DELETE /b/k?tagging", "DeleteObjectTagging"),
+        ("PUT /b/k?Content-Type=a&cache-control=b", "PutObject"),
+        ("OPTIONS /b/k?partNumber=1&uploadId=2", "Preflight"),
+        ("POST /b?future", "NotImplemented"),
         ("DELETE /b/k?future=1", "NotImplemented"),
         ("PUT /b/k?partNumber=1", "NotImplemented"),
         ("POST /b/k?restore", "NotImplemented"),
-        ("GET /b?versions", "NotImplemented"),
+        ("GET /b?versions", "ListObjectVersions"),
         ("GET /?x-id=ListBuckets&prefix=a", "ListBuckets"),
         ("GET /?list-type=2\nhost: b.example.org", "InvalidRequest"),
         (
@@ -350,6 +377,183 @@ fn xml_keeps_text_and_is_bounded() {
         assert_eq!(
             xml::parse(document.as_bytes(), "A").unwrap_err().code,
             Code::MalformedXML
+        );
+    }
+}
+
+#[test]
+fn xml_carries_control_characters() {
+    for (written, read) in [
+        ("a\u{1}b\u{ffff}", "a\u{1}b\u{ffff}"),
+        ("&#1;&#x1F;&#0;&#65;", "\u{1}\u{1f}\0A"),
+        ("<![CDATA[&#1;\u{1}]]>", "&#1;\u{1}"),
+        (
+            "<!--<![CDATA[-->&#xFDD0;a\u{fdd0}2&amp;#1;",
+            "\u{fdd0}a\u{fdd0}2&#1;",
+        ),
+    ] {
+        assert_eq!(
+            xml::parse(format!("<A>{written}</A>").as_bytes(), "A")
+                .unwrap()
+                .text,
+            read
+        );
+    }
+}
+
+#[test]
+fn tags_are_validated() {
+    let tags = Tags::from_header("b=1+%26&a").unwrap();
+    assert_eq!(tags.header(), "a=&b=1%20%26");
+    let eleven = Vec::from_iter((0..11).map(|number| format!("{number}=v"))).join("&");
+    let large = Vec::from_iter((0..10).map(|number| format!("{number}={}", "語".repeat(256)))).join("&");
+    for header in [
+        "=v",
+        "a=1&a=2",
+        "a=%01",
+        &"k".repeat(129),
+        &format!("k={}", "v".repeat(257)),
+        &eleven,
+        &large,
+    ] {
+        assert_eq!(
+            Tags::from_header(header).unwrap_err().code,
+            Code::InvalidTag,
+            "{header}"
+        );
+    }
+}
+
+#[test]
+fn first_matching_cors_rule_applies() {
+    let parse =
+        |rules: &str| Cors::parse(format!("<CORSConfiguration>{rules}</CORSConfiguration>").as_bytes());
+    let rule = |origin: &str, method: &str, more: &str| {
+        format!(
+            "<CORSRule><AllowedOrigin>{origin}</AllowedOrigin><AllowedMethod>{method}</AllowedMethod>{more}</CORSRule>"
+        )
+    };
+    let rules = rule(
+        "https://*.a.test",
+        "PUT",
+        "<AllowedHeader>X-Amz-*</AllowedHeader>",
+    ) + &rule("*", "GET", "");
+    let cors = parse(&rules).unwrap();
+    for (origin, method, headers, permitted) in [
+        (
+            "https://b.a.test",
+            "PUT",
+            "x-amz-date, X-AMZ-meta-a",
+            Some("https://b.a.test"),
+        ),
+        ("https://b.a.test", "PUT", "x-amz-date, range", None),
+        ("https://b.a.test", "GET", "", Some("*")),
+        ("https://b.a.test.other", "PUT", "", None),
+        ("https://a.test", "PUT", "", None),
+        ("null", "DELETE", "", None),
+    ] {
+        let found = cors.permit(CrossOrigin {
+            origin,
+            method,
+            headers,
+        });
+        let found = found
+            .as_ref()
+            .map(|headers| headers["access-control-allow-origin"].to_str().unwrap());
+        assert_eq!(found, permitted, "{origin} {method} {headers}");
+    }
+    for invalid in [
+        String::new(),
+        rule("*.*", "GET", ""),
+        rule("*", "PATCH", ""),
+        rule("*", "GET", "<AllowedHeaders>a</AllowedHeaders>"),
+        rule("*", "GET", "<MaxAgeSeconds>-1</MaxAgeSeconds>"),
+        rule("*", "GET", "").repeat(101),
+        rule(&"a".repeat(70_000), "GET", ""),
+    ] {
+        assert!(parse(&invalid).is_err(), "{invalid}");
+    }
+}
+
+/// Decodes a form for the bucket `b` whose policy has `conditions`, and returns its key and its file.
+fn upload_form(
+    conditions: &str,
+    fields: &[(&str, &str)],
+    file: &str,
+    now_s: i64,
+) -> Result<(String, Vec<u8>), Code> {
+    let policy = format!(r#"{{"expiration": "1970-01-01T00:01:00.000Z", "conditions": [{conditions}]}}"#);
+    let policy = BASE64_STANDARD.encode(policy);
+    let mut body = String::new();
+    for (name, value) in fields.iter().chain([&("Policy", policy.as_str())]) {
+        body += &format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n");
+    }
+    body += &format!(
+        "--x\r\ncontent-disposition: form-data; filename=\"C:\\a; name=b\"; name=file\r\n\r\n{file}"
+    );
+    let decode = || -> Result<_, S3Error> {
+        let mut reader = FieldReader::new("multipart/form-data; boundary=x")?;
+        let (form, rest) = reader.read(body.as_bytes())?.unwrap();
+        let mut upload = form.into_upload("b", now_s)?;
+        let data = upload.decoder.decode(rest)?;
+        upload.decoder.finish()?;
+        Ok((upload.key.as_str().to_string(), data.to_vec()))
+    };
+    decode().map_err(|error| error.code)
+}
+
+#[test]
+fn form_obeys_its_policy() {
+    const CONDITIONS: &str = r#"{"bucket": "b"}, ["starts-with", "$key", "up/"], ["starts-with", "$Content-Type", "image/"],
+        ["content-length-range", 2, "4"]"#;
+    const FILE: &str = "\r\n--\r\n--x--\r\n";
+    let (key, kind) = (("key", "up/${filename}"), ("Content-Type", "image/png"));
+    let stored = upload_form(CONDITIONS, &[key, kind, ("x-ignore-a", "")], FILE, 60);
+    assert_eq!(stored, Ok(("up/a; name=b".into(), b"\r\n--".to_vec())));
+    assert_eq!(
+        upload_form(CONDITIONS, &[key, kind], FILE, 61),
+        Err(Code::AccessDenied)
+    );
+    for (fields, code) in [
+        (&[("key", "other"), kind][..], Code::AccessDenied),
+        (&[key], Code::AccessDenied),
+        (
+            &[key, ("content-type", "image/png,text/html")],
+            Code::AccessDenied,
+        ),
+        (&[key, kind, ("x-amz-meta-a", "b")], Code::AccessDenied),
+        (&[("key", "up/../a"), kind], Code::InvalidKey),
+        (&[kind], Code::InvalidArgument),
+        (&[key, kind, ("KEY", "other")], Code::MalformedPOSTRequest),
+        (
+            &[key, kind, ("x-ignore-a", &"a".repeat(64 << 10))],
+            Code::MaxPostPreDataLengthExceededError,
+        ),
+    ] {
+        assert_eq!(upload_form(CONDITIONS, fields, FILE, 0), Err(code), "{code:?}");
+    }
+    for (file, code) in [
+        ("a\r\n--x--", Code::EntityTooSmall),
+        ("abcde", Code::EntityTooLarge),
+        ("abc\r\n--x", Code::IncompleteBody),
+        ("abc\r\n--xyz", Code::MalformedPOSTRequest),
+    ] {
+        assert_eq!(
+            upload_form(CONDITIONS, &[key, kind], file, 0),
+            Err(code),
+            "{file}"
+        );
+    }
+    for (old, new, code) in [
+        (r#""b"}"#, r#""other"}"#, Code::AccessDenied),
+        (r#"{"bucket": "b"},"#, "", Code::AccessDenied),
+        ("content-length-range", "unknown", Code::InvalidPolicyDocument),
+        ("2,", "-2,", Code::InvalidPolicyDocument),
+    ] {
+        assert_eq!(
+            upload_form(&CONDITIONS.replace(old, new), &[key, kind], FILE, 0),
+            Err(code),
+            "{new}"
         );
     }
 }

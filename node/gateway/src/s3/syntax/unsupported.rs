@@ -1,15 +1,14 @@
-//! The responses to the features of S3 that QuorumFS lacks.
+//! Rejects the headers and parameters that ask for features of S3 that QuorumFS lacks.
 //!
-//! Invariant: a request that asks for such a feature fails, instead of succeeding without it. Reading its setting gives the response
-//! of a bucket in which it was never configured.
+//! Invariant: a request that asks for such a feature fails, instead of succeeding without it.
 
 use axum::http::HeaderMap;
 
 use super::error::{Code, S3Error};
-use super::uri::Parameters;
-use super::xml::{OWNER, Xml};
+use super::xml::OWNER;
 
-const USE_TOKENS: &str = "grant access with tokens, presigned URLs or share links";
+const USE_TOKENS: &str =
+    "grant access with tokens or presigned URLs, or ask an administrator to run `quorumfs public add BUCKET`";
 const USE_SNAPSHOTS: &str = "use snapshots to keep and protect earlier versions";
 const ENCRYPT: &str = "encrypt in the client, or encrypt the nodes' disks";
 const OMIT: &str = "send the request without it";
@@ -25,12 +24,11 @@ const HEADERS: &[(&str, &[&str], &str)] = &[
     ("x-amz-bucket-object-lock-enabled", &["false"], USE_SNAPSHOTS),
     ("x-amz-copy-source-server-side-encryption", &[], ENCRYPT),
     ("x-amz-expected-bucket-owner", &[OWNER], OMIT),
-    ("x-amz-grant-", &[], USE_TOKENS),
+    ("x-amz-grant-", &["id=quorumfs", "id=\"quorumfs\""], USE_TOKENS),
     ("x-amz-if-match-initiated-time", &[], OMIT),
     ("x-amz-if-match-", &[], "use If-Match"),
     ("x-amz-mfa", &[], OMIT),
     ("x-amz-object-lock-", &["OFF"], USE_SNAPSHOTS),
-    ("x-amz-object-ownership", &["BucketOwnerEnforced"], USE_TOKENS),
     ("x-amz-rename-source", &[], "copy the object, and then delete it"),
     ("x-amz-server-side-encryption", &["false"], ENCRYPT),
     ("x-amz-source-expected-bucket-owner", &[OWNER], OMIT),
@@ -39,8 +37,6 @@ const HEADERS: &[(&str, &[&str], &str)] = &[
         &["STANDARD"],
         "the only storage class is STANDARD",
     ),
-    ("x-amz-tagging-directive", &["COPY", "REPLACE"], OMIT),
-    ("x-amz-tagging", &[], "use x-amz-meta-* headers"),
     ("x-amz-website-redirect-location", &[], OMIT),
     (
         "x-amz-write-offset-bytes",
@@ -62,6 +58,7 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), S3Error> {
         {
             let code = match *prefix {
                 "x-amz-acl" | "x-amz-grant-" => Code::AccessControlListNotSupported,
+                "x-amz-expected-bucket-owner" | "x-amz-source-expected-bucket-owner" => Code::AccessDenied,
                 "x-amz-storage-class" => Code::InvalidStorageClass,
                 _ => Code::NotImplemented,
             };
@@ -73,9 +70,9 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// Rejects a `versionId` other than `null`, which is the only version of an object in a bucket without versioning.
-pub fn check_version(parameters: &Parameters) -> Result<(), S3Error> {
-    match parameters.get("versionId") {
+/// Rejects a version ID other than `null`, which is the only version of an object in a bucket without versioning.
+pub fn check_version(version: Option<&str>) -> Result<(), S3Error> {
+    match version {
         None | Some("null") => Ok(()),
         Some(_) => {
             Err(Code::InvalidArgument.because(format!("objects have no version IDs; {USE_SNAPSHOTS}")))
@@ -83,72 +80,15 @@ pub fn check_version(parameters: &Parameters) -> Result<(), S3Error> {
     }
 }
 
-/// Returns the error for a parameter that the operation does not have.
+/// Returns the error for a parameter that the operation does not have, or for a setting that cannot be honoured.
 pub fn parameter(name: &str) -> S3Error {
     let remedy = match name {
         "acl" | "policy" | "publicAccessBlock" | "ownershipControls" => USE_TOKENS,
-        "versioning" | "versions" | "object-lock" | "retention" | "legal-hold" => USE_SNAPSHOTS,
+        "versioning" | "object-lock" | "retention" | "legal-hold" => USE_SNAPSHOTS,
         "encryption" => ENCRYPT,
         _ => "the S3 page of the manual lists the supported operations",
     };
     Code::NotImplemented.because(format!(
         "QuorumFS does not support this request with ?{name}; {remedy}"
     ))
-}
-
-/// Returns the response to reading the setting of a bucket that `parameters` name, or `None` if they name none.
-pub fn bucket_setting(parameters: &Parameters) -> Option<Result<Xml, S3Error>> {
-    parameters.iter().find_map(|(name, _)| {
-        Some(match name {
-            "accelerate" => Ok(Xml::new("AccelerateConfiguration")),
-            "acl" => Ok(private_acl()),
-            "cors" => absent(Code::NoSuchCORSConfiguration, name),
-            "encryption" => absent(Code::ServerSideEncryptionConfigurationNotFoundError, name),
-            "lifecycle" => absent(Code::NoSuchLifecycleConfiguration, name),
-            "logging" => Ok(Xml::new("BucketLoggingStatus")),
-            "notification" => Ok(Xml::new("NotificationConfiguration")),
-            "object-lock" => absent(Code::ObjectLockConfigurationNotFoundError, name),
-            "ownershipControls" => absent(Code::OwnershipControlsNotFoundError, name),
-            "policy" | "policyStatus" => absent(Code::NoSuchBucketPolicy, name),
-            "publicAccessBlock" => absent(Code::NoSuchPublicAccessBlockConfiguration, name),
-            "replication" => absent(Code::ReplicationConfigurationNotFoundError, name),
-            "requestPayment" => Ok(document("RequestPaymentConfiguration", "Payer", "BucketOwner")),
-            "tagging" => absent(Code::NoSuchTagSet, name),
-            "versioning" => Ok(Xml::new("VersioningConfiguration")),
-            "website" => absent(Code::NoSuchWebsiteConfiguration, name),
-            _ => return None,
-        })
-    })
-}
-
-/// Like [`bucket_setting`], for an object.
-pub fn object_setting(parameters: &Parameters) -> Option<Result<Xml, S3Error>> {
-    parameters.iter().find_map(|(name, _)| match name {
-        "acl" => Some(Ok(private_acl())),
-        "legal-hold" | "retention" => Some(absent(Code::NoSuchObjectLockConfiguration, name)),
-        "tagging" => Some(Ok(document("Tagging", "TagSet", ""))),
-        _ => None,
-    })
-}
-
-fn absent(code: Code, setting: &str) -> Result<Xml, S3Error> {
-    Err(code.because(format!(
-        "?{setting} is not configured, and QuorumFS does not support it"
-    )))
-}
-
-fn document(root: &'static str, element: &str, text: &str) -> Xml {
-    let mut xml = Xml::new(root);
-    xml.text(element, text);
-    xml
-}
-
-fn private_acl() -> Xml {
-    let mut xml = Xml::new("AccessControlPolicy");
-    xml.owner("Owner")
-        .open("AccessControlList")
-        .open("Grant")
-        .owner(r#"Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#)
-        .text("Permission", "FULL_CONTROL");
-    xml
 }

@@ -11,6 +11,7 @@ use quorumfs_proto::object::{Checksum, Object};
 use roxmltree::Node;
 
 use super::checksums;
+use super::control_characters::{hidden, revealed};
 use super::error::{Code, S3Error};
 use crate::dav::syntax::xml::{self as parser, BadXml};
 
@@ -37,11 +38,12 @@ impl Element {
     fn of(node: Node<'_, '_>) -> Element {
         Element {
             name: node.tag_name().name().to_string(),
-            text: node
-                .children()
-                .filter(Node::is_text)
-                .filter_map(|text| text.text())
-                .collect(),
+            text: revealed(
+                node.children()
+                    .filter(Node::is_text)
+                    .filter_map(|text| text.text())
+                    .collect(),
+            ),
             children: node
                 .children()
                 .filter(Node::is_element)
@@ -75,6 +77,7 @@ pub fn parse(body: &[u8], root: &str) -> Result<Element, S3Error> {
     if text.matches('<').count() > 2 * ELEMENTS_MAX {
         return Err(malformed(BadXml::Exceeds(2 * ELEMENTS_MAX, "tags")));
     }
+    let text = hidden(&text);
     let document = parser::document_within(&text, ELEMENTS_MAX).map_err(malformed)?;
     if document.root_element().tag_name().name() != root {
         return Err(Code::MalformedXML.because(format!("the root element must be <{root}>")));
@@ -118,6 +121,14 @@ impl Xml {
         // Writing to a string cannot fail.
         let _ = write!(Escaping(&mut self.out), "{value}");
         self.out.extend(["</", name, ">"]);
+        self
+    }
+
+    /// Adds an element that repeats a text of the request. The characters that XML forbids become U+FFFD, because a client that
+    /// cannot parse the response would report a failure although the request has succeeded.
+    pub fn echo(&mut self, name: &str, text: &str) -> &mut Xml {
+        self.out
+            .extend(["<", name, ">", &parser::escaped(text), "</", name, ">"]);
         self
     }
 

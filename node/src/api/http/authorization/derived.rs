@@ -1,20 +1,21 @@
-//! Credentials that are derived from a token: S3 keys and share links.
+//! Credentials that are derived from a token, S3 keys and share links, and the buckets that an S3 request without any can mean.
 //!
 //! Invariants:
 //! - Each is a MAC under the cluster key over the token's ID and digest. Every node can compute it, and it does not reveal the token.
 //! - The token is looked up for every request, so a derived credential never permits more than its token, and ends with it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use axum::http::header::COOKIE;
 use axum::http::{HeaderMap, StatusCode};
 use futures::future::BoxFuture;
-use quorumfs_metadata::{ClusterKey, Token, TokenId, TokenScope};
+use quorumfs_metadata::{ClusterKey, Failure, Token, TokenId, TokenScope};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::rest::share::{Share, Signature, invalid_link};
 use quorumfs_node_gateway::s3::syntax::error::{Code, S3Error};
-use quorumfs_node_gateway::s3::{Credentials, Identity, Intent};
-use quorumfs_proto::{Name, Sha256, Timestamp};
+use quorumfs_node_gateway::s3::{Credentials, Identity, Intent, PublicBucket};
+use quorumfs_proto::{InodeNumber, Name, Sha256, Timestamp};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 
@@ -144,6 +145,43 @@ impl Authorizer {
 impl Credentials for Authorizer {
     fn look_up<'a>(&'a self, access_key: Option<&'a str>) -> BoxFuture<'a, Result<Identity, S3Error>> {
         Box::pin(self.s3_identity(access_key))
+    }
+
+    fn public_bucket<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Option<PublicBucket>, S3Error>> {
+        Box::pin(async move {
+            // As for keys, a withdrawal may take effect late, but a publication may not.
+            for lag_max in [REVOCATION_DELAY_MAX, Duration::ZERO] {
+                self.freshness.require(&self.node, lag_max).await?;
+                let view = self.view()?;
+                if let Some((directory, path)) =
+                    view.public_buckets().find(|(_, path)| path.last() == Some(name))
+                {
+                    let path = path.to_vec();
+                    return Ok(Some(PublicBucket { path, directory }));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    fn buckets_named<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Vec<Vec<Name>>, S3Error>> {
+        Box::pin(async move {
+            self.freshness.require(&self.node, Duration::ZERO).await?;
+            let (view, name) = (self.view()?, name.clone());
+            // There may be thousands of tokens.
+            let search = quorumfs_runtime::blocking(move || {
+                let homes = view.tokens()?.into_iter().map(|(_, token)| token.directory);
+                let in_home = |home: Vec<Name>| [home, vec![name.clone()]].concat();
+                let mut paths = BTreeSet::from_iter(homes.chain([Vec::new()]).map(in_home));
+                let public = view
+                    .public_buckets()
+                    .filter(|(_, path)| path.last() == Some(&name));
+                paths.extend(public.map(|(_, path)| path.to_vec()));
+                paths.retain(|path| view.resolve(InodeNumber::ROOT, path).is_ok());
+                Ok::<_, Failure>(Vec::from_iter(paths))
+            });
+            Ok(search.await.map_err(unreadable)?.map_err(unreadable)?)
+        })
     }
 }
 

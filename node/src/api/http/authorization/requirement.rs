@@ -144,6 +144,7 @@ mod tests {
             of(Method::POST, "/membership/remove"),
             Requirement::Cluster(Admin)
         );
+        assert_eq!(of(Method::PUT, "/public-buckets/a"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::GET, "/tokens"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::GET, "/mounts"), Requirement::Cluster(Read));
         assert_eq!(of(Method::DELETE, "/mounts/1f"), Requirement::Cluster(Admin));

@@ -1,0 +1,52 @@
+//! `quorumfs public`: lists the S3 buckets that anybody may read, and changes them.
+
+use anyhow::Context as _;
+use quorumfs_api::status::{StatusPublicBucket, StatusReport};
+
+use crate::arguments::PublicAction;
+use crate::node::{Node, decode, encoded, present};
+use crate::output::{printable, say};
+
+pub fn run(node: &Node, action: Option<&PublicAction>, json: bool) -> anyhow::Result<()> {
+    let url = |path: &str| format!("/public-buckets/{}", encoded(path));
+    match action {
+        None | Some(PublicAction::List) => {
+            let status = node.json("/status")?;
+            let buckets = status.get("public_buckets").filter(|buckets| buckets.is_array());
+            let buckets = buckets.context("the node is still starting, or is too old for public buckets")?;
+            present(buckets, json, |buckets: Vec<StatusPublicBucket>| {
+                if buckets.is_empty() {
+                    say!("No bucket is public; `quorumfs public add` publishes one.");
+                }
+                for bucket in &buckets {
+                    say!("{}", describe(bucket));
+                }
+            })
+        }
+        Some(PublicAction::Add { path }) => {
+            node.put(&url(path), &())?;
+            if !json {
+                let status: StatusReport = decode(&node.json("/status")?)?;
+                let name = encoded(path.trim_end_matches('/').rsplit('/').next().unwrap_or_default());
+                match status.s3_endpoint {
+                    Some(endpoint) => say!("Anybody can now read {endpoint}/{name}/KEY."),
+                    None => say!(
+                        "Anybody can now read /{name}/KEY from the nodes that run with --s3, which this one does not."
+                    ),
+                }
+            }
+            Ok(())
+        }
+        Some(PublicAction::Remove { path }) => node.delete(&url(path)),
+    }
+}
+
+/// Returns the path of a public bucket, and whether it is served.
+pub fn describe(bucket: &StatusPublicBucket) -> String {
+    let note = if bucket.served {
+        ""
+    } else {
+        " (moved or deleted, so it is not served)"
+    };
+    format!("/{}{note}", printable(&bucket.path))
+}

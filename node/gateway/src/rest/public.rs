@@ -1,0 +1,104 @@
+//! `/public-buckets/{path}`: makes a directory a public S3 bucket, or private again. `/status` lists the public buckets.
+
+use axum::http::{StatusCode, Uri};
+use quorumfs_api::errors;
+use quorumfs_proto::limits::PUBLIC_BUCKETS_MAX;
+use quorumfs_proto::{FsError, Operation};
+
+use super::list::no_directory;
+use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
+use crate::files::error::ApiError;
+use crate::files::locate::display_names;
+use crate::files::path::FilePath;
+use crate::files::path_of;
+use crate::s3::syntax::key::bucket_name;
+
+async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<StatusCode, ApiError> {
+    let operation = Operation::SetPublic {
+        path: path.names().to_vec(),
+        is_public,
+    };
+    let Err(error) = fs_result(access.apply(vec![operation]).await)? else {
+        return Ok(StatusCode::NO_CONTENT);
+    };
+    Err(match error {
+        FsError::NotFound | FsError::NotDirectory => no_directory(path.names()),
+        FsError::NoAttribute => ApiError::not_found(
+            "not_public",
+            format!("'/{}' is not public", display_names(path.names())),
+        )
+        .hint("`quorumfs public list` shows the public buckets"),
+        FsError::Exists => ApiError::conflict(
+            "name_in_use",
+            format!(
+                "another public bucket is called '{}', and a URL names only the bucket",
+                path.split().1
+            ),
+        )
+        .hint("rename the directory, or remove the other from `quorumfs public list`"),
+        FsError::TooBig => ApiError::conflict(
+            "too_many_buckets",
+            format!("{PUBLIC_BUCKETS_MAX} buckets are public already"),
+        )
+        .hint("remove one with `quorumfs public remove`"),
+        FsError::NotSupported => needs_newer_nodes("public buckets"),
+        other => other.into(),
+    })
+}
+
+/// Lets anybody read the objects of a directory over S3, by their keys.
+///
+/// The last name of the path is the name of the bucket. Listings, snapshots and unfinished uploads stay private.
+#[utoipa::path(
+    put,
+    path = "/public-buckets/{*path}",
+    tag = "files",
+    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
+    responses(
+        (status = 204, description = "The bucket is public"),
+        (status = 400, description = "The path cannot be a bucket"),
+        errors::NoSuchPath,
+        (status = 409, description = "Another public bucket has the name, or there are too many"),
+        errors::Unsupported,
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn publish(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
+    let (path, access) = (FilePath::from_url(path_of(&uri))?, caller.access().await?);
+    if !path
+        .names()
+        .iter()
+        .all(|name| bucket_name(name.as_bytes()).is_ok())
+    {
+        return Err(ApiError::bad_request(
+            "invalid_path",
+            "a public bucket must be an ordinary directory with a UTF-8 path",
+        )
+        .hint("to publish a snapshot, copy it first"));
+    }
+    // This also has a mount commit the directory, if it has only just created it.
+    access
+        .find_directory(path.names())
+        .await?
+        .ok_or_else(|| no_directory(path.names()))?;
+    change(&access, &path, true).await
+}
+
+/// Makes a public bucket private, also if its directory has been moved.
+#[utoipa::path(
+    delete,
+    path = "/public-buckets/{*path}",
+    tag = "files",
+    params(("path" = String, Path, description = "The path with which it was made public")),
+    responses(
+        (status = 204, description = "The bucket is private"),
+        (status = 400, description = "The path is invalid"),
+        (status = 404, description = "The path is not public"),
+        errors::Unsupported,
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn withdraw(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
+    let path = FilePath::from_url(path_of(&uri))?;
+    change(&caller.access().await?, &path, false).await
+}

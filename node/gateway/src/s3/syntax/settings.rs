@@ -1,0 +1,220 @@
+//! The settings of the features that QuorumFS lacks, such as ACLs and lifecycle rules. Clients read, set and remove them in the course
+//! of ordinary work.
+//!
+//! Invariant: each setting always has the value that it has in a private bucket without versioning. A request succeeds if it asks for
+//! that value, and fails if it asks for any other.
+
+use super::address::Address;
+use super::error::{Code, S3Error};
+use super::unsupported;
+use super::uri::Parameters;
+use super::xml::{Element, OWNER, Xml};
+
+/// The response to reading a setting.
+#[derive(Clone, Copy, Debug)]
+enum Reading {
+    /// An error. Such a setting can be deleted, without effect.
+    Absent(Code),
+    /// Its document without content.
+    Empty,
+    /// Its document with this one element.
+    Element(&'static str, &'static str),
+    /// An empty list of configurations, or an error if the request names one.
+    List(&'static str),
+    PrivateAcl,
+}
+
+/// A setting of a bucket or an object.
+#[derive(Clone, Copy, Debug)]
+pub struct Setting {
+    /// The parameter that selects it.
+    pub name: &'static str,
+    /// The outermost element of its document; empty if no document can be honoured.
+    pub root: &'static str,
+    reading: Reading,
+    /// The innermost elements that ask for nothing new, as `NAME=TEXT`. The text `*` stands for any.
+    defaults: &'static str,
+}
+
+const fn setting(
+    name: &'static str,
+    root: &'static str,
+    reading: Reading,
+    defaults: &'static str,
+) -> Setting {
+    Setting {
+        name,
+        root,
+        reading,
+        defaults,
+    }
+}
+
+const fn absent(name: &'static str, code: Code) -> Setting {
+    setting(name, "", Reading::Absent(code), "")
+}
+
+const fn list(name: &'static str, root: &'static str) -> Setting {
+    setting(name, "", Reading::List(root), "")
+}
+
+/// All buckets and objects have one owner, who has every permission.
+const ACL: Setting = setting(
+    "acl",
+    "AccessControlPolicy",
+    Reading::PrivateAcl,
+    "ID=quorumfs DisplayName=* Permission=* AccessControlList=",
+);
+
+const OF_BUCKETS: &[Setting] = &[
+    ACL,
+    setting(
+        "accelerate",
+        "AccelerateConfiguration",
+        Reading::Empty,
+        "Status=Suspended",
+    ),
+    list("analytics", "ListBucketAnalyticsConfigurationResult"),
+    absent("encryption", Code::ServerSideEncryptionConfigurationNotFoundError),
+    list(
+        "intelligent-tiering",
+        "ListBucketIntelligentTieringConfigurationsOutput",
+    ),
+    list("inventory", "ListInventoryConfigurationsResult"),
+    setting(
+        "lifecycle",
+        "LifecycleConfiguration",
+        Reading::Absent(Code::NoSuchLifecycleConfiguration),
+        "",
+    ),
+    setting("logging", "BucketLoggingStatus", Reading::Empty, ""),
+    list("metrics", "ListMetricsConfigurationsResult"),
+    setting("notification", "NotificationConfiguration", Reading::Empty, ""),
+    absent("object-lock", Code::ObjectLockConfigurationNotFoundError),
+    setting(
+        "ownershipControls",
+        "OwnershipControls",
+        Reading::Absent(Code::OwnershipControlsNotFoundError),
+        "ObjectOwnership=*",
+    ),
+    absent("policy", Code::NoSuchBucketPolicy),
+    absent("policyStatus", Code::NoSuchBucketPolicy),
+    setting(
+        "publicAccessBlock",
+        "PublicAccessBlockConfiguration",
+        Reading::Absent(Code::NoSuchPublicAccessBlockConfiguration),
+        "BlockPublicAcls=* IgnorePublicAcls=* BlockPublicPolicy=* RestrictPublicBuckets=*",
+    ),
+    absent("replication", Code::ReplicationConfigurationNotFoundError),
+    setting(
+        "requestPayment",
+        "RequestPaymentConfiguration",
+        Reading::Element("Payer", "BucketOwner"),
+        "Payer=BucketOwner",
+    ),
+    setting(
+        "tagging",
+        "Tagging",
+        Reading::Absent(Code::NoSuchTagSet),
+        "TagSet=",
+    ),
+    setting(
+        "versioning",
+        "VersioningConfiguration",
+        Reading::Empty,
+        "Status=Suspended MfaDelete=Disabled",
+    ),
+    absent("website", Code::NoSuchWebsiteConfiguration),
+];
+
+const OF_OBJECTS: &[Setting] = &[
+    ACL,
+    absent("legal-hold", Code::NoSuchObjectLockConfiguration),
+    absent("retention", Code::NoSuchObjectLockConfiguration),
+];
+
+impl Setting {
+    /// Returns the setting of `address` that `parameters` name.
+    pub fn named_in(address: &Address, parameters: &Parameters) -> Option<Setting> {
+        match address {
+            Address::Service => None,
+            Address::Bucket(_) => Setting::of_bucket(parameters),
+            Address::Object(..) => Setting::of_object(parameters),
+        }
+    }
+
+    /// Like [`Setting::named_in`], for a bucket.
+    pub fn of_bucket(parameters: &Parameters) -> Option<Setting> {
+        OF_BUCKETS
+            .iter()
+            .find(|setting| parameters.has(setting.name))
+            .copied()
+    }
+
+    /// Like [`Setting::named_in`], for an object.
+    pub fn of_object(parameters: &Parameters) -> Option<Setting> {
+        OF_OBJECTS
+            .iter()
+            .find(|setting| parameters.has(setting.name))
+            .copied()
+    }
+
+    /// Whether there is a document that [`Setting::check`] accepts.
+    pub fn may_be_set(self) -> bool {
+        !self.root.is_empty()
+    }
+
+    /// Whether the setting is absent, so that deleting it succeeds.
+    pub fn may_be_deleted(self) -> bool {
+        matches!(self.reading, Reading::Absent(_))
+    }
+
+    /// Returns the response to reading the setting.
+    pub fn read(self, parameters: &Parameters) -> Result<Xml, S3Error> {
+        let absent = |code: Code| {
+            Err(code.because(format!(
+                "?{} is not configured, and QuorumFS does not support it",
+                self.name
+            )))
+        };
+        let mut xml = Xml::new(match self.reading {
+            Reading::List(root) => root,
+            _ => self.root,
+        });
+        match self.reading {
+            Reading::Absent(code) => return absent(code),
+            Reading::List(_) if parameters.has("id") => return absent(Code::NoSuchConfiguration),
+            Reading::List(_) => xml.text("IsTruncated", false),
+            Reading::Empty => &mut xml,
+            Reading::Element(name, text) => xml.text(name, text),
+            Reading::PrivateAcl => xml
+                .owner("Owner")
+                .open("AccessControlList")
+                .open("Grant")
+                .owner(r#"Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#)
+                .text("Permission", "FULL_CONTROL"),
+        };
+        Ok(xml)
+    }
+
+    /// Checks that `document` asks for nothing but the present value.
+    pub fn check(self, document: &Element) -> Result<(), S3Error> {
+        if document.children.iter().all(|element| self.is_default(element)) {
+            return Ok(());
+        }
+        let mut error = unsupported::parameter(self.name);
+        if self.name == ACL.name {
+            error.code = Code::AccessControlListNotSupported;
+            error.message = format!("an ACL can name only the owner '{OWNER}'; {}", error.message);
+        }
+        Err(error)
+    }
+
+    fn is_default(self, element: &Element) -> bool {
+        if !element.children.is_empty() {
+            return element.children.iter().all(|child| self.is_default(child));
+        }
+        let mut defaults = self.defaults.split(' ').filter_map(|pair| pair.split_once('='));
+        defaults.any(|(name, text)| name == element.name && (text == "*" || text == element.text.trim()))
+    }
+}
