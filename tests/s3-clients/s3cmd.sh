@@ -25,6 +25,7 @@ diff -r from "$MOUNT/bucket/tree"
 s3 info s3://bucket/tree/large >shown
 grep "$(md5sum <from/large | cut -c 1-32)" shown
 s3 info s3://bucket
+curl --fail --silent "$(s3 signurl s3://bucket/tree/a+b +600)" | cmp - from/a+b
 
 s3 mv s3://bucket/tree/a/b s3://bucket/tree/a/c
 mv from/a/b from/a/c

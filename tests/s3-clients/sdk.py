@@ -21,6 +21,7 @@ def fails(code: str, call: Callable[..., object], **arguments: object) -> None:
         call(**BUCKET, **arguments)
     except s3.exceptions.ClientError as error:
         found = error.response["Error"]
+        assert code == "304" or found["Resource"].startswith("/bucket"), found
     else:
         found = {}
     assert found.get("Code") == code, (code, found)
@@ -30,11 +31,12 @@ def read(key: str, **arguments: object) -> bytes:
     return bytes(s3.get_object(**BUCKET, Key=key, **arguments)["Body"].read())
 
 
-def fetch(url: str, method: str = "GET", body: bytes | None = None) -> bytes:
+def fetch(url: str, method: str = "GET", body: bytes | None = None, media_type: str = "a/b") -> bytes:
     """Returns the body of the response, even of an error."""
     context = ssl.create_default_context(cafile=os.environ.get("AWS_CA_BUNDLE"))
+    request = urllib.request.Request(url, body, {"Content-Type": media_type}, method=method)
     try:
-        with urllib.request.urlopen(urllib.request.Request(url, body, method=method), context=context) as response:
+        with urllib.request.urlopen(request, context=context) as response:
             return bytes(response.read())
     except urllib.error.HTTPError as error:
         return error.read()
@@ -68,7 +70,9 @@ def multipart() -> None:
     s3.download_fileobj("bucket", "large", back)
     assert back.getvalue() == data
     assert read("large", PartNumber=2) == data[8 << 20 :]
-    attributes = s3.get_object_attributes(**BUCKET, Key="large", ObjectAttributes=["ObjectParts", "ObjectSize"])
+    wanted = ["ObjectParts", "ObjectSize", "Checksum"]
+    attributes = s3.get_object_attributes(**BUCKET, Key="large", ObjectAttributes=wanted)
+    assert attributes["Checksum"]["ChecksumCRC32"].endswith("-2"), attributes
     assert (attributes["ObjectSize"], attributes["ObjectParts"]["TotalPartsCount"]) == (len(data), 2), attributes
 
     upload = {"Key": "aborted", "UploadId": s3.create_multipart_upload(**BUCKET, Key="aborted")["UploadId"]}
@@ -88,15 +92,81 @@ def listings() -> None:
         assert list(paginator.paginate(**arguments).search("Contents[].Key")) == keys
         level = paginator.paginate(**arguments, Delimiter="/").build_full_result()
         assert level["CommonPrefixes"] == [{"Prefix": "list/a/"}] and len(level["Contents"]) == len(keys) - 2, level
+    versions = s3.get_paginator("list_object_versions").paginate(**BUCKET, Prefix="list/", MaxKeys=2)
+    assert list(versions.search("Versions[].[Key, VersionId, IsLatest]")) == [[key, "null", True] for key in keys]
 
 
 def presigned_urls() -> None:
-    signer = boto3.client("s3", endpoint_url=ENDPOINT, config=boto3.session.Config(signature_version="s3v4"))
+    version_4 = boto3.client("s3", endpoint_url=ENDPOINT, config=boto3.session.Config(signature_version="s3v4"))
     target = {**BUCKET, "Key": "pre signed+ü"}
-    assert fetch(signer.generate_presigned_url("put_object", target), "PUT", b"by link") == b""
-    assert fetch(signer.generate_presigned_url("get_object", target)) == b"by link"
-    # By default, boto3 presigns with signature version 2. The error must name the remedy.
-    assert b"s3v4" in fetch(s3.generate_presigned_url("get_object", target))
+    # By default, boto3 presigns with signature version 2.
+    for signer, parameter in ((s3, "AWSAccessKeyId"), (version_4, "X-Amz-Credential")):
+        url = signer.generate_presigned_url("put_object", {**target, "ContentType": "a/b"})
+        assert parameter in url and fetch(url, "PUT", parameter.encode()) == b""
+        url = signer.generate_presigned_url("get_object", {**target, "ResponseContentDisposition": 'inline; a="ü b"'})
+        assert fetch(url) == parameter.encode()
+        denial = fetch(url.replace("signed", "forged", 1))
+        assert b"SignatureDoesNotMatch" in denial and b"<RequestId>" in denial, denial
+        assert b"<Key>object</Key>" in fetch(signer.generate_presigned_url("list_objects", dict(BUCKET)))
+
+        own = {"success_action_status": "201", "x-amz-meta-a": parameter}
+        form = signer.generate_presigned_post("bucket", "form/${filename}", dict(own), [{name: own[name]} for name in own])
+        assert f"<Location>{ENDPOINT}/bucket/form/a%20b</Location>".encode() in post(form["url"], form["fields"])
+        assert read("form/a b") == b"by form"
+        assert s3.head_object(**BUCKET, Key="form/a b")["Metadata"] == {"a": parameter}
+        assert b"AccessDenied" in post(form["url"], {**form["fields"], "key": "elsewhere"})
+        other = signer.generate_presigned_post("bucket", "elsewhere")["fields"]
+        forged = {name: form["fields"][name] if "signature" in name else value for name, value in other.items()}
+        assert b"SignatureDoesNotMatch" in post(form["url"], forged)
+
+
+def post(url: str, fields: dict[str, str]) -> bytes:
+    parts = [f'name="{name}"\r\n\r\n{value}' for name, value in fields.items()] + ['name="file"; filename="a b"\r\n\r\nby form']
+    body = "".join(f"--x\r\nContent-Disposition: form-data; {part}\r\n" for part in parts) + "--x--\r\n"
+    return fetch(url, "POST", body.encode(), "multipart/form-data; boundary=x")
+
+
+def tags_of(key: str) -> dict[str, str]:
+    return {tag["Key"]: tag["Value"] for tag in s3.get_object_tagging(**BUCKET, Key=key)["TagSet"]}
+
+
+def tags() -> None:
+    s3.put_object(**BUCKET, Key="tagged", Tagging="a=1&b=%C3%BC")
+    assert s3.get_object(**BUCKET, Key="tagged")["TagCount"] == 2
+    s3.copy_object(**BUCKET, Key="copy", CopySource="bucket/tagged", MetadataDirective="REPLACE")
+    assert tags_of("copy") == {"a": "1", "b": "ü"}
+    s3.copy_object(**BUCKET, Key="copy", CopySource="bucket/tagged", TaggingDirective="REPLACE", Tagging="c=")
+    assert tags_of("copy") == {"c": ""}
+    s3.put_object(**BUCKET, Key="tagged")
+    assert tags_of("tagged") == {}
+    s3.upload_fileobj(io.BytesIO(bytes(9 << 20)), "bucket", "tagged", {"Tagging": "d=4"})
+    assert tags_of("tagged") == {"d": "4"}
+    before = s3.head_object(**BUCKET, Key="tagged", PartNumber=2)
+    s3.put_object_tagging(**BUCKET, Key="tagged", Tagging={"TagSet": [{"Key": "e", "Value": "5"}]})
+    after = s3.head_object(**BUCKET, Key="tagged", PartNumber=2)
+    assert tags_of("tagged") == {"e": "5"} and after == {**before, "ResponseMetadata": after["ResponseMetadata"]}
+    s3.delete_object_tagging(**BUCKET, Key="tagged")
+    assert tags_of("tagged") == {}
+    fails("NoSuchKey", s3.delete_object_tagging, Key="absent")
+
+
+def harmless_requests() -> None:
+    rules = [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"], "ExposeHeaders": ["ETag"], "MaxAgeSeconds": 5}]
+    s3.put_bucket_cors(**BUCKET, CORSConfiguration={"CORSRules": rules})
+    assert s3.get_bucket_cors(**BUCKET)["CORSRules"] == rules
+    s3.put_bucket_acl(**BUCKET, ACL="private")
+    acl = s3.get_object_acl(**BUCKET, Key="object")
+    s3.put_object_acl(**BUCKET, Key="object", AccessControlPolicy={"Owner": acl["Owner"], "Grants": acl["Grants"]})
+    s3.put_bucket_versioning(**BUCKET, VersioningConfiguration={"Status": "Suspended"})
+    s3.put_bucket_logging(**BUCKET, BucketLoggingStatus={})
+    s3.put_bucket_notification_configuration(**BUCKET, NotificationConfiguration={})
+    s3.put_public_access_block(**BUCKET, PublicAccessBlockConfiguration={"BlockPublicAcls": True})
+    assert not s3.list_bucket_inventory_configurations(**BUCKET)["IsTruncated"]
+    for setting in ("cors", "encryption", "lifecycle", "ownership_controls", "policy", "replication", "tagging", "website"):
+        getattr(s3, f"delete_bucket_{setting}")(**BUCKET)
+    assert fetch(s3.generate_presigned_url("put_object", {**BUCKET, "Key": "typed"}) + "&Cache-Control=a", "PUT", b"") == b""
+    assert s3.head_object(**BUCKET, Key="typed")["CacheControl"] == "a"
+    s3.put_object(**BUCKET, Key="control\x01\x1b")
 
 
 def unsupported_features() -> None:
@@ -114,9 +184,11 @@ objects()
 multipart()
 listings()
 presigned_urls()
+tags()
+harmless_requests()
 unsupported_features()
 fails("BucketNotEmpty", s3.delete_bucket)
-everything = [{"Key": found["Key"]} for found in s3.list_objects_v2(**BUCKET)["Contents"]]
+everything = [{"Key": found["Key"], "VersionId": "null"} for found in s3.list_object_versions(**BUCKET)["Versions"]]
 assert len(s3.delete_objects(**BUCKET, Delete={"Objects": everything})["Deleted"]) == len(everything)
 s3.delete_bucket(**BUCKET)
 fails("NoSuchBucket", s3.list_objects_v2)

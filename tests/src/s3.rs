@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use ring::{digest, hmac};
 use serde::Deserialize;
+use serde_json::json;
 
 use crate::http::{Http, Reply};
 
@@ -114,14 +116,35 @@ impl S3 {
         BTreeMap::from([("host".into(), self.http.address().into())])
     }
 
+    /// Returns the fields of a form that may upload within the next ten minutes under `conditions`. The key is not among them.
+    pub fn presign_form(&self, conditions: serde_json::Value) -> Vec<(&'static str, String)> {
+        let time = now();
+        let mut fields = vec![
+            ("x-amz-algorithm", ALGORITHM.to_string()),
+            (
+                "x-amz-credential",
+                format!("{}/{}", self.keys.access, scope(&time)),
+            ),
+            ("x-amz-date", time.clone()),
+        ];
+        let mut conditions = conditions.as_array().expect("a list of conditions").clone();
+        conditions.extend(fields.iter().map(|(name, value)| json!({*name: value})));
+        let expiration = jiff::Timestamp::now() + jiff::SignedDuration::from_mins(10);
+        let policy = json!({"expiration": expiration.to_string(), "conditions": conditions});
+        let policy = BASE64_STANDARD.encode(policy.to_string());
+        fields.push(("x-amz-signature", self.mac(&time, &policy)));
+        fields.push(("policy", policy));
+        fields
+    }
+
     fn signature(&self, time: &str, canonical_request: &str) -> String {
-        let scope = scope(time);
-        let text = format!(
-            "{ALGORITHM}\n{time}\n{scope}\n{}",
-            sha256(canonical_request.as_bytes())
-        );
+        let digest = sha256(canonical_request.as_bytes());
+        self.mac(time, &format!("{ALGORITHM}\n{time}\n{}\n{digest}", scope(time)))
+    }
+
+    fn mac(&self, time: &str, text: &str) -> String {
         let mut key = format!("AWS4{}", self.keys.secret).into_bytes();
-        for message in scope.split('/').chain([text.as_str()]) {
+        for message in scope(time).split('/').chain([text]) {
             key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), message.as_bytes())
                 .as_ref()
                 .to_vec();

@@ -100,7 +100,9 @@ pub fn token_mount_example() -> String {
 
 /// Returns the example that creates S3 keys and uses them.
 pub fn s3_example() -> String {
-    block(S3, "aws s3 mb s3://notes")
+    let published = block(S3, "put-bucket-cors").replace("media", "notes")
+        + "curl -fsS $AWS_ENDPOINT_URL/notes/2026/greeting";
+    block(S3, "aws s3 mb s3://notes") + &published
 }
 
 /// Returns the examples that change the layout.

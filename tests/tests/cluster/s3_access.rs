@@ -9,7 +9,7 @@ use quorumfs_tests::{Cluster, Sandbox};
 use serde_json::{Value, json};
 
 /// Runs `quorumfs` with the admin token of node 1.
-fn quorumfs(cluster: &Cluster, arguments: &str) -> String {
+pub fn quorumfs(cluster: &Cluster, arguments: &str) -> String {
     let output = Command::new(binary("quorumfs"))
         .env(
             "QUORUMFS_TOKEN_FILE",
@@ -23,17 +23,17 @@ fn quorumfs(cluster: &Cluster, arguments: &str) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-fn text(object: &Value, field: &str) -> String {
+pub fn text(object: &Value, field: &str) -> String {
     object[field].as_str().expect(field).to_string()
 }
 
-fn create_token(http: &Http, request: Value) -> Value {
+pub fn create_token(http: &Http, request: Value) -> Value {
     http.ask("POST", "/tokens", &request.to_string())
         .expect(&[201])
         .json()
 }
 
-fn ask_as(http: &Http, token: &Value, method: &str, path: &str) -> Reply {
+pub fn ask_as(http: &Http, token: &Value, method: &str, path: &str) -> Reply {
     let bearer = format!("Bearer {}", text(token, "token"));
     http.clone()
         .without_token()
@@ -47,7 +47,7 @@ fn keys(access: &str, secret: &str) -> Keys {
     }
 }
 
-fn keys_of(token: &Value) -> Keys {
+pub fn keys_of(token: &Value) -> Keys {
     keys(
         &text(&token["s3"], "access_key_id"),
         &text(&token["s3"], "secret_access_key"),
@@ -205,6 +205,33 @@ fn an_open_node_accepts_any_keys_but_keeps_a_token_in_its_directory() {
 }
 
 #[test]
+fn share_link_keeps_type_and_encoding() {
+    let sandbox = Sandbox::light("share-headers");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let (s3, http) = (cluster.s3(1), cluster.http(1));
+    s3.put("/bucket", "").expect(&[200]);
+    let headers = [
+        ("content-type", "text/csv"),
+        ("content-encoding", "br, aws-chunked"),
+        ("x-amz-meta-a", "private"),
+    ];
+    s3.ask("PUT", "/bucket/a.txt", &headers, "data").expect(&[200]);
+    http.ask("POST", "/snapshots", r#"{"name": "then"}"#)
+        .expect(&[201]);
+    for path in ["a.txt", ".snapshots/then/a.txt"] {
+        let link = text(
+            &http.ask("POST", &format!("/shares/bucket/{path}"), "").json(),
+            "path",
+        );
+        let reply = http.get(&link).expect(&[200]);
+        assert_eq!(
+            headers.map(|(name, _)| reply.header(name)),
+            [Some("text/csv"), Some("br"), None]
+        );
+    }
+}
+
+#[test]
 fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
     let sandbox = Sandbox::light("share-links");
     let cluster = Cluster::builder(&sandbox).guarded().start();
@@ -212,7 +239,8 @@ fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
     for path in [
         "anna/a%20b.html",
         "anna/other",
-        "anna/.s3-uploads/id/00001",
+        "anna/.s3-uploads/0123456789abcdef0123456789abcdef/00001",
+        "anna/a/.s3-uploads/key",
         "moved/old",
     ] {
         http.ask("PUT", &format!("/upload/{path}"), "contents")
@@ -239,9 +267,10 @@ fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
         stranger.get(&directory).header("cache-control"),
         Some("private, no-cache")
     );
-    let has_parts = |reply: Reply| reply.expect(&[200]).text().contains(".s3-uploads");
+    let has_parts = |reply: Reply| reply.expect(&[200]).text().contains("anna/.s3-uploads");
     assert!(has_parts(http.get("/archive/anna")));
     assert!(!has_parts(stranger.get(&directory)));
+    assert!(stranger.get(&directory).text().contains("anna/a/.s3-uploads/key"));
     stranger.ask("PUT", &file, "changed").expect(&[405]);
     stranger.get(&file.replace("a%20b.html", "other")).expect(&[403]);
     for at in "/shared/".len()..file.len() {

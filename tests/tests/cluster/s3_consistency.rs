@@ -194,3 +194,55 @@ fn s3_conditional_writes_have_one_winner_while_leaders_are_killed() {
         );
     }
 }
+
+#[test]
+fn quota_survives_a_concurrent_deletion() {
+    let sandbox = Sandbox::light("s3-setting-race");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let (s3, http) = (cluster.s3(1), cluster.http(1));
+    s3.put("/bucket", "").expect(&[200]);
+    for round in 0..100 {
+        let (folder, quota) = (format!("/bucket/{round}/"), format!("/quota/bucket/{round}"));
+        s3.put(&folder, "").expect(&[200]);
+        let set = std::thread::scope(|scope| {
+            scope.spawn(|| s3.delete(&folder).expect(&[204]));
+            http.ask("PUT", &quota, r#"{"bytes": 1000}"#)
+        });
+        assert_eq!(
+            set.status == 204,
+            http.get(&quota).status == 200,
+            "round {round}: {}",
+            set.text()
+        );
+    }
+}
+
+#[test]
+fn prefixes_go_after_recursive_permission_changes() {
+    let sandbox = Sandbox::light("s3-recursive-changes");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let (s3, mount) = (cluster.s3(1), cluster.mount());
+    for (bucket, change, left) in [
+        ("owner", "chmod 750 . && chown -R 1000:1000 .", &["new/"][..]),
+        ("mode", "chmod -R g+ws,o= .", &["new/"]),
+        ("acl", "setfacl -R -m u:1000:rwX,d:u:1000:rwX .", &["new/"]),
+        ("private", "chmod 700 old", &["new/", "old/"]),
+    ] {
+        s3.put(&format!("/{bucket}"), "").expect(&[200]);
+        for key in ["old/current/link", "new/current/link"] {
+            s3.put(&format!("/{bucket}/{key}"), "x").expect(&[200]);
+        }
+        quorumfs_tests::shell::shell(&cluster.script_in(&mount.path(bucket), change));
+        s3.delete(&format!("/{bucket}/old/current/link")).expect(&[204]);
+        assert_eq!(
+            s3.get(&format!("/{bucket}?delimiter=%2F")).elements("Prefix")[1..],
+            *left,
+            "{change}"
+        );
+        assert_eq!(
+            mount.path(format!("{bucket}/old")).exists(),
+            left.len() == 2,
+            "{change}"
+        );
+    }
+}

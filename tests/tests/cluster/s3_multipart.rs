@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 
 use nix::sys::signal::Signal;
-use quorumfs_tests::environment::Finally;
+use quorumfs_tests::environment::{Finally, HANG, wait_for};
 use quorumfs_tests::http::Reply;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::s3::S3;
@@ -259,5 +259,47 @@ fn the_quota_of_parts_is_available_as_soon_as_their_upload_ends() {
     let (upload, uploads) = (create(&s3, "a", &[]), mount.path("bucket/.s3-uploads"));
     posix::set_xattr(&uploads, "user.quorumfs.quota", b"bytes=1MiB", 0).expect("a quota");
     s3.delete(&upload).expect(&[204]);
+    s3.delete("/bucket").expect_error(409, "BucketNotEmpty");
     assert!(uploads.exists());
+}
+
+#[test]
+fn completion_works_on_full_disks() {
+    let sandbox = Sandbox::light("s3-full");
+    let builder = Cluster::builder(&sandbox).nodes(1).s3();
+    let cluster = builder.data_directory(1, sandbox.small_disk("disk", 700)).start();
+    let s3 = cluster.s3(1);
+    s3.put("/bucket", "").expect(&[200]);
+    let upload = create(&s3, "new/key", &[]);
+    let parts = part(&s3, &upload, 1, &vec![7; PART_BYTES]) + &part(&s3, &upload, 2, b"end");
+    let filler = fs::File::create(cluster.data_directory(1).join("filler")).expect("create");
+    let mut size = 0;
+    wait_for("the disk is full", HANG, || {
+        size += 4 << 20;
+        nix::fcntl::posix_fallocate(&filler, 0, size).expect("leave the node its reserve");
+        s3.put("/bucket/probe", "").status == 507
+    });
+    complete(&s3, &upload, &[], &parts).expect(&[200]);
+    assert_eq!(
+        s3.ask("GET", "/bucket/new/key", &[("range", "bytes=-4")], "")
+            .text(),
+        "\u{7}end"
+    );
+}
+
+#[test]
+fn condition_of_the_creation_holds_at_completion() {
+    let sandbox = Sandbox::light("s3-early-condition");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let s3 = cluster.s3(1);
+    s3.put("/bucket", "").expect(&[200]);
+    let upload = create(&s3, "key", &[("if-none-match", "*")]);
+    let parts = part(&s3, &upload, 1, b"second");
+    s3.put("/bucket/key", "first").expect(&[200]);
+    complete(&s3, &upload, &[], &parts).expect_error(412, "PreconditionFailed");
+    s3.delete("/bucket/key").expect(&[204]);
+    let location = complete(&s3, &upload, &[], &parts)
+        .expect(&[200])
+        .element("Location");
+    assert_eq!(location, format!("{}/bucket/key", s3.endpoint()));
 }

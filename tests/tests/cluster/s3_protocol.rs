@@ -33,7 +33,12 @@ fn rejected_s3_requests_change_nothing() {
     s3.put(&format!("/bucket/key?{many}"), "new")
         .expect_error(400, "MetadataTooLarge");
 
-    let reply = s3.ask("GET", "/key", &[("host", "bucket.localhost")], "");
+    let reply = s3.ask(
+        "GET",
+        "/key?response-content-type=text%2Fhtml",
+        &[("host", "bucket.localhost")],
+        "",
+    );
     assert_eq!(reply.text(), "original");
     assert_eq!(reply.header("content-security-policy"), Some("sandbox"));
 }
@@ -49,23 +54,39 @@ fn a_presigned_upload_cannot_become_a_copy(s3: &S3) {
 }
 
 fn unsupported_features_fail(s3: &S3) {
-    for target in [
-        "?versioning",
-        "?policy",
-        "?lifecycle",
-        "?object-lock",
-        "/key?acl",
-        "/key?tagging",
+    for (target, document) in [
+        (
+            "?versioning",
+            "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>",
+        ),
+        ("?policy", "{}"),
+        (
+            "?lifecycle",
+            "<LifecycleConfiguration><Rule><Status>Enabled</Status></Rule></LifecycleConfiguration>",
+        ),
+        (
+            "?notification",
+            "<NotificationConfiguration><EventBridgeConfiguration/></NotificationConfiguration>",
+        ),
+        ("?object-lock", ""),
+        ("/key?retention", ""),
     ] {
-        for method in ["PUT", "DELETE"] {
-            s3.ask(method, &format!("/bucket{target}"), &[], "")
-                .expect_error(501, "NotImplemented");
-        }
+        s3.put(&format!("/bucket{target}"), document)
+            .expect_error(501, "NotImplemented");
     }
+    for target in ["/bucket?versioning", "/bucket/key?acl"] {
+        s3.delete(target).expect_error(501, "NotImplemented");
+    }
+    let grant =
+        "<Grant><Grantee><URI>http://acs.amazonaws.com/groups/global/AllUsers</URI></Grantee></Grant>";
+    s3.put(
+        "/bucket/key?acl",
+        format!("<AccessControlPolicy><AccessControlList>{grant}</AccessControlList></AccessControlPolicy>"),
+    )
+    .expect_error(400, "AccessControlListNotSupported");
     for header in [
         ("x-amz-object-lock-mode", "COMPLIANCE"),
         ("x-amz-server-side-encryption", "AES256"),
-        ("x-amz-tagging", "a=b"),
         ("x-amz-write-offset-bytes", "8"),
     ] {
         s3.ask("PUT", "/bucket/key", &[header], "new")
@@ -155,9 +176,9 @@ fn rejections_do_not_depend_on_the_body(s3: &S3) {
         }
         String::from_utf8(response).expect("text")
     };
-    // A form, oversized XML and an object larger than a quota are not awaited. A client that sends them still gets the response.
+    assert!(respond("POST", "/bucket", BODY_BYTES).contains("MaxPostPreDataLengthExceededError"));
+    // Oversized XML and an object larger than a quota are not awaited. A client that sends them still gets the response.
     for sent_bytes in [0, BODY_BYTES] {
-        assert!(respond("POST", "/bucket", sent_bytes).contains("NotImplemented"));
         assert!(respond("POST", "/bucket?delete", sent_bytes).contains("MaxMessageLengthExceeded"));
         assert!(respond("PUT", "/bucket/key", sent_bytes).contains("QuotaExceeded"));
     }
