@@ -46,7 +46,7 @@ pub fn describe(bucket: &StatusPublicBucket) -> String {
     let note = if bucket.served {
         ""
     } else {
-        " (moved or deleted, so it is not served)"
+        " (not served: it was moved, deleted or replaced; run `quorumfs public add` or `remove`)"
     };
     format!("/{}{note}", printable(&bucket.path))
 }

@@ -14,7 +14,7 @@ use quorumfs_node_gateway::s3::syntax::object_headers;
 use quorumfs_node_gateway::s3::syntax::tags::Tags;
 use quorumfs_node_gateway::s3::syntax::uri::encode_path;
 use quorumfs_node_gateway::s3::syntax::xml::{self, Xml};
-use quorumfs_node_gateway::s3::syntax::{multipart, unsupported};
+use quorumfs_node_gateway::s3::syntax::{multipart, settings, unsupported};
 
 /// Treats `input` as the head of a request, as an `aws-chunked` body and as an XML body.
 pub fn check(input: &[u8]) {
@@ -27,6 +27,7 @@ pub fn check(input: &[u8]) {
     {
         assert!(completion.numbers().is_sorted());
     }
+    let _ = settings::is_public_policy(input, "b");
     if let Ok(cors) = Cors::parse(input) {
         let _ = cors.permit(CrossOrigin {
             origin: "http://ä.b",
@@ -115,6 +116,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         "<Delete xmlns='a'><Object><Key> a&amp;&#13;<![CDATA[<]]><!--b-->ä</Key></Object></Delete>",
         "<Delete><Object><Key>\u{1}&#2;&#x1f;\u{fdd0}&#xFDD0;<![CDATA[&#1;]]></Key></Object></Delete>",
         "PUT /b/k?AWSAccessKeyId=k&Signature=c2ln&Expires=9&content-type=a&x-amz-tagging=a%3Db\nx-amz-meta-a:b",
+        r#"{"Statement":[{"Effect":"Allow","Principal":{"AWS":"*"},"Action":"s3:GetObject","Resource":"arn:aws:s3:::b/*"}]}"#,
         "<Tagging><TagSet><Tag><Key>a+</Key><Value>ä&amp;</Value></Tag></TagSet></Tagging>",
         "<CORSConfiguration><CORSRule><ID>a</ID><AllowedOrigin>http://*.b</AllowedOrigin><AllowedMethod>PUT</AllowedMethod>\
          <AllowedHeader>*</AllowedHeader><ExposeHeader>ETag</ExposeHeader><MaxAgeSeconds>1</MaxAgeSeconds></CORSRule></CORSConfiguration>",

@@ -224,6 +224,12 @@ fn share_link_keeps_type_and_encoding() {
             "path",
         );
         let reply = http.get(&link).expect(&[200]);
+        // The name alone would need no sandbox.
+        assert_eq!(reply.header("content-security-policy"), Some("sandbox"));
+        let cached = http
+            .get_with(&link, ("if-none-match", &reply.etag()))
+            .expect(&[304]);
+        assert_eq!(cached.header("content-security-policy"), None);
         assert_eq!(
             headers.map(|(name, _)| reply.header(name)),
             [Some("text/csv"), Some("br"), None]

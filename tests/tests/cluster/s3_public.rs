@@ -81,6 +81,17 @@ fn public_bucket_serves_only_its_objects() {
     }
     assert_eq!(app.get("/bucket?policyStatus").element("IsPublic"), "true");
     app.delete("/bucket?policy").expect_error(403, "AccessDenied");
+    for target in ["/bucket?acl", "/bucket/a?acl"] {
+        app.ask("PUT", target, &[("x-amz-acl", "private")], "")
+            .expect_error(403, "AccessDenied");
+    }
+    let (acl, policy) = (app.get("/bucket/a?acl"), app.get("/bucket?policy").text());
+    assert_eq!(acl.elements("Permission"), ["FULL_CONTROL", "READ"]);
+    app.put("/bucket/a?acl", acl.text()).expect(&[200]);
+    app.put("/bucket?policy", policy.replace(r#"{"AWS":["*"]}"#, r#""*""#))
+        .expect(&[204]);
+    app.put("/bucket?policy", policy.replace("GetObject", "PutObject"))
+        .expect(&[501]);
 
     // The parts are as private in a public bucket that contains theirs.
     quorumfs(&cluster, "public add apps");

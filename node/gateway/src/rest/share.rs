@@ -132,7 +132,8 @@ async fn described_download(
     head: &Parts,
 ) -> Result<Option<Response>, ApiError> {
     let mut response = download::download_from(access.caller.clone(), path.clone(), head.clone()).await?;
-    if !access.has_objects {
+    // A browser would add the headers of a 304 to those that it has cached.
+    if !access.has_objects || response.status() == StatusCode::NOT_MODIFIED {
         return Ok(Some(response));
     }
     let inode = locate::find_entry(access, path).await?.inode;

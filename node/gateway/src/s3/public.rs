@@ -14,6 +14,7 @@ use super::syntax::error::{Code, S3Error};
 use super::syntax::head::Head;
 use super::syntax::object_headers;
 use super::syntax::operation::Operation;
+use super::syntax::settings::Readers;
 use crate::files::error::ApiError;
 
 /// If `head` is an unsigned read of an object in a public bucket, returns the visitor's identity and the bucket's directory.
@@ -79,6 +80,7 @@ pub(super) async fn accept_public_acl(request: &mut S3Request) -> Result<(), S3E
         && is_public(request).await?
     {
         request.headers.remove("x-amz-acl");
+        request.readers = Readers::Anybody;
     }
     Ok(())
 }

@@ -23,6 +23,7 @@ use super::syntax::head;
 use super::syntax::head::Encoding;
 use super::syntax::key::Key;
 use super::syntax::operation::Operation;
+use super::syntax::settings::Readers;
 use super::syntax::signature::SignatureChain;
 use super::syntax::uri::Parameters;
 use super::syntax::xml::{self, DOCUMENT_BYTES_MAX, Element};
@@ -47,6 +48,8 @@ pub(super) struct S3Request {
     pub(super) copy_source: Option<Object>,
     /// The response that a form asks for.
     pub(super) success: Option<Success>,
+    /// The readers that `x-amz-acl` asks for.
+    pub(super) readers: Readers,
     /// The mutex only makes the request `Sync`, which a body is not.
     pub(super) payload: Mutex<Option<Payload>>,
 }
@@ -140,6 +143,19 @@ impl S3Request {
 
     /// Receives, verifies and parses the body, whose outermost element must be `root`. Returns `None` if it is empty.
     pub(super) async fn xml(&mut self, root: &'static str) -> Result<Option<Element>, S3Error> {
+        let parse = move |document: Vec<u8>| {
+            (!document.is_empty())
+                .then(|| xml::parse(&document, root))
+                .transpose()
+        };
+        self.document(parse).await
+    }
+
+    /// Receives and verifies the body, and passes it to `parse` on the blocking pool.
+    pub(super) async fn document<T: Send + 'static>(
+        &mut self,
+        parse: impl FnOnce(Vec<u8>) -> Result<T, S3Error> + Send + 'static,
+    ) -> Result<T, S3Error> {
         let Payload {
             body,
             length,
@@ -176,9 +192,7 @@ impl S3Request {
             expected
                 .with_payload_hash(sha256)
                 .verify_bytes(&document, |name| trailers.get(name))?;
-            (!document.is_empty())
-                .then(|| xml::parse(&document, root))
-                .transpose()
+            parse(document)
         });
         parsing
             .await

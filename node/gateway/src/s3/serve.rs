@@ -31,6 +31,7 @@ use super::syntax::form::Success;
 use super::syntax::head::{self, Head};
 use super::syntax::listing::ListVersion;
 use super::syntax::operation::Operation;
+use super::syntax::settings::Readers;
 use super::syntax::signature::{self, SignatureChain};
 use super::syntax::unsupported;
 use super::{
@@ -255,6 +256,7 @@ impl Exchange {
             object,
             copy_source,
             success,
+            readers: Readers::Owner,
             payload: Mutex::new(Some(Payload::new(body, head.encoding, head.length, chain))),
         };
         public::accept_public_acl(&mut request).await?;

@@ -6,12 +6,12 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::FileKind;
-use serde_json::json;
 
 use super::public::is_public;
 use super::request::S3Request;
 use super::syntax::error::{Code, S3Error};
-use super::syntax::settings::Setting;
+use super::syntax::settings::{Readers, Setting, acl, is_public_policy, public_policy, take_readers};
+use super::syntax::unsupported;
 use super::syntax::xml::{Element, Xml};
 use crate::files::access::if_exists;
 
@@ -39,14 +39,11 @@ pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
     let setting = find(&request).await?;
     Ok(match setting.name {
         "policy" if is_public(&request).await? => {
-            let statement = json!({
-                "Effect": "Allow",
-                "Principal": {"AWS": ["*"]},
-                "Action": ["s3:GetObject"],
-                "Resource": [format!("arn:aws:s3:::{}/*", request.bucket())],
-            });
-            let policy = json!({"Version": "2012-10-17", "Statement": [statement]});
+            let policy = public_policy(request.bucket());
             ([(CONTENT_TYPE, "application/json")], policy.to_string()).into_response()
+        }
+        "acl" if request.object.is_some() && is_public(&request).await? => {
+            acl(Readers::Anybody).into_response()
         }
         "policyStatus" if is_public(&request).await? => {
             let mut xml = Xml::new("PolicyStatus");
@@ -59,19 +56,40 @@ pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
 
 pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
     let setting = find(&request).await?;
-    // Headers can stand for the document of an ACL, and have been checked.
-    let document = match setting.name {
-        "acl" => request.xml(setting.root).await?,
-        _ => Some(request.required_xml(setting.root).await?),
-    };
-    if let Some(document) = &document {
-        setting.check(document)?;
-        let blocks = |switch: &Element| !switch.text.trim().eq_ignore_ascii_case("false");
-        if setting.name == "publicAccessBlock" && document.children.iter().any(blocks) {
-            require_private(&request).await?;
+    match setting.name {
+        "acl" => check_acl(&mut request, setting).await?,
+        "policy" => {
+            let policy = request.document(Ok).await?;
+            if !is_public_policy(&policy, request.bucket()) || !is_public(&request).await? {
+                return Err(unsupported::parameter(setting.name));
+            }
+            return Ok(StatusCode::NO_CONTENT.into_response());
+        }
+        _ => {
+            let document = request.required_xml(setting.root).await?;
+            setting.check(&document)?;
+            let blocks = |switch: &Element| !switch.text.trim().eq_ignore_ascii_case("false");
+            if setting.name == "publicAccessBlock" && document.children.iter().any(blocks) {
+                require_private(&request).await?;
+            }
         }
     }
     Ok(StatusCode::OK.into_response())
+}
+
+async fn check_acl(request: &mut S3Request, setting: Setting) -> Result<(), S3Error> {
+    // Headers can stand for the document, and have been checked.
+    let mut readers = request.readers;
+    if let Some(mut document) = request.xml(setting.root).await? {
+        if request.object.is_some() && is_public(request).await? {
+            readers = take_readers(&mut document);
+        }
+        setting.check(&document)?;
+    }
+    match readers {
+        Readers::Owner => require_private(request).await,
+        Readers::Anybody => Ok(()),
+    }
 }
 
 pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {

@@ -32,10 +32,23 @@ const FILENAME: &str = "${filename}";
 pub struct FieldReader {
     /// A line break, two dashes and the boundary.
     delimiter: Vec<u8>,
-    /// What has not been parsed yet. Except for a preamble, it begins with a delimiter.
+    stage: Stage,
+    /// What has not been parsed yet.
     buffer: BytesMut,
+    /// The part of the buffer that has been searched in vain. Without it, a body in tiny frames would take quadratic time.
+    searched_bytes: usize,
     parsed_bytes: usize,
     fields: BTreeMap<String, String>,
+}
+
+/// What the buffer begins with.
+#[derive(Debug)]
+enum Stage {
+    Preamble,
+    /// The rest of a delimiter's line, and the headers of a part.
+    Headers,
+    /// The value of the field with this lowercase name.
+    Value(String),
 }
 
 impl FieldReader {
@@ -50,6 +63,8 @@ impl FieldReader {
             delimiter: format!("\r\n--{boundary}").into_bytes(),
             // The first delimiter needs no line break.
             buffer: BytesMut::from("\r\n"),
+            stage: Stage::Preamble,
+            searched_bytes: 0,
             parsed_bytes: 0,
             fields: BTreeMap::new(),
         })
@@ -58,73 +73,69 @@ impl FieldReader {
     /// Takes the next frame. Once the file begins, returns the form and the part of the body that has not been used.
     pub fn read(&mut self, frame: &[u8]) -> Result<Option<(Form, Bytes)>, S3Error> {
         self.buffer.extend_from_slice(frame);
-        loop {
-            let window = &self.buffer[..self.buffer.len().min(FIELDS_BYTES_MAX - self.parsed_bytes)];
-            let Some((part, length)) = next_part(window, &self.delimiter)? else {
-                return if window.len() < self.buffer.len() {
-                    Err(too_large())
-                } else {
-                    Ok(None)
-                };
-            };
-            self.buffer.advance(length);
-            self.parsed_bytes += length;
-            match part {
-                Part::File(filename) => {
-                    let form = Form {
-                        fields: std::mem::take(&mut self.fields),
-                        filename,
-                        delimiter: self.delimiter.clone(),
-                    };
-                    return Ok(Some((form, self.buffer.split().freeze())));
+        while let Some(section) = self.next_section()? {
+            let text = || str::from_utf8(&section).map_err(|_| malformed("its fields must be UTF-8"));
+            match std::mem::replace(&mut self.stage, Stage::Headers) {
+                Stage::Preamble => {}
+                Stage::Headers => {
+                    let (name, filename) = disposition(text()?)?;
+                    if name == "file" {
+                        let form = Form {
+                            fields: std::mem::take(&mut self.fields),
+                            filename: filename.into(),
+                            delimiter: self.delimiter.clone(),
+                        };
+                        return Ok(Some((form, self.buffer.split().freeze())));
+                    }
+                    self.stage = Stage::Value(name);
                 }
-                Part::Field(name, _) if self.fields.contains_key(&name) => {
+                Stage::Value(name) if self.fields.contains_key(&name) => {
                     return Err(malformed(format!("the field {name} occurs more than once")));
                 }
-                Part::Field(..) if self.fields.len() == FIELDS_MAX => return Err(too_large()),
-                Part::Field(name, value) => drop(self.fields.insert(name, value)),
+                Stage::Value(_) if self.fields.len() == FIELDS_MAX => return Err(too_large()),
+                Stage::Value(name) => drop(self.fields.insert(name, text()?.into())),
             }
         }
+        Ok(None)
+    }
+
+    /// Takes what belongs to the current stage from the buffer, once its end has arrived.
+    fn next_section(&mut self) -> Result<Option<BytesMut>, S3Error> {
+        let ending = match self.stage {
+            Stage::Headers if self.buffer.starts_with(b"--") => return Err(no_file()),
+            Stage::Headers => b"\r\n\r\n",
+            Stage::Preamble | Stage::Value(_) => &self.delimiter[..],
+        };
+        let from = self.searched_bytes.saturating_sub(ending.len());
+        let to = self.buffer.len().min(FIELDS_BYTES_MAX - self.parsed_bytes);
+        let Some(at) = memmem::find(&self.buffer[from..to], ending) else {
+            self.searched_bytes = to;
+            return if to < self.buffer.len() {
+                Err(too_large())
+            } else {
+                Ok(None)
+            };
+        };
+        let section = self.buffer.split_to(from + at);
+        self.buffer.advance(ending.len());
+        self.parsed_bytes += section.len() + ending.len();
+        self.searched_bytes = 0;
+        Ok(Some(section))
     }
 }
 
-enum Part {
-    /// A lowercase name and its value.
-    Field(String, String),
-    /// The beginning of the file, with its name.
-    File(String),
-}
-
-/// Parses the part after the first delimiter, and returns it with the offset of what follows. Returns `None` if it is incomplete.
-fn next_part(bytes: &[u8], delimiter: &[u8]) -> Result<Option<(Part, usize)>, S3Error> {
-    let find = |from: usize, needle: &[u8]| memmem::find(&bytes[from..], needle).map(|at| from + at);
-    let text = |bytes| str::from_utf8(bytes).map_err(|_| malformed("its fields must be UTF-8"));
-    let Some(start) = find(0, delimiter).map(|at| at + delimiter.len()) else {
-        return Ok(None);
-    };
-    if bytes[start..].starts_with(b"--") {
-        return Err(no_file());
-    }
-    let Some(end) = find(start, b"\r\n\r\n") else {
-        return Ok(None);
-    };
-    let disposition = text(&bytes[start..end])?.split("\r\n").skip(1).find_map(|line| {
+/// Returns the lowercase name of a part, and the name of its file.
+fn disposition(headers: &str) -> Result<(String, &str), S3Error> {
+    let parameters = headers.split("\r\n").skip(1).find_map(|line| {
         let (name, value) = line.split_once(':')?;
         name.eq_ignore_ascii_case("content-disposition")
             .then_some(value.split_once(';')?.1)
     });
-    let named = |name| parameter(disposition?, name);
+    let named = |name| parameter(parameters?, name);
     let name = named("name").ok_or_else(|| malformed("each part needs a Content-Disposition with a name"))?;
-    if name.eq_ignore_ascii_case("file") {
-        // Old browsers send the entire local path.
-        let filename = named("filename").unwrap_or_default().rsplit(['/', '\\']).next();
-        return Ok(Some((Part::File(filename.unwrap_or_default().into()), end + 4)));
-    }
-    let Some(next) = find(end + 4, delimiter) else {
-        return Ok(None);
-    };
-    let value = text(&bytes[end + 4..next])?.to_string();
-    Ok(Some((Part::Field(name.to_ascii_lowercase(), value), next)))
+    // Old browsers send the entire local path.
+    let filename = named("filename").unwrap_or_default().rsplit(['/', '\\']).next();
+    Ok((name.to_ascii_lowercase(), filename.unwrap_or_default()))
 }
 
 /// Finds a parameter in a list such as `a=b; c="d;e"`. As in HTML forms, a quoted value has no escapes.

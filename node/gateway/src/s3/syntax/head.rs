@@ -72,8 +72,16 @@ impl Head {
         let mut headers = head.headers;
         join_repeated(&mut headers);
         add_from_query(&mut headers, &parameters)?;
-        if signature.is_none() {
-            signature = Signature::of_version_2(&head.method, path, &address, &parameters, &headers)?;
+        let operation = Operation::of(&head.method, &address, &parameters, &headers)?;
+        if signature.is_none() && parameters.has(signature_v2::ACCESS_KEY) {
+            operation.check_version_2()?;
+            signature = Some(Signature::of_version_2(
+                &head.method,
+                path,
+                &address,
+                &parameters,
+                &headers,
+            )?);
         }
         let encoding = encoding_of(&headers)?;
         drop_transfer_coding(&mut headers);
@@ -83,7 +91,7 @@ impl Head {
         };
         let length = text(&headers, name).map(str::parse).transpose();
         Ok(Head {
-            operation: Operation::of(&head.method, &address, &parameters, &headers)?,
+            operation,
             length: length.map_err(|_| Code::InvalidArgument.because(format!("{name} is not a number")))?,
             host,
             address,

@@ -139,12 +139,15 @@ impl Operation {
             (Object(..), "POST") if has("uploadId") => Operation::CompleteMultipartUpload,
             _ => Operation::Unknown,
         };
-        let setting = setting.filter(|_| operation.name().ends_with("Setting"));
+        let setting = setting.filter(|_| operation.is_about_setting());
+        let is_download = matches!(operation, Operation::GetObject | Operation::HeadObject);
         for (name, value) in parameters.iter() {
             // Parameters that select an operation have no value. Those that begin with `x-` belong to signatures and to SDKs.
             let is_harmless = matches!(name.as_bytes(), [b'x' | b'X', b'-', ..])
                 || [signature_v2::ACCESS_KEY, signature_v2::SIGNATURE].contains(&name)
                 || is_upload_header(name)
+                // Web pages defeat caches with URLs such as `logo.png?123`.
+                || (is_download && !matches!(name, "torrent" | "uploads"))
                 || setting.is_some_and(|setting| setting.name == name)
                 || (method.is_safe() && (!value.is_empty() || name.starts_with("response-")));
             if !is_harmless && !operation.has_parameter(name) {
@@ -157,6 +160,27 @@ impl Operation {
             }
             operation => Ok(operation),
         }
+    }
+
+    fn is_about_setting(self) -> bool {
+        use Operation::{
+            DeleteBucketSetting, GetBucketSetting, GetObjectSetting, PutBucketSetting, PutObjectSetting,
+        };
+        matches!(
+            self,
+            GetBucketSetting | PutBucketSetting | DeleteBucketSetting | GetObjectSetting | PutObjectSetting
+        )
+    }
+
+    /// Rejects a URL with signature version 2 for an operation that its signature cannot identify. That version signs the names of only
+    /// some settings, so the link for `DELETE /bucket?encryption` would also delete the bucket.
+    pub(super) fn check_version_2(self) -> Result<(), S3Error> {
+        if self.is_about_setting() || matches!(self, Operation::CreateBucket | Operation::DeleteBucket) {
+            return Err(Code::InvalidRequest.because(
+                "this operation must be presigned with AWS4-HMAC-SHA256; in boto3, pass Config(signature_version='s3v4')",
+            ));
+        }
+        Ok(())
     }
 
     /// Rejects a precondition on a delete that has no single object to compare it with.

@@ -2,7 +2,9 @@
 //! of ordinary work.
 //!
 //! Invariant: each setting always has the value that it has in a private bucket without versioning. A request succeeds if it asks for
-//! that value, and fails if it asks for any other.
+//! that value, and fails if it asks for any other. Only a public bucket differs, in its policy and in the ACLs of its objects.
+
+use serde_json::{Value, json};
 
 use super::address::Address;
 use super::error::{Code, S3Error};
@@ -29,7 +31,7 @@ enum Reading {
 pub struct Setting {
     /// The parameter that selects it.
     pub name: &'static str,
-    /// The outermost element of its document; empty if no document can be honoured.
+    /// The outermost element of its document; empty if no XML document can be honoured.
     pub root: &'static str,
     reading: Reading,
     /// The innermost elements that ask for nothing new, as `NAME=TEXT`. The text `*` stands for any.
@@ -159,9 +161,9 @@ impl Setting {
             .copied()
     }
 
-    /// Whether there is a document that [`Setting::check`] accepts.
+    /// Whether there is a document that can be honoured.
     pub fn may_be_set(self) -> bool {
-        !self.root.is_empty()
+        !self.root.is_empty() || self.name == "policy"
     }
 
     /// Whether the setting is absent, so that deleting it succeeds.
@@ -187,12 +189,7 @@ impl Setting {
             Reading::List(_) => xml.text("IsTruncated", false),
             Reading::Empty => &mut xml,
             Reading::Element(name, text) => xml.text(name, text),
-            Reading::PrivateAcl => xml
-                .owner("Owner")
-                .open("AccessControlList")
-                .open("Grant")
-                .owner(r#"Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#)
-                .text("Permission", "FULL_CONTROL"),
+            Reading::PrivateAcl => return Ok(acl(Readers::Owner)),
         };
         Ok(xml)
     }
@@ -217,4 +214,85 @@ impl Setting {
         let mut defaults = self.defaults.split(' ').filter_map(|pair| pair.split_once('='));
         defaults.any(|(name, text)| name == element.name && (text == "*" || text == element.text.trim()))
     }
+}
+
+/// Who may read an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readers {
+    /// The holders of tokens.
+    Owner,
+    /// Anybody, because the bucket is public.
+    Anybody,
+}
+
+const ALL_USERS: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
+
+/// Returns the ACL of a bucket or an object.
+pub fn acl(readers: Readers) -> Xml {
+    let mut xml = Xml::new(ACL.root);
+    xml.owner("Owner")
+        .open("AccessControlList")
+        .open("Grant")
+        .owner(r#"Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser""#)
+        .text("Permission", "FULL_CONTROL")
+        .close();
+    if readers == Readers::Anybody {
+        xml.open("Grant")
+            .open(r#"Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="Group""#)
+            .text("URI", ALL_USERS)
+            .close()
+            .text("Permission", "READ");
+    }
+    xml
+}
+
+/// Removes the grants that let anybody read from an ACL, and returns the readers that it asks for.
+pub fn take_readers(acl: &mut Element) -> Readers {
+    let is_public = |grant: &mut Element| {
+        grant.text_of("Permission") == Some("READ")
+            && grant
+                .all("Grantee")
+                .any(|one| one.text_of("URI") == Some(ALL_USERS))
+    };
+    let lists = acl.children.iter_mut();
+    match lists
+        .map(|list| list.children.extract_if(.., is_public).count())
+        .sum()
+    {
+        0_usize => Readers::Owner,
+        _ => Readers::Anybody,
+    }
+}
+
+/// Returns the policy that describes a public bucket.
+pub fn public_policy(bucket: &str) -> Value {
+    let statement = json!({
+        "Effect": "Allow",
+        "Principal": {"AWS": ["*"]},
+        "Action": ["s3:GetObject"],
+        "Resource": [format!("arn:aws:s3:::{bucket}/*")],
+    });
+    json!({"Version": "2012-10-17", "Statement": [statement]})
+}
+
+/// Whether `text` is a spelling of [`public_policy`].
+pub fn is_public_policy(text: &[u8], bucket: &str) -> bool {
+    /// Drops labels, and the wrappers that a single value may have.
+    fn plain(value: Value) -> Value {
+        match value {
+            Value::Array(mut list) if list.len() == 1 => plain(list.remove(0)),
+            Value::Object(fields) if fields.len() == 1 && fields.contains_key("AWS") => {
+                plain(fields["AWS"].clone())
+            }
+            Value::Object(mut fields) => {
+                fields.retain(|name, _| !matches!(name.as_str(), "Id" | "Sid" | "Version"));
+                fields
+                    .into_iter()
+                    .map(|(name, value)| (name, plain(value)))
+                    .collect()
+            }
+            other => other,
+        }
+    }
+    serde_json::from_slice(text).is_ok_and(|policy| plain(policy) == plain(public_policy(bucket)))
 }

@@ -258,25 +258,22 @@ impl Signature {
         address: &Address,
         parameters: &Parameters,
         headers: &HeaderMap,
-    ) -> Result<Option<Signature>, S3Error> {
-        let Some(access_key) = parameters.get(signature_v2::ACCESS_KEY) else {
-            return Ok(None);
-        };
+    ) -> Result<Signature, S3Error> {
         let until_s = parameters.text(signature_v2::EXPIRES).parse();
         let (Some(claimed), Ok(until_s)) = (parameters.get(signature_v2::SIGNATURE), until_s) else {
             return Err(Code::AccessDenied.because(
                 "the presigned URL lacks Signature or a number in Expires; in a shell, put it in quotes",
             ));
         };
-        Ok(Some(Signature {
-            access_key: access_key.to_string(),
+        Ok(Signature {
+            access_key: parameters.text(signature_v2::ACCESS_KEY).to_string(),
             // Some clients do not encode the plus signs of Base64.
             claimed: claimed.replace(' ', "+"),
             signed: Signed::Version2 {
                 texts: signature_v2::signed_texts(method, path, address, parameters, headers),
                 until_s: Some(until_s),
             },
-        }))
+        })
     }
 
     /// Returns the signature of a form, given its fields by lowercase name, or `None` if it has no access key.

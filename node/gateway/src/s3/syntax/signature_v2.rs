@@ -1,7 +1,7 @@
 //! Builds the texts that signature version 2 signs in a presigned URL. It is the default of boto3, and of the libraries built on it.
 //!
-//! Invariant: every `x-amz-*` header is signed, and so is every parameter that selects a change. The protocol does not sign the other
-//! parameters, such as the prefix of a listing.
+//! Invariant: every `x-amz-*` header and every override of the response is signed. The protocol leaves other parameters unsigned, such
+//! as the prefix of a listing, so [`Operation::check_version_2`](super::operation::Operation::check_version_2) restricts its use.
 
 use axum::http::{HeaderMap, HeaderValue, Method};
 
@@ -26,6 +26,10 @@ pub(super) fn signed_texts(
     parameters: &Parameters,
     headers: &HeaderMap,
 ) -> Vec<Vec<u8>> {
+    // Values are signed unescaped, so one could otherwise swallow the override that follows it.
+    if parameters.iter().any(|(_, value)| value.contains("&response-")) {
+        return Vec::new();
+    }
     let mut amazon = Vec::from_iter(
         headers
             .iter()

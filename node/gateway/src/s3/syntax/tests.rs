@@ -265,7 +265,13 @@ fn a_request_is_never_taken_for_another() {
         ("DELETE /b?policy", "DeleteBucketSetting"),
         ("DELETE /b?versioning", "NotImplemented"),
         ("DELETE /b?cors&policy", "NotImplemented"),
-        ("PUT /b?policy", "NotImplemented"),
+        ("PUT /b?website", "NotImplemented"),
+        ("GET /b/k?123", "GetObject"),
+        ("GET /b/k?torrent", "NotImplemented"),
+        (
+            "DELETE /b?AWSAccessKeyId=k&Signature=c2ln&Expires=1",
+            "InvalidRequest",
+        ),
         ("PUT /b/k?acl", "PutObjectSetting"),
         ("DELETE /b/k?acl", "NotImplemented"),
         ("DELETE /b/k?tagging", "DeleteObjectTagging"),
@@ -556,4 +562,18 @@ fn form_obeys_its_policy() {
             "{new}"
         );
     }
+}
+
+#[test]
+fn form_in_tiny_frames_takes_linear_time() {
+    let head = format!(
+        "--x\r\n{}Content-Disposition: form-data; name=a\r\n\r\n",
+        "a:\r\n".repeat(8000)
+    );
+    let mut reader = FieldReader::new("multipart/form-data; boundary=x").unwrap();
+    let began = std::time::Instant::now();
+    assert!(reader.read(head.as_bytes()).unwrap().is_none());
+    assert!((0..30_000).all(|_| reader.read(b"a").unwrap().is_none()));
+    // Parsing the headers again for each frame takes minutes.
+    assert!(began.elapsed().as_secs() < 20);
 }
