@@ -20,7 +20,7 @@ use super::syntax::xml::escaped;
 use super::{Call, bad_header, xml};
 use crate::connections::monitored_body;
 use crate::files::access::{Access, if_present};
-use crate::files::entries::Entries;
+use crate::files::entries::{Entries, StreamedPages};
 use crate::files::error::ApiError;
 
 /// The response buffer is sent once it reaches this size.
@@ -124,7 +124,7 @@ fn responses(
                 continue;
             }
             // A directory that was removed concurrently has no more entries.
-            let Some(page) = if_present(cursor.entries.next_page(&access).await)?.flatten() else {
+            let Some(page) = if_present(cursor.entries.next_page(&StreamedPages(&access)).await)?.flatten() else {
                 open.pop();
                 continue;
             };
@@ -157,7 +157,7 @@ fn links(access: Access, mut cursor: DirectoryCursor) -> impl Stream<Item = Resu
         if let Some((_, above)) = cursor.names.split_last() {
             out += &link(&url_of(above, FileKind::Directory), "..");
         }
-        while let Some(entry) = if_present(cursor.entries.next(&access).await)?.flatten() {
+        while let Some(entry) = if_present(cursor.entries.next(&StreamedPages(&access)).await)?.flatten() {
             if is_shown(entry.kind) {
                 let slash = if entry.kind == FileKind::Directory { "/" } else { "" };
                 out += &link(&url_of(&cursor.path(&entry.name), entry.kind), &format!("{}{slash}", entry.name));

@@ -1,7 +1,7 @@
 //! Streams a file's data.
 //!
 //! A stream never mixes versions: all its bytes belong to the version in the `ETag`. The file stays open during the download, so
-//! replacing or removing it has no effect. If it is modified in place, the stream fails and the response ends short of its
+//! replacing or removing it has no effect. If it is modified in place, the stream may fail, and the response then ends short of its
 //! `Content-Length`.
 //!
 //! A fast client that gets one of the node's [`chunk_buffers`](super::chunk_buffers) is served whole chunks, with readahead. Any other

@@ -4,9 +4,9 @@
 
 use std::collections::VecDeque;
 
-use quorumfs_proto::InodeNumber;
-use quorumfs_proto::query::{DirectoryEntry, DirectoryPage};
+use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{InodeNumber, Query};
 
 use super::access::Access;
 use super::error::CallError;
@@ -37,6 +37,28 @@ impl Directories for Access {
                 return Ok(page);
             }
         }
+    }
+}
+
+/// The source of pages for responses that are streamed. Thousands of them may wait for slow clients, so their pages are small, and only a
+/// few are read at a time.
+pub(crate) struct StreamedPages<'a>(pub(crate) &'a Access);
+
+impl Directories for StreamedPages<'_> {
+    async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, CallError> {
+        const PAGE_BYTES: u32 = 128 << 10;
+        let _turn = self.0.caller.service.page_reads.acquire().await;
+        if inode.snapshot() == Some(SnapshotId::LIST) {
+            return self.0.list_directory(inode, after).await;
+        }
+        self.0
+            .query(Query::read_directory(
+                inode,
+                after,
+                PAGE_BYTES,
+                EntryDetail::Attributes,
+            ))
+            .await
     }
 }
 

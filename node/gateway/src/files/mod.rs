@@ -75,6 +75,8 @@ const LISTINGS_MAX: usize = 4;
 const ARCHIVES_MAX: usize = 4;
 /// The maximum number of directory entries that all archives share: about 80 MiB.
 const ARCHIVE_ITEMS_MAX: usize = 4 * walk::ITEMS_MAX;
+/// The maximum number of directory pages that streamed responses read concurrently.
+const PAGE_READS_MAX: usize = 16;
 /// The maximum number of large XML bodies of S3 requests that are received and parsed concurrently.
 const DOCUMENTS_MAX: usize = 4;
 /// The maximum number of multipart uploads that are completed concurrently; each holds the records of its parts.
@@ -143,6 +145,7 @@ impl Gateway {
             lists: RequestLimiter::new("listings", LISTINGS_MAX),
             archives: RequestLimiter::new("archives", ARCHIVES_MAX),
             archive_items: Arc::new(Semaphore::new(ARCHIVE_ITEMS_MAX)),
+            page_reads: Semaphore::new(PAGE_READS_MAX),
             documents: RequestLimiter::new("large XML requests", DOCUMENTS_MAX),
             completions: RequestLimiter::new("completions of multipart uploads", COMPLETIONS_MAX),
             copies: RunningCopies::default(),
@@ -165,6 +168,7 @@ pub(crate) struct Service {
     pub(crate) lists: Arc<RequestLimiter>,
     pub(crate) archives: Arc<RequestLimiter>,
     pub(crate) archive_items: Arc<Semaphore>,
+    page_reads: Semaphore,
     pub(crate) documents: Arc<RequestLimiter>,
     pub(crate) completions: Arc<RequestLimiter>,
     pub(crate) copies: RunningCopies,

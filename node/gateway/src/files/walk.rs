@@ -223,12 +223,9 @@ impl<'a, D: Directories> Walk<'a, D> {
         let mut held: usize = self.levels.iter().map(|level| level.pending.len()).sum();
         let innermost = self.levels.len().saturating_sub(1);
         for level in &mut self.levels[..innermost] {
-            if self.allowance.extends_to(held) {
-                break;
-            }
-            if !level.pending.is_empty() {
-                held -= level.pending.len();
-                level.pending.clear();
+            // Dropping more than the excess would read a wide directory again for each of its subdirectories.
+            while !self.allowance.extends_to(held) && level.pending.pop_last().is_some() {
+                held -= 1;
                 level.complete = false;
             }
         }

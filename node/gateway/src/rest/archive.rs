@@ -20,6 +20,7 @@ use super::list::no_directory;
 use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, fs_result};
 use crate::files::content::Content;
+use crate::files::entries::StreamedPages;
 use crate::files::error::ApiError;
 use crate::files::limiter::RequestPermit;
 use crate::files::locate::find_entry;
@@ -103,12 +104,12 @@ pub(crate) async fn archive_of(
     ];
     let progress = Arc::clone(&access.caller.progress);
     let stream = try_stream! {
-        let _selection = selection;
+        let (_selection, pages) = (selection, StreamedPages(&access));
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;
             let start = (top.attributes.inode, [&top.path[..], b"/"].concat());
             let deadline = Instant::now() + WALK_TIME_MAX;
-            let mut walk = Walk::new(&access, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline)
+            let mut walk = Walk::new(&pages, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline)
                 .within(&access.caller.service.archive_items);
             let mut next = Step::Entry(top);
             while let Step::Entry(entry) = next {

@@ -261,7 +261,7 @@ fn describe(xml: &mut Xml, checksum: Option<&Checksum>) {
         .optional("ChecksumType", checksum.map(checksums::kind));
 }
 
-/// A command is sent once it shares this many bytes. Uploaded parts have one extent per MiB, so that is about 3 ms of work.
+/// A command is sent once it shares this many bytes. Uploaded parts usually have one extent per MiB, so that is about 3 ms of work.
 const COMMAND_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error> {
