@@ -10,7 +10,7 @@ use crate::s3_multipart::{create, part};
 #[test]
 fn public_bucket_serves_only_its_objects() {
     let sandbox = Sandbox::light("s3-public");
-    let cluster = Cluster::builder(&sandbox).s3().guarded().start();
+    let cluster = Cluster::builder(&sandbox).s3().guarded().for_faults().start();
     let (http, other) = (cluster.http(1), cluster.s3(2));
     let token = create_token(
         http,

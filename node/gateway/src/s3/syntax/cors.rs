@@ -181,7 +181,7 @@ impl Rule {
             .text_of("MaxAgeSeconds")
             .map(|text| text.trim().parse())
             .transpose();
-        Ok(Rule {
+        Ok(Self {
             id: rule.text_of("ID").map(String::from),
             origins,
             methods,
