@@ -14,7 +14,8 @@ use utoipa_axum::routes;
 use crate::files::error::{self, ApiError};
 use crate::files::{Gateway, RestState, Service, origin};
 use crate::openapi::with_empty_path;
-use crate::rest::{archive, download, durability, list, public, quota, status, upload};
+use crate::rest::{archive, download, durability, list, quota, status, upload};
+use crate::s3::publication;
 use crate::{backup, dav, s3, snapshots};
 
 /// The maximum size of a JSON request body.
@@ -62,7 +63,7 @@ fn routes() -> OpenApiRouter<Arc<Service>> {
         .merge(with_empty_path(file, &["", "/"]))
         .merge(with_empty_path(routes!(quota::end_scope), &["/"]))
         .merge(with_empty_path(
-            routes!(public::publish, public::withdraw),
+            routes!(publication::publish, publication::withdraw),
             &["/"],
         ))
         .merge(with_empty_path(quota, &["", "/"]))

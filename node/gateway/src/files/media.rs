@@ -1,8 +1,9 @@
-//! Keeps stored files from running scripts in a node's origin, where the dashboard's cookie is valid.
+//! Prepares the headers of stored files for browsers, and keeps such files from running scripts in a node's origin, where the
+//! dashboard's cookie is valid.
 //!
 //! Invariant: a response is sandboxed unless its type is known to be inert. The uploader chooses that type.
 
-use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderValue};
 
 /// Adds the headers that make a response safe to open in a browser, given its final `Content-Type`.
@@ -17,6 +18,23 @@ pub(crate) fn confine(headers: &mut HeaderMap) {
     } else {
         headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     }
+}
+
+/// Removes S3's `aws-chunked` from `Content-Encoding`. It describes a transfer, and browsers reject a response that has it.
+pub(crate) fn drop_transfer_coding(headers: &mut HeaderMap) {
+    let Some(codings) = headers
+        .get(CONTENT_ENCODING)
+        .and_then(|value| value.to_str().ok())
+    else {
+        return;
+    };
+    let others = codings
+        .split(',')
+        .filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked"));
+    match HeaderValue::from_str(Vec::from_iter(others).join(",").trim()) {
+        Ok(others) if !others.is_empty() => headers.insert(CONTENT_ENCODING, others),
+        _ => headers.remove(CONTENT_ENCODING),
+    };
 }
 
 fn is_inert(media_type: &str) -> bool {

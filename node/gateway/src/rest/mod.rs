@@ -29,7 +29,6 @@ pub(crate) mod archive;
 pub(crate) mod download;
 pub(crate) mod durability;
 pub mod list;
-pub(crate) mod public;
 pub(crate) mod quota;
 pub mod share;
 pub mod status;

@@ -8,7 +8,7 @@
 use axum::extract::Request;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_TYPE, ETAG};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, StatusCode};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -23,7 +23,6 @@ use crate::files::conditional::etag;
 use crate::files::error::ApiError;
 use crate::files::path::{FilePath, PathError, encode_path, joined};
 use crate::files::{Gateway, locate, media};
-use crate::s3::syntax::object_headers::add_stored;
 
 /// The MAC of a link.
 pub type Signature = [u8; 16];
@@ -146,20 +145,17 @@ async fn described_download(
     }) else {
         return Ok(None);
     };
-    let mut stored = HeaderMap::new();
-    object.record.inspect(|record| add_stored(&mut stored, record));
-    // Clients send such a type when they know none, and the name may tell more.
-    if stored
-        .get(CONTENT_TYPE)
-        .is_some_and(|value| value.as_bytes().ends_with(b"/octet-stream"))
-    {
-        stored.remove(CONTENT_TYPE);
-    }
-    for name in DESCRIBING_HEADERS {
-        if let Some(value) = stored.remove(&name) {
+    for (name, value) in object.record.iter().flat_map(|record| &record.headers) {
+        let known = DESCRIBING_HEADERS
+            .into_iter()
+            .find(|known| known == name.as_str());
+        // Clients send this type when they know none, and the name may tell more.
+        let is_unknown = name == CONTENT_TYPE.as_str() && value.ends_with(b"/octet-stream");
+        if let (Some(name), Ok(value), false) = (known, HeaderValue::from_bytes(value), is_unknown) {
             headers.insert(name, value);
         }
     }
+    media::drop_transfer_coding(headers);
     media::confine(headers);
     Ok(Some(response))
 }

@@ -19,6 +19,7 @@ mod lookup;
 mod multipart;
 mod options;
 mod public;
+pub(crate) mod publication;
 mod request;
 mod serve;
 mod settings;

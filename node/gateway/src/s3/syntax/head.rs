@@ -9,11 +9,12 @@ use quorumfs_proto::Sha256;
 
 use super::address::Address;
 use super::error::{Code, S3Error};
-use super::object_headers::{drop_transfer_coding, is_upload_header, joined_values};
+use super::object_headers::{is_upload_header, joined_values};
 use super::operation::Operation;
 use super::signature::{self, CONTENT_SHA256, Signature};
 use super::signature_v2;
 use super::uri::Parameters;
+use crate::files::media::drop_transfer_coding;
 
 /// The maximum total size of the URL and the headers.
 const HEAD_BYTES_MAX: usize = 16 << 10;

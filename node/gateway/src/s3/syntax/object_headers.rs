@@ -3,7 +3,6 @@
 //! Only the headers named here are ever returned, whatever a record contains. A record therefore cannot set a cookie or lift the
 //! sandbox.
 
-use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use quorumfs_proto::object::{Checksum, ObjectRecord};
@@ -12,6 +11,7 @@ use super::checksums;
 use super::error::{Code, S3Error};
 use super::tags::{self, Tags};
 use super::uri::Parameters;
+use crate::files::media::drop_transfer_coding;
 
 /// The standard headers that are stored, each with the parameter that overrides it in a download.
 const STANDARD: [(&str, &str); 6] = [
@@ -41,23 +41,6 @@ pub(super) fn is_upload_header(name: &str) -> bool {
 /// Returns all values of a header, separated by commas.
 pub(super) fn joined_values(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
     Vec::from_iter(headers.get_all(name).iter().map(HeaderValue::as_bytes)).join(&b',')
-}
-
-/// Removes `aws-chunked` from `Content-Encoding`. It describes a transfer, and browsers reject a response that has it.
-pub(super) fn drop_transfer_coding(headers: &mut HeaderMap) {
-    let Some(codings) = headers
-        .get(CONTENT_ENCODING)
-        .and_then(|value| value.to_str().ok())
-    else {
-        return;
-    };
-    let others = codings
-        .split(',')
-        .filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked"));
-    match HeaderValue::from_str(Vec::from_iter(others).join(",").trim()) {
-        Ok(others) if !others.is_empty() => headers.insert(CONTENT_ENCODING, others),
-        _ => headers.remove(CONTENT_ENCODING),
-    };
 }
 
 /// Returns the tags that a request sets.

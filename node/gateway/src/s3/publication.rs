@@ -1,17 +1,17 @@
-//! `/public-buckets/{path}`: makes a directory a public S3 bucket, or private again. `/status` lists the public buckets.
+//! `/public-buckets/{path}` of the REST API: makes a directory a public S3 bucket, or private again. `/status` lists the public buckets.
 
 use axum::http::{StatusCode, Uri};
 use quorumfs_api::errors;
 use quorumfs_proto::limits::PUBLIC_BUCKETS_MAX;
 use quorumfs_proto::{FsError, Operation};
 
-use super::list::no_directory;
+use super::syntax::key::bucket_name;
 use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
 use crate::files::error::ApiError;
 use crate::files::locate::display_names;
 use crate::files::path::FilePath;
 use crate::files::path_of;
-use crate::s3::syntax::key::bucket_name;
+use crate::rest::list::no_directory;
 
 async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<StatusCode, ApiError> {
     let operation = Operation::SetPublic {
