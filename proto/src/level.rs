@@ -83,5 +83,7 @@ pub const IDENTITIES: u32 = 24;
 /// Public buckets (`Operation::SetPublic` and the `public` rows of `meta`). A directory that S3 created keeps that mark when its
 /// permissions change, and is implicit whenever they add nothing to those of its parent.
 pub const PUBLIC_BUCKETS: u32 = 25;
+/// Tickets depend on the key that is replaced after a theft, and no longer on the cluster key.
+pub const REPLACED_TICKETS: u32 = 26;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = PUBLIC_BUCKETS;
+pub const NEWEST: u32 = REPLACED_TICKETS;

@@ -84,7 +84,7 @@ enum ReadError {
     Corrupt(String),
     /// The request is invalid; other nodes would refuse it too.
     Invalid(String),
-    /// The request lacks a ticket.
+    /// The request lacks a valid ticket.
     Denied,
     /// The node did not respond, or could not serve the read.
     Failed(String),
@@ -193,7 +193,14 @@ impl ChunkReader {
                         }
                         return Ok(bytes);
                     }
-                    Err(ReadError::Denied) => return Err(FsError::Stale),
+                    Err(ReadError::Denied) => {
+                        if let Some(ticket) = ticket {
+                            self.cluster.tickets.refused(part, ticket);
+                            // It may be the node that has the outdated key, so the next attempt asks another.
+                            reader.health.lock().failed(Instant::now());
+                        }
+                        return Err(FsError::Stale);
+                    }
                     Err(ReadError::NotFound) => round.not_found += 1,
                     Err(ReadError::Unreachable(reason)) => round.unreachable = Some(reason),
                     Err(ReadError::Corrupt(reason)) => {

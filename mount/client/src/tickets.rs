@@ -1,7 +1,7 @@
 //! The tickets with which a client that has a mount token reads chunks. They arrive with the extents of a file.
 //!
-//! Invariants: memory is bounded, and a ticket is kept until at least [`GENERATION_TICKETS`] others have arrived. A missing ticket
-//! costs only time, because the read then fails as stale, and the reader queries the extents again.
+//! Invariants: memory is bounded, and a ticket is kept until at least [`GENERATION_TICKETS`] others have arrived or a node refuses
+//! one. A missing ticket costs only time, because the read then fails as stale, and the reader queries the extents again.
 
 use std::collections::BTreeMap;
 
@@ -50,6 +50,14 @@ impl Tickets {
         }
         for (extent, ticket) in extents.iter().zip(tickets) {
             newer.add(extent.chunk, *ticket);
+        }
+    }
+
+    /// Records that a node has refused `ticket` for `part`. The signing key has then been replaced, which ends all tickets, and
+    /// they would hide their successors. Other reads with old tickets come later, and must not drop the new ones.
+    pub(crate) fn refused(&self, part: ChunkPart, ticket: Ticket) {
+        if self.find(part) == Some(ticket) {
+            *self.0.lock() = Default::default();
         }
     }
 

@@ -5,6 +5,7 @@ mod calls;
 mod client;
 mod neighbors;
 
+use std::io::Read as _;
 use std::path::PathBuf;
 
 use quorumfs_proto::command::{Held, Privileges, RenameMode, Target};
@@ -19,7 +20,8 @@ use quorumfs_proto::{
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::mount::MountOptions;
-use quorumfs_tests::{Cluster, Sandbox, shell};
+use quorumfs_tests::mount_tokens::MountToken;
+use quorumfs_tests::{Cluster, Random, Sandbox, shell};
 use quorumfs_wire::{ChunkPart, ChunkStatus, GetChunkRequest, PutChunkRequest, StandInReport};
 use serde_json::{Value, json};
 use tonic::Code;
@@ -272,6 +274,54 @@ fn a_client_that_ignores_the_checks_of_a_mount_stays_in_its_directory() {
                 .is_err()
         });
     }
+}
+
+#[test]
+fn rotation_after_theft_ends_tickets() {
+    let sandbox = Sandbox::light("stolen-tickets");
+    let setting = Setting::start(&sandbox);
+    let (cluster, data) = (&setting.cluster, Random::seeded(1).bytes(8 << 20));
+    cluster
+        .http(1)
+        .post("/upload/a/large", data.clone())
+        .expect(&[201]);
+    let request = json!({"name": "desk", "directory": "a", "scope": "read"});
+    let desk = MountToken::create(&sandbox, cluster, request);
+    let text = std::fs::read_to_string(&desk.file).expect("read the token");
+    let token = MountString::decode(text.trim()).expect("a mount string").token;
+    let mount = desk.mount(&sandbox, "");
+    // The first read gives the mount the tickets for the rest of the file.
+    let (mut file, mut read) = (
+        std::fs::File::open(mount.path("large")).expect("open"),
+        vec![0; 10],
+    );
+    file.read_exact(&mut read).expect("read");
+    let part = {
+        let mut session = setting.session(&token);
+        let grant = session.connection.discover().expect("discover").expect("a grant");
+        let large = lookup(&mut session, InodeNumber(grant.root), "large").inode;
+        first_part(&mut session, large)
+    };
+    let status = |slot| {
+        let response = setting.connect(slot, Some(&token)).get(part.into());
+        response.map(|response| response.status())
+    };
+    assert_eq!(status(cluster.leader()), Ok(ChunkStatus::Ok));
+
+    shell(&format!(
+        "'{}' --node {} --tls-ca '{}' --token-file '{}' tls rotate --yes --stolen-at '1 hour ago' 2>&1",
+        binary("quorumfs").display(),
+        cluster.http(1).address(),
+        setting.authority.display(),
+        cluster.data_directory(1).join("admin-token").display()
+    ));
+    for slot in cluster.slots() {
+        wait_for("the ticket is refused", HANG, || {
+            status(slot) == Ok(ChunkStatus::Denied)
+        });
+    }
+    file.read_to_end(&mut read).expect("read");
+    assert!(read == data);
 }
 
 fn try_read_token(mut reader: Session, a: Tree) {

@@ -35,7 +35,7 @@ pub struct Identities {
     pub invitations: BTreeMap<TokenId, InvitationRecord>,
     /// The slots that the CA promised in long invitations before the cluster held its key.
     pub reserved_slots: BTreeSet<u16>,
-    /// Replaces the cluster key for S3 keys and share links after a theft.
+    /// Replaces the cluster key for S3 keys, share links and tickets after a theft.
     pub signing_key: Option<ClusterKey>,
 }
 

@@ -28,7 +28,6 @@ use quorumfs_wire::{MountGrant, Owner, mount_token};
 use ring::hmac;
 use tonic::{Request, Status};
 
-use super::tickets::TicketKey;
 use crate::api::token_text::TokenText;
 
 const REMEDY: &str = "get a new one with `quorumfs token create NAME --mount`";
@@ -37,7 +36,6 @@ const REMEDY: &str = "get a new one with `quorumfs token create NAME --mount`";
 pub(super) struct Confinement {
     pub(super) id: TokenId,
     pub(super) token: MountToken,
-    pub(super) tickets: TicketKey,
     filesystem: String,
 }
 
@@ -127,16 +125,15 @@ impl Confinement {
                 parts.context.consensus.members().len(),
             ));
         };
-        let Some(key) = view.cluster_key().filter(|_| view.is_mount_token_ready(id)) else {
+        if !view.is_mount_token_ready(id) {
             return Err(Status::unavailable(
                 "the mount token works once the cluster has counted the files of its directory",
             ));
-        };
+        }
         let confinement = Confinement {
             id,
             token: token.clone(),
             filesystem: filesystem_id(&view).unwrap_or_default(),
-            tickets: TicketKey::new(&key, id),
         };
         confinement.check(parts)?;
         Ok(confinement)

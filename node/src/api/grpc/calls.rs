@@ -18,6 +18,7 @@ use quorumfs_wire as wire;
 use tracing::error;
 
 use super::access::{Caller, Confinement};
+use super::tickets::TicketKey;
 use crate::node::{Components, Node};
 use quorumfs_node_leader::call_stream::CallStream;
 use quorumfs_node_leader::connection_info::Role;
@@ -86,8 +87,12 @@ pub(super) async fn answer(
         execution.run(call, &mut response).await
     }
     .await;
-    if let (Some(confinement), Ok(ClientResponse::Reply(Ok(reply)))) = (&caller.confinement, &executed) {
-        response.tickets = confinement.tickets.issue_for(&reply.extents());
+    if let (Some(confinement), Ok(ClientResponse::Reply(Ok(reply)))) = (&caller.confinement, &executed)
+        && let extents @ [_, ..] = &reply.extents()[..]
+        && let Some(parts) = caller.node.parts()
+        && let Some(key) = TicketKey::of(&parts.context.view(), confinement.id)
+    {
+        response.tickets = key.issue_for(extents);
     }
     let (reply, took) = (&executed.unwrap_or_else(ClientResponse::from), began.elapsed());
     response.reply = codec::encode(reply);

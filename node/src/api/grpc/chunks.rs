@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::access::{Caller, Confinement};
-use super::tickets::mask;
+use super::tickets::{TicketKey, mask};
 
 /// The time after which the ranges read so far are returned. A hard disk needs seconds for all of them, and the client would take
 /// that silence for a failure.
@@ -287,6 +287,7 @@ async fn admit_read(
         &mut request.parts[..]
     };
     let mut limits = Vec::with_capacity(ranges.len());
+    let key = TicketKey::of(&view, confinement.id);
     for range in ranges {
         let chunk: ChunkId = range
             .chunk
@@ -295,9 +296,9 @@ async fn admit_read(
         let is_own = view.session_token(chunk.session) == Some(confinement.id);
         let ticket = range.ticket.filter(|ticket| {
             !is_own
-                && confinement
-                    .tickets
-                    .permits(*ticket, chunk, range.offset, range.length)
+                && key
+                    .as_ref()
+                    .is_some_and(|key| key.permits(*ticket, chunk, range.offset, range.length))
         });
         match ticket {
             // A location comes with the CRCs of the entire chunk.

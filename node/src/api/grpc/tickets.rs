@@ -7,24 +7,34 @@
 //! the ticket covers the entire chunk.
 //!
 //! The MAC is the first 16 bytes of the HMAC-SHA-256 of the chunk's session, its counter, the offset and the length, each as a
-//! big-endian 64-bit number. The key is the HMAC-SHA-256, under the cluster key, of `quorumfs ticket 1` and the token's ID. Every
-//! node can therefore verify a ticket for as long as the token is valid.
+//! big-endian 64-bit number. The key is the HMAC-SHA-256, under the cluster's signing key, of `quorumfs ticket 1` and the token's ID.
+//! Every node can therefore verify a ticket until the token ends, or a rotation after a theft replaces the signing key.
 
-use quorumfs_metadata::{ClusterKey, TokenId};
+use quorumfs_metadata::{ClusterKey, TokenId, View, level};
 use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::{ChunkId, Extent};
 use quorumfs_wire::{GetChunkResponse, Ticket};
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 
-/// Separates tickets from other uses of the cluster key.
+/// Separates tickets from other uses of the key.
 const PURPOSE: &[u8] = b"quorumfs ticket 1";
 
 /// Issues and verifies the tickets of one token.
 pub(super) struct TicketKey(hmac::Key);
 
 impl TicketKey {
-    pub(super) fn new(cluster_key: &ClusterKey, token: TokenId) -> TicketKey {
+    /// Returns the token's current key. It exists from the creation of the first mount token on.
+    pub(super) fn of(view: &View, token: TokenId) -> Option<TicketKey> {
+        let key = if view.feature_level() >= level::REPLACED_TICKETS {
+            view.signing_key()
+        } else {
+            view.cluster_key()
+        };
+        Some(TicketKey::new(&key?, token))
+    }
+
+    fn new(cluster_key: &ClusterKey, token: TokenId) -> TicketKey {
         let cluster_key = hmac::Key::new(hmac::HMAC_SHA256, &cluster_key.0);
         let derived = hmac::sign(&cluster_key, &[PURPOSE, &token.0.to_be_bytes()].concat());
         TicketKey(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
