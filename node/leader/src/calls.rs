@@ -179,17 +179,20 @@ impl LeaderCalls {
             .admit(session, admission, || self.concerned_by(session, command))
             .await;
         let reserved_bytes = footprint::reserved_bytes(command);
-        let outdates_allowances = footprint::changes_quotas(&self.context.view(), command)
-            || (reserved_bytes > 0 && !self.read_path.space.has_space_for_write_back(reserved_bytes));
-        let all_needed = if outdates_allowances {
-            let needed = || match command.operations[..] {
-                [Operation::SetQuota { directory, .. } | Operation::EndScope(directory)] => {
-                    let view = self.context.view();
-                    leases.needed_for_trees(&[], |holder| {
-                        footprint::is_confined_elsewhere(&view, holder, directory, &[])
-                    })
+        let needs_reserve =
+            reserved_bytes > 0 && !self.read_path.space.has_space_for_write_back(reserved_bytes);
+        let trees = || footprint::trees_with_outdated_allowances(&self.context.view(), command);
+        let all_needed = if needs_reserve || !trees().is_empty() {
+            let needed = || {
+                if needs_reserve {
+                    return ShownInodes::Any;
                 }
-                _ => ShownInodes::Any,
+                let (trees, view) = (trees(), self.context.view());
+                leases.needed_for_trees(&[], |holder| {
+                    trees
+                        .iter()
+                        .all(|tree| footprint::is_confined_elsewhere(&view, holder, *tree, &[]))
+                })
             };
             Some(leases.admit(SessionId(0), admission, needed).await)
         } else {
@@ -295,8 +298,8 @@ impl LeaderCalls {
             return None;
         }
         let view = self.context.view();
-        let is_free =
-            footprint::quotas_of(&view, command).is_empty() && !footprint::changes_quotas(&view, command);
+        let is_free = footprint::quotas_of(&view, command).is_empty()
+            && footprint::trees_with_outdated_allowances(&view, command).is_empty();
         let taking = async {
             let used = self.names.take(names_of(command), command.finds_by_name()).await;
             (

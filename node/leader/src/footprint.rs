@@ -1,5 +1,7 @@
 //! Computes the inodes, quotas and disk space that a command affects, for write-lease decisions. Changes nothing.
 
+use std::collections::BTreeSet;
+
 use quorumfs_leases::table::QuotaSpace;
 use quorumfs_metadata::View;
 use quorumfs_proto::command::{Condition, NameUse, Signature, Target};
@@ -60,29 +62,46 @@ fn removed_files(view: &View, command: &Command, directory: &Attributes) -> Opti
         .collect()
 }
 
-/// Whether `command` changes which quotas apply to a directory. That invalidates the allowances of all write leases, including the
-/// sender's.
-pub fn changes_quotas(view: &View, command: &Command) -> bool {
-    command.with_deferred().any(|(held, operation)| match operation {
-        Operation::SetQuota { .. } | Operation::EndScope(_) => true,
-        Operation::RebindScopes(copies) => view
-            .restored_scopes(copies)
-            .is_ok_and(|scopes| !scopes.is_empty()),
-        Operation::Rename {
-            from_parent: Target::Inode(from),
-            to_parent: Target::Inode(to),
-            ..
-        } if held.is_none() && from != to && view.has_quotas() => {
-            let innermost = |directory| {
-                quota_spaces_of(view, directory)
-                    .first()
-                    .map(|space| space.directory)
-            };
-            innermost(*from) != innermost(*to)
-                && found_by(view, operation).any(|found| found.kind == FileKind::Directory)
+/// Returns the directories below which `command` invalidates the allowances of write leases, including the sender's, because it
+/// changes which quotas apply there, or moves a tree into their quota.
+pub fn trees_with_outdated_allowances(view: &View, command: &Command) -> Vec<InodeNumber> {
+    let innermost = |directory| Some(quota_spaces_of(view, directory).first()?.directory);
+    let mut trees = Vec::new();
+    for (held, operation) in command.with_deferred() {
+        match operation {
+            Operation::SetQuota { directory, .. } | Operation::EndScope(directory) => trees.push(*directory),
+            Operation::RebindScopes(copies) => {
+                trees.extend(view.restored_scopes(copies).unwrap_or_default().into_values());
+            }
+            Operation::Rename {
+                from_parent: Target::Inode(from),
+                to_parent: Target::Inode(to),
+                ..
+            } if held.is_none() && from != to && innermost(*from) != innermost(*to) => {
+                let directories = found_by(view, operation).filter(|found| found.kind == FileKind::Directory);
+                for moved in directories {
+                    trees.push(moved.inode);
+                    // Its usage may still grow before the move, so no claim could cover it.
+                    trees.extend(limits_between(view, *from, *to));
+                }
+            }
+            _ => {}
         }
-        _ => false,
-    })
+    }
+    trees
+}
+
+/// Returns the quotas with limits that apply to only one of two directories. An exchange moves usage in both directions.
+fn limits_between(view: &View, one: InodeNumber, other: InodeNumber) -> Vec<InodeNumber> {
+    let [one, other] = [one, other].map(|directory| {
+        let spaces = quota_spaces_of(view, directory).into_iter();
+        BTreeSet::from_iter(spaces.filter(has_limit).map(|space| space.directory))
+    });
+    one.symmetric_difference(&other).copied().collect()
+}
+
+fn has_limit(space: &QuotaSpace) -> bool {
+    space.left.bytes.min(space.left.inodes) < u64::MAX
 }
 
 /// Whether `session` is confined to a tree that neither contains `path`, below the directory `from`, nor lies inside it.
@@ -155,7 +174,7 @@ pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
     Vec::from_iter(
         quota_spaces_of_all(view, &inodes)
             .iter()
-            .filter(|space| space.left.bytes.min(space.left.inodes) < u64::MAX)
+            .filter(|space| has_limit(space))
             .map(|space| space.directory),
     )
 }

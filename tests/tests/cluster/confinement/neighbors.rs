@@ -94,6 +94,38 @@ fn others_deleted_files_are_freed() {
 }
 
 #[test]
+fn move_into_quota_recalls_its_leases() {
+    let sandbox = Sandbox::light("moved-usage");
+    let setting = Setting::start(&sandbox);
+    let rest = setting.cluster.http(1);
+    rest.ask("PUT", "/durability", r#"{"eviction_s": 3}"#)
+        .expect(&[200, 204]);
+    for directory in ["a", "b/full"] {
+        rest.ask("PUT", &format!("/quota/{directory}"), r#"{"inodes": 100000}"#)
+            .expect(&[200, 204]);
+    }
+    // The token is ready once the quotas are counted too.
+    let (mut client, root) = confined_to(&setting, "a/full");
+    let directory = lookup(&mut client, root, "sub").inode;
+    client.takes_leases = true;
+    let (_, response) = client.call(&client.mutation(&Command::single(calls::create(directory))));
+    assert!(response.lease.expect("a lease").writes.contains(&directory.0));
+
+    std::thread::scope(|scope| {
+        let mover =
+            scope.spawn(|| rest.ask_with("MOVE", "/dav/b/full", &[("destination", "/dav/a/moved")], ""));
+        wait_for("the lease is recalled", HANG, || {
+            stall(&mut client);
+            let is_recall = |scope: &RecallScope| matches!(scope, RecallScope::Writes(inodes) if inodes.contains(&directory));
+            client.recalls.iter().any(|sent| is_recall(&sent.scope))
+        });
+        assert!(!mover.is_finished());
+        drop(client);
+        mover.join().expect("the request ends").expect(&[201]);
+    });
+}
+
+#[test]
 fn kept_leases_block_no_neighbor() {
     let sandbox = Sandbox::light("kept-leases");
     let setting = Setting::start(&sandbox);
@@ -111,7 +143,12 @@ fn kept_leases_block_no_neighbor() {
 
     rest.ask("PUT", "/quota/b", r#"{"inodes": 1000}"#)
         .expect(&[200, 204]);
-    setting.token("neighbor", "write", "b");
+    let (_, neighbor) = setting.token("neighbor", "write", "b");
+    // Both moves cross the boundary of `b`.
+    for (from, to) in [("/dav/b/empty", "/dav/moved"), ("/dav/moved", "/dav/b/empty")] {
+        rest.ask_with("MOVE", from, &[("destination", to)], "")
+            .expect(&[201]);
+    }
     stall(&mut client);
     let recall = RecallScope::Writes(vec![directory]);
     assert!(client.recalls.iter().all(|sent| sent.scope != recall));
@@ -130,6 +167,17 @@ fn kept_leases_block_no_neighbor() {
                 rest.ask("POST", &format!("/restore/{path}"), r#"{"snapshot": "now"}"#)
                     .expect(&[status]);
             }
+            // This restore revives the neighbor's token.
+            rest.delete("/dav/b").expect(&[204]);
+            rest.ask("POST", "/restore/b", r#"{"snapshot": "now"}"#)
+                .expect(&[200]);
+            let mut neighbor = setting.session(&neighbor);
+            let grant = neighbor
+                .connection
+                .discover()
+                .expect("discover")
+                .expect("a grant");
+            lookup(&mut neighbor, InodeNumber(grant.root), "file");
         });
         wait_for("the requests end", HANG, || {
             stall(&mut client);
