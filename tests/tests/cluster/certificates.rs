@@ -93,6 +93,7 @@ fn rotation_resumes_and_shuts_a_thief_out() {
     assert!(
         said.lines()
             .any(|line| line.contains("thief") && line.contains("created"))
+            && said.contains("volume plugins")
             && !said.contains("/mnt/shared"),
         "{said}"
     );

@@ -214,8 +214,9 @@ fn prepare(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<Vec
     // A plugin makes a new token for each mount, so only the plugin itself needs the CA.
     let (idle, absent): (Vec<_>, Vec<_>) =
         absent.partition(|token| token.name.starts_with(volumes::TOKEN_PREFIX));
-    if !idle.is_empty() {
-        complain!("waiting for the volume plugins; one that is not running will need the new ca.pem");
+    // A plugin without volumes shows only as the token with which it administers them.
+    if !idle.is_empty() || tokens.iter().any(|token| token.scope == "admin") {
+        complain!("waiting for any volume plugins; one that is not running will need the new ca.pem");
         Retry::every(volumes::LEARNING_TIME).again_blocking();
     }
     missed.extend(absent.into_iter().map(|token| {
