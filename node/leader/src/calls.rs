@@ -404,6 +404,10 @@ impl LeaderCalls {
         let held = wanted.existing().filter(|inode| !recorded.contains(inode));
         let inodes = held.map(|inode| (inode, None));
         let inodes = inodes.chain(recorded.iter().map(|inode| (*inode, recorded_at)));
+        // A directory above them may have left the token's tree since the command, and `apply` would reject their deferred changes.
+        let token = view.session_token(session);
+        let is_inside = |inode| token.is_none_or(|token| view.is_in_scope(token, inode).unwrap_or(false));
+        let inodes = inodes.filter(|(inode, _)| is_inside(*inode));
         Some(WriteOffer {
             inodes: Vec::from_iter(
                 inodes.map(|(inode, at)| (inode, at, footprint::quota_spaces_of(&view, inode))),

@@ -2,11 +2,14 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::mpsc;
 
 use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::mount_tokens::MountToken;
-use quorumfs_tests::posix::{errno, open_uncached, write_synced};
+use quorumfs_tests::posix::{errno, open_uncached, write_closed, write_synced};
 use quorumfs_tests::{Cluster, Random, Sandbox, shell};
 use serde_json::json;
 
@@ -226,4 +229,48 @@ fn a_restore_revives_a_token() {
     token.revoke(&cluster);
     assert_eq!(run("quorumfs token forget"), "/top/a\n");
     run("fails cross-device ln top/a/f link; quorumfs token forget top/a; ln top/a/f link");
+}
+
+#[test]
+fn closed_files_move_with_their_directory() {
+    let sandbox = Sandbox::light("confined-move");
+    let cluster = Cluster::start(&sandbox);
+    let all = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(all.directory(), &format!("exec 2>&1; {script}")));
+    run("mkdir a; sync .");
+    let token = MountToken::create(
+        &sandbox,
+        &cluster,
+        json!({"name": "a", "directory": "a", "scope": "write"}),
+    );
+    let mount = token.mount(&sandbox, "");
+    // In some of the rounds, the move comes between a creation and its response.
+    for round in 0..20 {
+        run(&format!(
+            "mkdir a/{round}; sync a; quorumfs quota set a/{round} --inodes 100000"
+        ));
+        let directory = File::open(mount.path(round.to_string())).expect("open");
+        let inside = format!("/proc/self/fd/{}", directory.as_raw_fd());
+        let (sender, closed) = mpsc::channel();
+        let moved = all.path(format!("moved-{round}"));
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                (0..)
+                    .take_while(|file| {
+                        write_closed(&Path::new(&inside).join(file.to_string()), b"data").is_ok()
+                    })
+                    .for_each(|file: u32| sender.send(file).expect("send"));
+            });
+            closed.recv_timeout(HANG).expect("a first file");
+            fs::rename(all.path(format!("a/{round}")), &moved).expect("rename");
+        });
+        for file in closed {
+            let content = fs::read(moved.join(file.to_string()));
+            assert_eq!(
+                content.ok().as_deref(),
+                Some(&b"data"[..]),
+                "round {round}, file {file}"
+            );
+        }
+    }
 }
