@@ -92,7 +92,7 @@ class Lan:
         run("ip", "-n", self.switch, "link", "set", "lo", "up")
 
     def add_namespace(self, name: object) -> str:
-        namespace = f"quorumfs-lan-{os.getpid()}-{name}"
+        namespace = f"{self.directory.name}-{name}"
         run("ip", "netns", "add", namespace)
         self.cleanup.callback(run, "ip", "netns", "delete", namespace)
         return namespace

@@ -2,7 +2,7 @@
 """Compares two builds on loopback, on a machine whose speed drifts by more than they differ.
 
 Both clusters run at once, and take turns at short runs of each row of fsbench. A row's result is the median of the
-ratios of neighbouring runs, with their quartiles. Above 1, the second build is faster. Needs root, fio and git.
+ratios of neighbouring runs, with their quartiles. Above 1, the second build is faster. Needs root, fio, git and iproute2.
 """
 
 import argparse
@@ -18,7 +18,7 @@ from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
 from types import ModuleType
 
-from launcher import Launcher
+from lan import network, start_quorumfs
 
 NODES = 3
 # Short runs see the same state of the machine. The rows that fsbench runs on 10,000 files get this many.
@@ -39,11 +39,10 @@ def load_fsbench() -> ModuleType:
 
 
 def start(stack: ExitStack, programs: Path) -> Path:
-    """Returns the mount point of a new cluster."""
-    directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorumfs-bench."))
-    cluster = Launcher(programs.resolve(), Path(directory), stack, NODES)
-    cluster.start_cluster(NODES)
-    return cluster.mount("mnt")
+    """Returns the mount point of a new cluster. As in the published results, it cannot read the nodes' files directly."""
+    lan = stack.enter_context(network(0))
+    start_quorumfs(programs.resolve(), lan, NODES, 1)
+    return lan.mounts[0]
 
 
 def commit(directory: Path) -> None:
