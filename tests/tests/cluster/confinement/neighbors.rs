@@ -171,6 +171,10 @@ fn kept_leases_block_no_neighbor() {
             rest.delete("/dav/b").expect(&[204]);
             rest.ask("POST", "/restore/b", r#"{"snapshot": "now"}"#)
                 .expect(&[200]);
+            wait_for("the copy is counted", HANG, || {
+                let leader = setting.connect(setting.cluster.leader(), Some(&neighbor));
+                leader.discover().is_ok()
+            });
             let mut neighbor = setting.session(&neighbor);
             let grant = neighbor
                 .connection
