@@ -27,18 +27,18 @@ pub use self::data::{Allocation, WritePosition};
 pub use self::namespace::{Detached, MovedDirectories};
 pub use self::open::{NewFile, Opened};
 pub use self::unnamed::{Destination, Stored};
-use crate::commit::Committer;
-use crate::directory::Directories;
-use crate::leased::Leases;
+use crate::kernel::pages::KernelPages;
 use crate::locks::FileLocks;
 use crate::metadata::Metadata;
+use crate::metadata::directory::Directories;
+use crate::metadata::leased::Leases;
+use crate::metadata::reclaim::{KernelInodes, Reclaimer};
+use crate::metadata::snapshots::Snapshots;
 use crate::mount::Mount;
-use crate::pages::KernelPages;
 use crate::read::Reads;
-use crate::reclaim::{KernelInodes, Reclaimer};
-use crate::snapshots::Snapshots;
+use crate::write::buffer::Scope;
+use crate::write::commit::Committer;
 use crate::write_back::{Holder, RecoveryDirectory, WriteBack};
-use crate::write_buffer::Scope;
 use crate::{Cluster, FsOptions, Synchronous};
 
 /// Minimum period of the background tasks.

@@ -24,11 +24,11 @@ use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
 use crate::caches::page_versions::{DropId, PageVersions};
 use crate::call_time::{Awaited, Uploads};
-use crate::failures::{Failures, HandleFailures};
-use crate::interrupt::interruptible;
-use crate::open_flags::OpenFlags;
-use crate::readahead::Readahead;
-use crate::write_buffer::{Pack, Scope, WriteBuffer};
+use crate::kernel::interrupt::interruptible;
+use crate::kernel::open_flags::OpenFlags;
+use crate::read::readahead::Readahead;
+use crate::write::buffer::{Pack, Scope, WriteBuffer};
+use crate::write::failures::{Failures, HandleFailures};
 
 /// Time that a commit waits for a second part: longer than the kernel takes to send it. An `fsync` directly after such
 /// a write waits as long.

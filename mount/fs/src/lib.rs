@@ -5,20 +5,20 @@
 //! | component | responsibility |
 //! |---|---|
 //! | [`handles::OpenFiles`] | handles, and the state that all handles of a file share |
-//! | [`dirty::DirtyData`] | uncommitted data, its puts and its memory limit |
+//! | [`write::dirty::DirtyData`] | uncommitted data, its puts and its memory limit |
 //! | [`Leases`] | cached metadata, and the commands in flight that affect it |
-//! | [`mount::Mount`] | the state that the components below share, and commands that carry file data ([`send`]) |
+//! | [`mount::Mount`] | the state that the components below share, and commands that carry file data ([`write::send`]) |
 //! | [`WriteBack`] | deferred changes: admission, ordered commit and recovery |
-//! | [`commit::Committer`] | when a file is committed; appends |
-//! | [`prefetch::Prefetcher`] | listings, small files and write leases ahead of their use |
+//! | [`write::commit::Committer`] | when a file is committed; appends |
+//! | [`read::prefetch::Prefetcher`] | listings, small files and write leases ahead of their use |
 //! | [`Metadata`] | queries and changes of metadata |
 //! | [`read::Reads`] | reads of file data, and readahead |
 //! | [`KernelPages`] | consistency of the kernel's page cache |
 //! | [`FileLocks`], [`Directories`], [`Snapshots`] | locks, listings and `.snapshots` |
-//! | [`reclaim::Reclaimer`] | the release of unlinked inodes |
+//! | [`metadata::reclaim::Reclaimer`] | the release of unlinked inodes |
 //!
 //! **A write.** [`Filesystem::write`] waits until the mount's dirty data is below its limit, copies the bytes into the file's
-//! [`write_buffer::WriteBuffer`] and returns. A full chunk is uploaded ("put") immediately, in the background. A commit is triggered
+//! [`write::buffer::WriteBuffer`] and returns. A full chunk is uploaded ("put") immediately, in the background. A commit is triggered
 //! by the amount or age of the data, by memory pressure, by [`Filesystem::fsync`] or by [`Filesystem::flush`] (close, which may defer
 //! it with `durability=fsync`). It seals the remaining bytes into *packs* (future chunks), waits for their puts, and sends a `Write`
 //! command that references the chunks. The bytes then leave the buffer, and the file's cached extents are updated.
@@ -36,44 +36,24 @@
 //! - Only the write-back queue predicts a decision of the cluster.
 //!
 //! Every operation must be polled to completion, so a caller that may be dropped must spawn it. An operation that is only waiting
-//! ends early if its caller is interrupted ([`interrupt`]), but not while it commits data of other callers.
+//! ends early if its caller is interrupted ([`kernel::interrupt`]), but not while it commits data of other callers.
 //!
 //! Any operation can return the cluster's errors. Changes fail with [`FsError::ReadOnly`] on a read-only mount, and calls with an
 //! unknown handle fail with [`FsError::Stale`]. `# Errors` sections list only further errors.
 
-mod access_times;
 mod at_risk;
 pub mod caches;
 mod call_time;
-mod commit;
 mod counted;
-mod directory;
-mod dirty;
-mod drain_limit;
-mod failures;
 mod filesystem;
 mod handles;
-pub mod interrupt;
-mod leased;
-mod lock_table;
+mod kernel;
 mod locks;
 mod metadata;
 mod mount;
-mod open_flags;
-mod pages;
-mod prefetch;
-mod queue;
-mod quota;
 mod read;
-pub mod readahead;
-mod recent_lookups;
-mod reclaim;
-mod seek;
-mod send;
-mod snapshots;
-mod unlinked;
+mod write;
 mod write_back;
-pub mod write_buffer;
 
 /// The future of a filesystem call, which can run as a task of its own.
 pub trait Pending<Value>: Future<Output = Result<Value, FsError>> + Send + 'static {}
@@ -94,23 +74,26 @@ use crate::handles::SharedInode;
 pub use self::at_risk::AtRisk;
 pub use self::caches::page_tail::{Order, Reader};
 pub use self::call_time::spawn_commit;
-pub use self::commit::may_be_first_part;
-pub use self::directory::{Directories, DirectoryItem};
 pub use self::filesystem::{
     Allocation, Destination, Detached, Filesystem, MovedDirectories, NewFile, Opened, Stored, WritePosition,
 };
 pub use self::handles::Handle;
-pub use self::leased::Leases;
+pub use self::kernel::interrupt;
+pub use self::kernel::open_flags::{AccessTime, OpenFlags};
+pub use self::kernel::pages::{KernelPages, PageCache};
 pub use self::locks::{FileLocks, WantedLock};
 pub use self::metadata::Metadata;
-pub use self::open_flags::{AccessTime, OpenFlags};
-pub use self::pages::{KernelPages, PageCache};
-pub use self::quota::FreeSpace;
-pub use self::recent_lookups::ThreadId;
-pub use self::reclaim::KernelInodes;
-pub use self::seek::Sought;
-pub use self::snapshots::Snapshots;
-pub use self::unlinked::UnlinkedBy;
+pub use self::metadata::directory::{Directories, DirectoryItem};
+pub use self::metadata::leased::Leases;
+pub use self::metadata::quota::FreeSpace;
+pub use self::metadata::recent_lookups::ThreadId;
+pub use self::metadata::reclaim::KernelInodes;
+pub use self::metadata::snapshots::Snapshots;
+pub use self::metadata::unlinked::UnlinkedBy;
+pub use self::read::readahead;
+pub use self::read::seek::Sought;
+pub use self::write::buffer as write_buffer;
+pub use self::write::commit::may_be_first_part;
 pub use self::write_back::{DivertedDirectories, RecoveryDirectory, WriteBack};
 pub use quorumfs_client::{Cluster, FreshContent};
 pub use quorumfs_proto::Durability;

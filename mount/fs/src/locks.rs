@@ -20,6 +20,8 @@
 //! There is one way to do so: the mount reports all its locks on a file, and the report replaces the record. That ends a delegation,
 //! undoes grants that nobody has accepted, and settles commands whose outcome is unknown.
 
+pub(crate) mod table;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,13 +31,13 @@ use quorumfs_runtime::Retry;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
-use crate::commit::Committer;
 use crate::handles::{Handle, OpenFile};
-use crate::interrupt::{check_interrupted, interruptible, uninterruptible};
-use crate::lock_table::{Decider, LockState, LockedFile};
+use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
+use crate::kernel::pages::KernelPages;
+use crate::locks::table::{Decider, LockState, LockedFile};
 use crate::metadata::Metadata;
 use crate::mount::Mount;
-use crate::pages::KernelPages;
+use crate::write::commit::Committer;
 use crate::{Cluster, Put};
 
 /// The pause between attempts to report this mount's locks to the cluster.

@@ -6,8 +6,16 @@
 //!
 //! A change is deferred if possible, and otherwise sent after the entries that must precede it.
 
+pub(crate) mod access_times;
 mod acl;
+pub(crate) mod directory;
+pub(crate) mod leased;
 mod overlay;
+pub(crate) mod quota;
+pub(crate) mod recent_lookups;
+pub(crate) mod reclaim;
+pub(crate) mod snapshots;
+pub(crate) mod unlinked;
 
 use std::sync::Arc;
 
@@ -20,11 +28,11 @@ use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Outco
 pub(crate) use self::acl::inherit;
 use self::overlay::Overlay;
 use crate::Cluster;
-use crate::interrupt::interruptible;
+use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
-use crate::prefetch::{Kind, Prefetcher};
-use crate::queue::Deferral;
+use crate::read::prefetch::{Kind, Prefetcher};
 use crate::write_back::WriteBack;
+use crate::write_back::queue::Deferral;
 
 /// Queries and changes metadata, consistently with the cache and the deferred changes.
 #[derive(quorumfs_macros::ThreadSafe)]

@@ -1,16 +1,16 @@
-//! The state that all components of a filesystem share. It knows none of them, and [`crate::send`] commits its dirty data.
+//! The state that all components of a filesystem share. It knows none of them, and [`crate::write::send`] commits its dirty data.
 
 use std::sync::Arc;
 
-use crate::access_times::AccessTimes;
 use crate::at_risk::{Mark, Risk};
 use crate::caches::chunk_cache::ChunkCache;
-use crate::dirty::DirtyData;
 use crate::handles::OpenFiles;
-use crate::leased::Leases;
-use crate::lock_table::LockTable;
-use crate::recent_lookups::RecentLookups;
-use crate::unlinked::Unlinked;
+use crate::locks::table::LockTable;
+use crate::metadata::access_times::AccessTimes;
+use crate::metadata::leased::Leases;
+use crate::metadata::recent_lookups::RecentLookups;
+use crate::metadata::unlinked::Unlinked;
+use crate::write::dirty::DirtyData;
 use crate::{Cluster, FsOptions, Put};
 
 /// The cluster, the options and the tables of one mount. Each table has its own locks.

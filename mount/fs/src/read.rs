@@ -13,6 +13,10 @@
 //!
 //! Invariant: these choices affect only the speed. A read gets the bytes of exactly the extents in its view.
 
+pub(crate) mod prefetch;
+pub mod readahead;
+pub(crate) mod seek;
+
 use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,14 +34,14 @@ use tokio::sync::Semaphore;
 
 use crate::caches::cell::{Gathered, cells, is_scattered};
 use crate::caches::page_tail::{Order, Reader};
-use crate::commit::Committer;
 use crate::handles::{InodeState, LastByte, OpenFile, SharedInode};
-use crate::interrupt::{check_interrupted, interruptible};
+use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::metadata::Metadata;
 use crate::mount::Mount;
-use crate::readahead::{Pattern, ReadaheadLimits};
+use crate::read::readahead::{Pattern, ReadaheadLimits};
+use crate::write::buffer::{self, CELL_BYTES, DirtyPart, Scope};
+use crate::write::commit::Committer;
 use crate::write_back::WriteBack;
-use crate::write_buffer::{self, CELL_BYTES, DirtyPart, Scope};
 use crate::{Cluster, OpenInode, Put};
 
 /// Concurrent fetches for one cell.

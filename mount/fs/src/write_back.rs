@@ -1,4 +1,4 @@
-//! Write-back: lets calls return before their changes are committed, and commits the [`crate::queue`] in order.
+//! Write-back: lets calls return before their changes are committed, and commits the [`crate::write_back::queue`] in order.
 //!
 //! A call applies its operation to the cache ([`prediction`]), queues it, and returns the predicted result. Entries are changes of
 //! names and attributes or file data ([`deferral`]). [`Durability`] decides only which calls may return early.
@@ -11,7 +11,7 @@
 //!   commit therefore never waits for another mount's queue, and other mounts must recall a lease to see these inodes.
 //! - Any recall of a write lease commits all earlier entries. That commit has a reserved lane, and needs no memory or lock that a
 //!   call which waits for another mount could hold.
-//! - The queue holds no more than the leases allow, or than the mount can commit in about a second ([`crate::drain_limit`]).
+//! - The queue holds no more than the leases allow, or than the mount can commit in about a second ([`crate::write::drain_limit`]).
 //! - The cached state of an inode, if there is any, is its state in the cluster with all entries applied.
 //! - After a crash, a prefix of the entries has taken effect.
 //! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which requires an eviction, its
@@ -33,6 +33,7 @@
 mod deferral;
 mod diversions;
 mod prediction;
+pub(crate) mod queue;
 mod recovery;
 mod rejection;
 mod reports;
@@ -60,12 +61,12 @@ use self::rejection::Incident;
 use self::reports::Reports;
 use crate::at_risk::{Mark, Risk};
 use crate::call_time::{Awaited, Uploads, spawn_commit};
-use crate::interrupt::interruptible;
-use crate::leased::Leased;
+use crate::kernel::interrupt::interruptible;
+use crate::metadata::leased::Leased;
 use crate::mount::Mount;
-use crate::queue::{Change, Entry, WriteBackQueue};
-use crate::send::{Entries, Part};
-use crate::write_buffer::Pack;
+use crate::write::buffer::Pack;
+use crate::write::send::{Entries, Part};
+use crate::write_back::queue::{Change, Entry, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode};
 
 /// More inode numbers are reserved when fewer than this are left. At the highest creation rate, they last for about 30 round trips.

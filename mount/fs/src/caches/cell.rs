@@ -12,7 +12,7 @@ use quorumfs_client::ChunkPart;
 use quorumfs_proto::Extent;
 use quorumfs_proto::limits::BLOCK_BYTES;
 
-use crate::write_buffer::CELL_BYTES;
+use crate::write::buffer::CELL_BYTES;
 
 /// A cell is scattered if its chunks contain more than this many bytes that its extents do not use.
 const WASTED_BYTES_MAX: u64 = CELL_BYTES / 4;

@@ -20,8 +20,8 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
 use super::cell::{Gathered, parts_of};
-use crate::readahead::{HEAD_BYTES, Pattern};
-use crate::write_buffer::CELL_BYTES;
+use crate::read::readahead::{HEAD_BYTES, Pattern};
+use crate::write::buffer::CELL_BYTES;
 
 /// Minimum size of a fetch for a random read. It costs about as much as 4 KiB, and adjacent bytes are likely to be read next.
 pub const BLOCK_FETCH_BYTES: u32 = 64 << 10;

@@ -10,10 +10,10 @@ use quorumfs_proto::{
 use super::Filesystem;
 use crate::Cluster;
 use crate::handles::Handle;
-use crate::prefetch::Kind;
-use crate::queue::Deferral;
-use crate::quota::FreeSpace;
-use crate::send::entry_of;
+use crate::metadata::quota::FreeSpace;
+use crate::read::prefetch::Kind;
+use crate::write::send::entry_of;
+use crate::write_back::queue::Deferral;
 
 const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_EXECUTE: u16 = 0o0010;

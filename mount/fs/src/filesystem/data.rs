@@ -20,11 +20,11 @@ use super::Filesystem;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::caches::page_tail::{Order, PageWrite, Reader};
 use crate::handles::{Handle, OpenFile};
-use crate::interrupt::check_interrupted;
-use crate::open_flags::{AccessTime, OpenFlags};
-use crate::readahead::ReadaheadLimits;
-use crate::seek::{Sought, find};
-use crate::write_buffer::Scope;
+use crate::kernel::interrupt::check_interrupted;
+use crate::kernel::open_flags::{AccessTime, OpenFlags};
+use crate::read::readahead::ReadaheadLimits;
+use crate::read::seek::{Sought, find};
+use crate::write::buffer::Scope;
 use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
 
 /// The position of a write.

@@ -1,7 +1,7 @@
 //! Lookup, mkdir, link, rename and unlink, and the atomic multi-operation changes that WebDAV needs.
 //!
 //! Invariant: a command that may remove the last name of an inode tells the cluster to keep the inode (`Held::Open`), which is
-//! released later ([`crate::unlinked`]). Only after the command is it certain which inode had the name, and whether it was opened.
+//! released later ([`crate::metadata::unlinked`]). Only after the command is it certain which inode had the name, and whether it was opened.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use quorumfs_proto::{
 
 use super::Filesystem;
 use crate::Cluster;
-use crate::failures::ReportedBy;
-use crate::queue::Deferral;
-use crate::recent_lookups::ThreadId;
-use crate::send::entry_of;
-use crate::unlinked::UnlinkedBy;
+use crate::metadata::recent_lookups::ThreadId;
+use crate::metadata::unlinked::UnlinkedBy;
+use crate::write::failures::ReportedBy;
+use crate::write::send::entry_of;
+use crate::write_back::queue::Deferral;
 
 /// The directories that a rename moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -13,13 +13,13 @@ use super::Filesystem;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::caches::page_versions::DropId;
 use crate::handles::{Handle, OpenFile};
-use crate::interrupt::{check_interrupted, interruptible};
-use crate::open_flags::{AccessTime, OpenFlags};
-use crate::prefetch::Kind;
-use crate::queue::Deferral;
-use crate::recent_lookups::ThreadId;
-use crate::send::entry_of;
-use crate::write_buffer::Scope;
+use crate::kernel::interrupt::{check_interrupted, interruptible};
+use crate::kernel::open_flags::{AccessTime, OpenFlags};
+use crate::metadata::recent_lookups::ThreadId;
+use crate::read::prefetch::Kind;
+use crate::write::buffer::Scope;
+use crate::write::send::entry_of;
+use crate::write_back::queue::Deferral;
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum number of lookups of an object that is replaced and released each time before the reply arrives.
@@ -313,7 +313,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Handles the close of a descriptor: commits the written data, or defers it to the write-back queue.
     ///
     /// # Errors
-    /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported ([`crate::failures`]).
+    /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported ([`crate::write::failures`]).
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         let (node, is_strict) = (&file.node, self.mount.options.durability == Durability::Close);

@@ -21,12 +21,12 @@ use super::Filesystem;
 use super::open::{NewFile, Opened};
 use crate::Cluster;
 use crate::handles::Handle;
-use crate::interrupt::{check_interrupted, interruptible};
+use crate::kernel::interrupt::{check_interrupted, interruptible};
+use crate::kernel::open_flags::OpenFlags;
 use crate::metadata::inherit;
-use crate::open_flags::OpenFlags;
-use crate::queue::Deferral;
-use crate::send::{ChunkRetries, entry_of};
-use crate::write_buffer::{Pack, PackRange, Scope};
+use crate::write::buffer::{Pack, PackRange, Scope};
+use crate::write::send::{ChunkRetries, entry_of};
+use crate::write_back::queue::Deferral;
 
 /// Maximum number of directories created by one command, which holds at most 256 operations. Longer paths take several commands.
 const DIRECTORIES_PER_COMMAND_MAX: usize = 200;

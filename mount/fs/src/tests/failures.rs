@@ -9,7 +9,7 @@ use super::support::{
     ROOT, close, contents, create, create_with, mount, mount_with, pattern, read_write,
     without_commits_by_age, write,
 };
-use crate::interrupt::run_interrupted;
+use crate::kernel::interrupt::run_interrupted;
 use crate::{AtRisk, Durability, Filesystem, FsOptions, Handle, Order, WritePosition};
 use quorumfs_memory::{Connection, MemoryCluster};
 
@@ -185,7 +185,7 @@ async fn a_late_commit_of_an_earlier_open_does_not_hide_new_bytes() {
     let second = fs.open(inode, read_write()).await.unwrap().handle;
     write(&fs, second, 0, b"new").await;
     fs.committer
-        .commit(&earlier, crate::write_buffer::Scope::Everything)
+        .commit(&earlier, crate::write::buffer::Scope::Everything)
         .await
         .unwrap();
     fs.flush_all().await.unwrap();

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::held;
 use super::support::*;
-use crate::interrupt::run_interrupted;
+use crate::kernel::interrupt::run_interrupted;
 use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, WantedLock};
 use quorumfs_memory::{Connection, MemoryCluster};
 

@@ -35,10 +35,10 @@ use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Opera
 use super::WriteBack;
 use super::prediction::{Known, predict};
 use crate::handles::{InodeState, Queued, SharedInode};
-use crate::interrupt::check_interrupted;
-use crate::leased::Leased;
-use crate::queue::{Deferral, Quota, WriteBackQueue};
-use crate::write_buffer::Scope;
+use crate::kernel::interrupt::check_interrupted;
+use crate::metadata::leased::Leased;
+use crate::write::buffer::Scope;
+use crate::write_back::queue::{Deferral, Quota, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum length of a deferred append. For a longer one, the commit costs little compared with the transfer.

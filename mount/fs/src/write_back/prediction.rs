@@ -12,8 +12,8 @@ use quorumfs_proto::{
 
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
-use crate::leased::Changing;
-use crate::queue::{Change, Quota};
+use crate::metadata::leased::Changing;
+use crate::write_back::queue::{Change, Quota};
 
 /// The inputs of a prediction.
 pub(super) struct Known<'a> {

@@ -23,9 +23,9 @@ use quorumfs_proto::{
 };
 
 use crate::mount::Mount;
-use crate::queue::Change;
-use crate::send::{ChunkRetries, entry_of};
-use crate::write_buffer::after_truncation;
+use crate::write::buffer::after_truncation;
+use crate::write::send::{ChunkRetries, entry_of};
+use crate::write_back::queue::Change;
 use crate::{Cluster, OpenInode};
 
 /// Maximum number of files whose names are remembered. The names take about 3 MiB of memory.

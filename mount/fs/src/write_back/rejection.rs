@@ -18,9 +18,9 @@ use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Query};
 
 use super::WriteBack;
 use super::recovery::{Recovery, unless_rejected};
-use crate::failures::ReportedBy;
-use crate::queue::Change;
-use crate::write_buffer::{Pack, after_truncation};
+use crate::write::buffer::{Pack, after_truncation};
+use crate::write::failures::ReportedBy;
+use crate::write_back::queue::Change;
 use crate::{Cluster, Durability, OpenInode};
 
 /// The state from the first rejection until the entries that followed it are decided.

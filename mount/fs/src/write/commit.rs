@@ -1,10 +1,10 @@
-//! Decides when and how the dirty data of a file is committed. [`crate::send`] builds the commands.
+//! Decides when and how the dirty data of a file is committed. [`crate::write::send`] builds the commands.
 //!
 //! Invariants: commands that change the data of a file are sent one at a time under its commit lock, so they take effect in the order
 //! of the writes. Packs stay readable in the buffer until their command has completed.
 //!
 //! Data either joins the write-back queue or is committed *directly*. If the data of a direct commit cannot be stored, it is
-//! discarded and each handle reports the error, as after a failed write-back in the kernel ([`crate::failures`]).
+//! discarded and each handle reports the error, as after a failed write-back in the kernel ([`crate::write::failures`]).
 //!
 //! # Appends
 //!
@@ -34,10 +34,10 @@ use tokio::sync::{Semaphore, oneshot};
 use crate::caches::page_tail::PageWrite;
 use crate::call_time::{Awaited, spawn_commit};
 use crate::handles::{HeldAppend, InodeState, Queued};
-use crate::interrupt::{check_interrupted, interruptible, uninterruptible};
+use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
 use crate::mount::Mount;
+use crate::write::buffer::{Pack, Scope};
 use crate::write_back::{Waiting, WriteBack};
-use crate::write_buffer::{Pack, Scope};
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight buffers. With 64 KiB pages,

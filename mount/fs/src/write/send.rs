@@ -20,7 +20,7 @@ use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::LastByte;
 use crate::mount::Mount;
-use crate::write_buffer::{Pack, after_truncation};
+use crate::write::buffer::{Pack, after_truncation};
 use crate::{Cluster, FreshContent as _, OpenInode};
 
 /// Maximum number of times that a command replaces chunks which the cluster declared dead although their session is alive. Chunks of
@@ -225,7 +225,7 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// If `node` has no name, returns [`crate::unlinked::Unlinked::releases`]. Temporary files that were just closed still count
+    /// If `node` has no name, returns [`crate::metadata::unlinked::Unlinked::releases`]. Temporary files that were just closed still count
     /// towards its quota, so a write that exceeds the quota is repeated once after their release.
     fn releases_for(&self, node: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {
         let is_unlinked = node.state.lock().is_unlinked();

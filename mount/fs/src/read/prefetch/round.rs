@@ -9,7 +9,7 @@ use super::walk::{DEPTH_MAX, Kind, Walk};
 use crate::Cluster;
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::known_names::KnownNames;
-use crate::leased::Leased;
+use crate::metadata::leased::Leased;
 use crate::mount::Mount;
 
 /// The share of a window that each inode takes in addition to its bytes.

@@ -1,4 +1,4 @@
-//! Tracks unlinked inodes that may still be in use on this mount. [`crate::reclaim`] releases them.
+//! Tracks unlinked inodes that may still be in use on this mount. [`crate::metadata::reclaim`] releases them.
 //!
 //! This crate knows which files are open, but only the kernel knows about FIFOs, working directories, O_PATH descriptors and opens in
 //! flight. Therefore:

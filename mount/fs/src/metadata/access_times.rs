@@ -12,7 +12,7 @@ use quorumfs_proto::{Attributes, Command, InodeNumber, Operation, Timestamp};
 
 use crate::Cluster;
 use crate::handles::SharedInode;
-use crate::open_flags::AccessTime;
+use crate::kernel::open_flags::AccessTime;
 
 /// The age of an atime at which any read updates it, as in Linux.
 const COUNTS_AFTER_S: i64 = 24 * 3600;

@@ -16,9 +16,9 @@ use quorumfs_proto::{FsError, InodeNumber};
 use tokio::sync::Notify;
 
 use crate::at_risk::{Mark, Risk};
-use crate::drain_limit::DrainLimit;
 use crate::handles::{InodeState, SharedInode};
-use crate::write_buffer::{Pack, Scope};
+use crate::write::buffer::{Pack, Scope};
+use crate::write::drain_limit::DrainLimit;
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does not block other

@@ -1,0 +1,8 @@
+//! The write path of file data, from the buffer to the command. [`crate::write_back`] orders the data that is deferred.
+
+pub mod buffer;
+pub(crate) mod commit;
+pub(crate) mod dirty;
+pub(crate) mod drain_limit;
+pub(crate) mod failures;
+pub(crate) mod send;
