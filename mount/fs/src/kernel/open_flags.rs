@@ -17,6 +17,8 @@ pub struct OpenFlags {
     pub sync: bool,
     /// The reads that update atime.
     pub access_time: AccessTime,
+    /// The process that opens the file for writing. All unknown processes have the number 0, and count as one.
+    pub process: u32,
 }
 
 /// The reads that update atime; see mount(8).
@@ -54,6 +56,7 @@ impl From<i32> for OpenFlags {
                 0 => AccessTime::Relative,
                 _ => AccessTime::Never,
             },
+            process: 0,
         }
     }
 }
