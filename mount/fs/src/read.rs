@@ -655,7 +655,7 @@ fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView,
     let end = range.end.min(state.size());
     let range = range.start.min(end)..end;
     let dirty = state.buffer.overlay(range.clone());
-    let extents = if write_buffer::covers(&dirty, range.clone()) {
+    let extents = if buffer::covers(&dirty, range.clone()) {
         Vec::new()
     } else {
         extents_of(state, &range)?
