@@ -17,6 +17,10 @@ impl<Key: Hash + Eq> Counted<Key> {
         self.0.contains_key(key)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn add(&mut self, keys: impl IntoIterator<Item = Key>) {
         for key in keys {
             *self.0.entry(key).or_default() += 1;

@@ -87,6 +87,10 @@ impl Session {
             recall: recall.clone(),
             since: now,
         };
+        debug_assert!(
+            self.open.keys().next_back() < Some(&number),
+            "recall numbers go back"
+        );
         self.open.insert(number, open);
         recall
     }
@@ -174,6 +178,7 @@ impl LeaseTable {
         applied: u64,
         now: Time,
     ) {
+        self.check_grants_count();
         self.term = term;
         // A term has far fewer than 2^32 recalls, so the numbers of two terms never overlap.
         self.next_recall = term << 32;
@@ -311,6 +316,7 @@ impl LeaseTable {
                 }
             }
         }
+        debug_assert!(self.grants_count <= self.options.grants_max);
         all
     }
 
@@ -431,6 +437,7 @@ impl LeaseTable {
         };
         match &open.recall.scope {
             RecallScope::All => {
+                debug_assert!(holder.valid_from < holder.epoch, "no grant was recalled");
                 holder.valid_from = holder.epoch;
                 holder.grants -= holder.grants_recalled;
             }
@@ -473,6 +480,12 @@ impl LeaseTable {
             return inherited;
         }
         let awaited = |pending: &Pending| {
+            debug_assert!(
+                self.sessions
+                    .get(&pending.session)
+                    .is_some_and(|holder| holder.open.contains_key(&pending.number)),
+                "{pending:?} has outlasted its recall"
+            );
             (pending.session != session && pending.index <= as_of).then_some(pending.session)
         };
         let sessions: SmallVec<[SessionId; 4]> = match shown {
@@ -541,7 +554,16 @@ impl LeaseTable {
         self.options.grants_max / self.sessions.len().max(4)
     }
 
+    /// A wrong count lasts, so it is checked only before it is reset.
+    fn check_grants_count(&self) {
+        debug_assert_eq!(
+            self.grants_count,
+            self.grants.values().map(SmallVec::len).sum::<usize>()
+        );
+    }
+
     fn drop_void_grants(&mut self, now: Time) {
+        self.check_grants_count();
         self.swept_at = now;
         let lapsed: Vec<SessionId> = self.sessions.keys().copied().collect();
         for session in lapsed {

@@ -186,6 +186,7 @@ impl<File> WriteBackQueue<File> {
     }
 
     pub(crate) fn note_sent(&mut self, through: u64) {
+        debug_assert!(through <= self.last(), "an unknown entry was sent");
         self.sent = self.sent.max(through);
     }
 
@@ -194,6 +195,7 @@ impl<File> WriteBackQueue<File> {
     }
 
     pub(crate) fn note_overdue(&mut self, through: u64) {
+        debug_assert!(through <= self.last(), "an unknown entry is overdue");
         self.overdue = self.overdue.max(through);
     }
 
@@ -281,11 +283,17 @@ impl<File> WriteBackQueue<File> {
     }
 
     pub(crate) fn append_change(&mut self, change: Change, at: Timestamp, how: Deferral) {
+        debug_assert!(
+            self.appending.is_empty(),
+            "a change overtakes an append or a truncation"
+        );
+        debug_assert!(at > self.last_at, "the times of changes go back");
         self.last_at = at;
         self.inodes.add(change.inodes.iter().copied());
         self.names.add(change.names.iter().cloned());
         if let Some((inode, quota)) = change.created {
             let creation = (self.last() + 1, quota);
+            debug_assert!(!self.creates(inode), "{inode} is created twice");
             self.created.insert(inode, creation);
             if how == Deferral::UntilClose {
                 let directory = change.names.first().map(|(directory, _)| *directory);
@@ -317,6 +325,15 @@ impl<File> WriteBackQueue<File> {
     }
 
     pub(crate) fn add_appending(&mut self, inode: InodeNumber, file: File, bytes: u64) {
+        debug_assert!(
+            !self.appending.contains_key(&inode),
+            "appends to {inode} count twice"
+        );
+        debug_assert!(
+            self.rewrite
+                .is_none_or(|rewrite| !self.appending.contains_key(&rewrite.inode)),
+            "an append overtakes a truncation"
+        );
         self.content_bytes += bytes;
         self.appending.insert(inode, (file, bytes));
     }
@@ -327,6 +344,7 @@ impl<File> WriteBackQueue<File> {
 
     /// Records a deferred truncation. All earlier changes must be entries.
     pub(crate) fn begin_rewrite(&mut self, inode: InodeNumber, file: File) {
+        debug_assert!(self.appending.is_empty(), "a truncation overtakes an append");
         let is_private = self.is_private(inode);
         self.rewrite = Some(Rewrite { inode, is_private });
         self.add_appending(inode, file, 0);
@@ -365,6 +383,7 @@ impl<File> WriteBackQueue<File> {
 
     /// Forgets the entries up to the number `through`: the cluster has decided them.
     pub(crate) fn forget(&mut self, through: u64) {
+        debug_assert!(through <= self.last(), "an unknown entry was decided");
         while self.decided < through
             && let Some((_, entry)) = self.entries.pop_front()
         {
@@ -384,6 +403,19 @@ impl<File> WriteBackQueue<File> {
             }
         }
         self.mark.set(!self.is_empty());
+        if cfg!(debug_assertions) && through > 0 && self.is_empty() {
+            self.check_drained();
+        }
+    }
+
+    /// Checks that the entries have left nothing behind. A wrong count lasts, so it need not be looked for after every change.
+    fn check_drained(&self) {
+        assert!(self.inodes.is_empty(), "left over: {:?}", self.inodes);
+        assert!(self.names.is_empty(), "left over: {:?}", self.names);
+        assert!(self.created.is_empty(), "left over: {:?}", self.created);
+        assert!(self.versions.is_empty(), "left over: {:?}", self.versions);
+        let appended: u64 = self.appending.values().map(|(_, bytes)| bytes).sum();
+        assert_eq!(self.content_bytes, appended, "bytes in an empty queue");
     }
 
     /// Whether queued entries may make the cluster's reply to `query` outdated. For a name that is not in `view`, the caller must

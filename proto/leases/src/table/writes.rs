@@ -217,7 +217,11 @@ impl LeaseTable {
             check_at,
             recall: None,
         };
-        self.writes.owners.insert(inode, session);
+        let earlier = self.writes.owners.insert(inode, session);
+        debug_assert!(
+            earlier.is_none_or(|earlier| earlier == session),
+            "{inode} has two writers"
+        );
         let holder = self.writes.holders.entry(session).or_default();
         holder.leases.insert(inode, write);
     }
@@ -231,7 +235,8 @@ impl LeaseTable {
             .iter()
             .filter(|inode| holder.leases.remove(inode).is_some())
         {
-            self.writes.owners.remove(inode);
+            let owner = self.writes.owners.remove(inode);
+            debug_assert_eq!(owner, Some(session), "the writer of {inode}");
             self.writes.ended_at = self.through;
         }
         if holder.leases.is_empty() {
@@ -429,6 +434,9 @@ impl LeaseTable {
     /// Adds `step` to the silence of each holder that has no put or command in progress. Returns the recalls to send: checks for
     /// idle leases, and repeats of recalls that have been open for the length of a read lease, because a notice may be dropped.
     pub fn pass_time(&mut self, step: Duration, now: Time) -> Vec<(SessionId, Recall)> {
+        if cfg!(debug_assertions) {
+            self.check_writes(now);
+        }
         self.sharing.expire(now);
         let (mut recalls, mut checks) = (Vec::new(), Vec::new());
         for (session, holder) in &mut self.writes.holders {
@@ -461,6 +469,22 @@ impl LeaseTable {
             ));
         }
         recalls
+    }
+
+    /// Checks that write leases are exclusive, and that none waits for a recall that has ended.
+    fn check_writes(&self, now: Time) {
+        for (inode, session) in &self.writes.owners {
+            let holder = &self.writes.holders[session];
+            let recall = holder.leases[inode].recall;
+            assert!(
+                recall.is_none_or(|number| holder.open.contains_key(&number)),
+                "the write lease on {inode} has outlasted its recall"
+            );
+            assert!(
+                !self.is_leased_by_others(*session, *inode, now),
+                "{inode} has a reader beside its writer"
+            );
+        }
     }
 
     /// Recalls all write leases of `session`, unless that was done before. It gets no new ones until it has acknowledged the
