@@ -54,7 +54,7 @@ pub async fn chunks_are_in_place(nodes: &Nodes) {
     .await;
 }
 
-/// All nodes have the same metadata at one index.
+/// All nodes have the same metadata at one index. Each also checks its invariants, as in every audit of a run.
 pub async fn states_are_equal(nodes: &Nodes) {
     let after = wait_until("a node tells its index", async || {
         number(&nodes.get(nodes.members()[0], "/status").await?, "/applied_index")

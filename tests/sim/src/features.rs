@@ -120,7 +120,9 @@ impl<'a> Features<'a> {
                     Feature::Tokens => self.write_as_tenant().await,
                     Feature::Restore => self.restore().await,
                     Feature::Purge => self.purge().await,
-                    Feature::Snapshots | Feature::Quotas | Feature::Compaction => return,
+                    Feature::Snapshots | Feature::Quotas | Feature::Compaction | Feature::SmallSteps => {
+                        return;
+                    }
                 }
                 if is_over.get() {
                     return;

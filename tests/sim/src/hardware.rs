@@ -17,6 +17,7 @@ use quorumfs_fs::Durability;
 use quorumfs_machines::Hardware;
 
 use self::plan::{Outage, Plan, Round, some_flush_time};
+use crate::checkers;
 use crate::features::Features;
 use crate::files::{Mount, Outcome};
 use crate::mounts::Mounts;
@@ -47,6 +48,7 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
         return;
     }
     tell_fault(told);
+    usage.set_limits();
     let site = start(&plan, usage.flags());
     tokio::select! {
         outcome = truth::watch(&site, CENSUS_MS, Box::pin(course(&plan, usage, programs, &site))) => {
@@ -129,6 +131,7 @@ async fn course(
         oracle::wait_until_tidy(site).await;
     }
     oracle::check_replicas(site).await;
+    checkers::states_are_equal(&site.nodes).await;
     if plan.has_bad_block {
         settle(site).await;
         losses::rebuild_with_bad_block(site).await?;

@@ -121,6 +121,7 @@ pub fn run() -> ExitCode {
         return seeds::run(&arguments);
     }
     trace::begin(arguments.log);
+    quorumfs_metadata::simulation::check_invariants_in_audits();
     quorumfs_machines::simulate(arguments.seed, move || match arguments.days {
         Some(days) => year::run(days),
         None if arguments.hardware || rand::random_bool(0.4) => {

@@ -133,6 +133,8 @@ pub enum Feature {
     Compaction,
     Restore,
     Purge,
+    /// The state machine divides its work into tiny steps.
+    SmallSteps,
 }
 
 impl Feature {
@@ -147,6 +149,7 @@ impl Feature {
             Feature::Purge,
         ];
         all.retain(|_| random_bool(probability));
+        all.extend(random_bool(0.3).then_some(Feature::SmallSteps));
         all
     }
 }
@@ -230,6 +233,13 @@ impl Plan {
             "--recovery-mib-per-s 1"
         } else {
             ""
+        }
+    }
+
+    /// Sets the limits of all nodes, which must not have started yet.
+    pub fn set_limits(&self) {
+        if self.features.contains(&Feature::SmallSteps) {
+            quorumfs_metadata::simulation::use_small_steps();
         }
     }
 

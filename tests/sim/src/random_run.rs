@@ -50,6 +50,7 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
     }
     tell_fault(told);
     processes::enable();
+    plan.set_limits();
     let nodes = Nodes::prepare(SLOTS, plan.founders, 1, || plan.some_hardware());
     let site = Site::start(nodes, &<[Equipment; SLOTS]>::default(), plan.layout, plan.flags());
     let work = async {
@@ -115,6 +116,7 @@ async fn delete_everything(nodes: &Nodes, mount: &Mount) -> Outcome {
     empty(mount, "").await?;
     mount.unmount().await?;
     checkers::nothing_is_left(nodes).await;
+    checkers::states_are_equal(nodes).await;
     Ok(())
 }
 

@@ -33,7 +33,7 @@ use crate::replication::Context;
 use crate::replication::rpc;
 use quorumfs_consensus::ProposeError;
 use quorumfs_consensus::transport::{Peer, Purpose};
-use quorumfs_metadata::{LogBody, StorageFault, View, level};
+use quorumfs_metadata::{LogBody, StorageFault, View, level, simulation};
 use quorumfs_runtime::wall_clock::unix_ms;
 
 /// The interval at which the schedule is checked.
@@ -306,6 +306,9 @@ fn outcome_of(answers: &BTreeMap<NodeId, Sha256>, own: Sha256, voters: &BTreeSet
 
 /// Computes the digest, sleeping half of the time to leave CPU for other work.
 fn digest(view: &View) -> Result<Sha256, StorageFault> {
+    if simulation::audits_check_invariants() {
+        view.check_invariants()?;
+    }
     let mut since = Instant::now();
     view.digest(|| {
         std::thread::sleep(since.elapsed());

@@ -23,6 +23,7 @@ use crate::sessions::apply::deferred::{
     require_content_version, require_unchanged, require_unwritten, reserve_inodes,
 };
 use crate::sessions::apply::write_leases::record_write_leases;
+use crate::simulation::step_limit;
 use crate::tables::{DefaultDurability, DefersRewrites};
 use crate::tokens::apply::confinement::{require_permitted, require_unshared, restrict_privileges};
 use crate::tokens::apply::scopes::{end_scope, rebind_scopes};
@@ -43,7 +44,7 @@ pub(super) fn run(
     let confinement = writer.summary.scopes.of_session(session, stamp)?;
     let command = &mutation.command;
     command.validate(session)?;
-    let mut transaction = Transaction::new(writer, COMMAND_FREED_EXTENTS_MAX);
+    let mut transaction = Transaction::new(writer, step_limit(COMMAND_FREED_EXTENTS_MAX, 3));
     transaction.session = Some(session);
     transaction.confinement = confinement;
     transaction.restore_source = command.restore_source();

@@ -24,6 +24,7 @@ use self::windows::{Windows, keep_worthwhile};
 use super::relocation::LIVE;
 use crate::command::Place;
 use crate::fault::StorageFault;
+use crate::simulation::step_limit;
 use crate::snapshots::pruning::kept_extent;
 use crate::snapshots::tables::History;
 use crate::store::overlay::{KeyRange, parse_key};
@@ -129,10 +130,11 @@ impl Survey {
     /// Does a bounded amount of work. Returns the plan when the survey is complete.
     pub fn step(&mut self) -> Result<Option<Plan>, StorageFault> {
         let (layers, (table, range)) = (self.view.layers.clone(), self.scan.clone());
+        let rows_max = step_limit(STEP_ROWS, 32);
         if table == Table::Extents {
             for (count, row) in layers.scan::<Extents>(range.clone())?.enumerate() {
                 let (key, extent) = row?;
-                if count == STEP_ROWS {
+                if count == rows_max {
                     self.scan.1 = range.starting_at(&key);
                     return Ok(None);
                 }
@@ -145,7 +147,7 @@ impl Survey {
         }
         for (count, row) in layers.scan::<History>(range.clone())?.enumerate() {
             let (key, value) = row?;
-            if count == STEP_ROWS {
+            if count == rows_max {
                 self.scan.1 = range.starting_at(&key);
                 return Ok(None);
             }

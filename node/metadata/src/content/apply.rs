@@ -21,6 +21,7 @@ use crate::compaction::tables::CopySources;
 use crate::fault::Failure;
 use crate::limits::{CUTS_MAX, level};
 use crate::namespace::apply::attributes::lose_privileges;
+use crate::simulation::step_limit;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Cut, ExtentRecord, Extents, Fragmented, InodeRecord};
 use crate::tokens::apply::confinement::is_outside;
@@ -108,7 +109,7 @@ pub(crate) fn truncate(transaction: &mut Transaction, inode: InodeNumber, size: 
         return Ok(());
     }
     let cuts = transaction.inode(inode)?.cuts.len();
-    if cuts >= CUTS_MAX && transaction.bounded_work() {
+    if cuts >= step_limit(CUTS_MAX, 2) && transaction.bounded_work() {
         return Err(transaction.too_fragmented(TooFragmented {
             inode,
             from: size,
@@ -398,10 +399,11 @@ pub(crate) fn copy_range(
         return Err(FsError::InvalidArgument.into());
     }
 
+    let extents_max = step_limit(COPIED_EXTENTS_MAX, 16);
     let (extents, known_to) =
         transaction
             .writer
-            .content_within(&source_record, range.offset..source_end, COPIED_EXTENTS_MAX)?;
+            .content_within(&source_record, range.offset..source_end, extents_max)?;
     let length = known_to.min(source_end) - range.offset;
     let copy_end = clear_some(transaction, copy, to_offset, to_offset + length)?;
     let length = copy_end - to_offset;

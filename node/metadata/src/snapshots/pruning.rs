@@ -9,6 +9,7 @@ use quorumfs_proto::snapshot::SnapshotId;
 use super::past::RowHistory;
 use super::tables::HistoryKey;
 use crate::fault::StorageFault;
+use crate::simulation::step_limit;
 use crate::store::overlay::KeyRange;
 use crate::tables::{ExtentRecord, Table, decode};
 use crate::view::View;
@@ -75,7 +76,9 @@ impl View {
         for history in self.histories(KeyRange::ALL.starting_at(from))? {
             let history = history?;
             let beginning = || Bytes::from(HistoryKey::beginning(history.table, &history.row));
-            if searched >= SEARCHED_ENTRIES_MAX || pruned >= PRUNED_ENTRIES_MAX {
+            if searched >= step_limit(SEARCHED_ENTRIES_MAX, 32)
+                || pruned >= step_limit(PRUNED_ENTRIES_MAX, 16)
+            {
                 found.goes_on_at = Some(beginning());
                 break;
             }
