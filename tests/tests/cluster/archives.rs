@@ -6,6 +6,8 @@
 
 use std::path::Path;
 
+use quorumfs_metadata::{MetadataStore, level};
+use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
 fn assert_intact(release: &str) {
@@ -33,6 +35,27 @@ fn assert_intact(release: &str) {
         reader.get("/files?prefix=rest/").expect(&[200]);
         reader.get("/download/new").expect(&[403]);
     }
+    drop(mount);
+    check_upgraded_metadata(&cluster);
+}
+
+/// Stops the nodes, and checks the invariants of the state that each leaves.
+fn check_upgraded_metadata(cluster: &Cluster) {
+    let applied = cluster.status(cluster.leader()).expect("a status").applied_index;
+    let inspect = |slot| MetadataStore::inspect(&cluster.data_directory(slot).join("metadata.redb"));
+    // A node does not flush when it stops. Until it has stopped, a flush may make an inspection fail.
+    wait_for("the nodes have flushed the upgraded state", HANG, || {
+        cluster.slots().all(|slot| {
+            inspect(slot).is_ok_and(|store| {
+                store.view().feature_level() == level::NEWEST && Some(store.position().index) >= applied
+            })
+        })
+    });
+    cluster.kill_all();
+    for slot in cluster.slots() {
+        let store = inspect(slot).expect("open the metadata");
+        store.view().check_invariants().expect("read the metadata");
+    }
 }
 
 #[test]
@@ -53,4 +76,9 @@ fn data_of_b44cbbd_opens() {
 #[test]
 fn data_of_458bb50_opens() {
     assert_intact("458bb50");
+}
+
+#[test]
+fn data_of_5888174_opens() {
+    assert_intact("5888174");
 }
