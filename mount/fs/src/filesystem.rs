@@ -255,7 +255,7 @@ impl<C: Cluster> Filesystem<C> {
     async fn commit_old_changes(self: Arc<Self>) -> bool {
         let dirty_age = Duration::from_millis(self.mount.options.dirty_age_ms);
         for node in self.mount.dirty.nodes() {
-            let dirty_since = node.state.lock().dirty_since;
+            let dirty_since = node.state.lock().pending.dirty_since();
             if dirty_since.is_some_and(|since| since.elapsed() >= dirty_age) {
                 self.committer.commit_in_background(&node, Scope::Everything);
             }
@@ -406,7 +406,7 @@ impl<C: Cluster> LockHolder for Recalls<C> {
         let table = &filesystem.mount.lock_table;
         let mut files = BTreeSet::from_iter(table.locked_files(session));
         for node in filesystem.mount.dirty.nodes() {
-            let locked_in = node.state.lock().locked_in;
+            let locked_in = node.state.lock().pending.locked_in();
             if locked_in.is_some_and(|locked_in| table.survives(node.inode, locked_in, session)) {
                 files.insert(node.inode);
             }

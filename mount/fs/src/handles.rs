@@ -4,19 +4,16 @@
 //! committed or lost, so an inode in use is never reported as unused. The table is locked before the state of a file, and neither lock
 //! is held across an await.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{JoinAll, join_all};
 use parking_lot::Mutex;
-use quorumfs_proto::command::{AttributeChanges, Privileges};
 use quorumfs_proto::lease::Tenure;
-use quorumfs_proto::rules::attributes::without_privileges;
-use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
+use quorumfs_proto::{Attributes, FsError, InodeNumber};
 use tokio::sync::{MutexGuard, Notify};
 
 use crate::at_risk::Mark;
@@ -27,8 +24,8 @@ use crate::call_time::{Awaited, Uploads};
 use crate::kernel::interrupt::interruptible;
 use crate::kernel::open_flags::OpenFlags;
 use crate::read::readahead::Readahead;
-use crate::write::buffer::{Pack, Scope, WriteBuffer};
 use crate::write::failures::{Failures, HandleFailures};
+use crate::write::pending::{PendingWrites, Waiting};
 
 /// Time that a commit waits for a second part: longer than the kernel takes to send it. An `fsync` directly after such
 /// a write waits as long.
@@ -72,7 +69,7 @@ impl<Put> SharedInode<Put> {
     where
         Put: Future + Clone,
     {
-        join_all(self.state.lock().puts.values().cloned())
+        join_all(self.state.lock().pending.puts().values().cloned())
     }
 
     /// Waits for the commit lock. Fails with [`FsError::TimedOut`] if the caller is interrupted.
@@ -119,7 +116,7 @@ impl<Put> SharedInode<Put> {
     /// If the held append can still get a second part, returns how much of the `wait` for it is left.
     fn remaining_wait(&self, wait: Duration) -> Option<Duration> {
         let state = self.state.lock();
-        let held = state.held_append.as_ref()?;
+        let held = state.pending.held_append()?;
         let wait = if held.expects_more {
             SECOND_PART_WAIT_KNOWN
         } else {
@@ -133,11 +130,7 @@ impl<Put> SharedInode<Put> {
 pub struct InodeState<Put> {
     /// The newest attributes from the cluster; `None` until the first open has completed.
     pub committed: Option<Attributes>,
-    pub buffer: WriteBuffer,
-    /// The last append, held because more of it may follow. It precedes the bytes in `buffer`.
-    pub held_append: Option<HeldAppend>,
-    /// Puts in flight or done, by the sequence of their pack.
-    pub puts: BTreeMap<u64, Put>,
+    pub pending: PendingWrites<Put>,
     /// The extents of the committed data.
     pub extents: ExtentCache,
     /// The state of the kernel's pages beyond the end of the file.
@@ -148,52 +141,8 @@ pub struct InodeState<Put> {
     pub page_writers: u32,
     /// The last byte that this mount appended.
     pub last_appended: Option<LastByte>,
-    /// Time of the last write, while dirty.
-    pub mtime: Option<Timestamp>,
-    /// Whether the next commit drops privileges.
-    pub privileges: Privileges,
-    /// Whether the command in flight drops privileges.
-    pub privileges_sent: Privileges,
-    /// Time at which the oldest unsealed byte was written.
-    pub dirty_since: Option<Instant>,
-    /// The session under whose lock the dirty data was written, if that lock has been released. No other session may commit that
-    /// data.
-    pub locked_in: Option<SessionId>,
-    pub queued: Option<Queued>,
-    /// The sequence of the last pack that was added to the write-back queue.
-    pub queued_through: u64,
-    /// Number of pending commits that do not go through the queue.
-    pub direct_commits: u32,
     /// The error with which the cluster has rejected the creation of the file.
     pub lost_with: Option<FsError>,
-    /// The scope of the queued background commit.
-    pub queued_commit: Option<Scope>,
-    /// The bytes charged to the mount's dirty bytes.
-    pub charged_bytes: u64,
-}
-
-/// The data of a file that is in the write-back queue. After an eviction, it is committed only if the file is unchanged.
-#[derive(Clone, Copy, Debug)]
-pub struct Queued {
-    /// The sequence of the last queued pack, or [`Queued::UNSEALED`].
-    pub through: u64,
-    /// The sequence of the last pack whose close, append or truncation has returned. Callers are still waiting for later packs.
-    pub acknowledged: u64,
-    /// The tenure in which the oldest data was queued.
-    pub tenure: Tenure,
-    /// The content version that the file has if only this mount has committed to it.
-    pub content_version: u64,
-    /// Whether the file had a name.
-    pub is_named: bool,
-    /// The size of the file including the queued data.
-    pub size: u64,
-    /// Whether all queued data was appended.
-    pub are_appends: bool,
-}
-
-impl Queued {
-    /// Stands for the last pack while deferred appends are not sealed yet.
-    pub const UNSEALED: u64 = u64::MAX;
 }
 
 /// The last byte of a file at a version of its data.
@@ -202,28 +151,6 @@ pub struct LastByte {
     pub version: u64,
     pub at: u64,
     pub byte: u8,
-}
-
-/// Appended bytes that are not committed.
-#[derive(Clone, Debug)]
-pub struct HeldAppend {
-    pub first: Bytes,
-    /// The second part; may be empty.
-    pub second: Bytes,
-    pub privileges: Privileges,
-    /// When the first part arrived; reset when the mount replies to that write.
-    pub since: Instant,
-    /// Whether a second part can be joined, with or without the commit lock. False once it is complete or being committed.
-    pub is_open: bool,
-    /// Whether a second part is known to follow.
-    pub expects_more: bool,
-}
-
-impl HeldAppend {
-    /// Length of both parts.
-    pub fn bytes(&self) -> usize {
-        self.first.len() + self.second.len()
-    }
 }
 
 impl<Put> InodeState<Put> {
@@ -255,23 +182,7 @@ impl<Put> InodeState<Put> {
 
     /// Whether all written bytes are committed.
     pub fn is_clean(&self) -> bool {
-        self.buffer.is_clean() && self.held_append.is_none()
-    }
-
-    /// Schedules the data for a commit by age, even if it is sealed, because a commit was abandoned before it began.
-    pub fn commit_later(&mut self) {
-        if !self.is_clean() {
-            self.dirty_since.get_or_insert_with(Instant::now);
-        }
-    }
-
-    /// Memory of the uncommitted bytes, with overhead.
-    pub fn footprint_bytes(&self) -> u64 {
-        self.buffer.footprint_bytes() + self.held_bytes()
-    }
-
-    fn held_bytes(&self) -> u64 {
-        self.held_append.as_ref().map_or(0, |held| held.bytes() as u64)
+        self.pending.is_clean()
     }
 
     /// Replaces the attributes unless the known ones are newer. Every change increases ctime, but the ctime of a deferred change is
@@ -288,60 +199,28 @@ impl<Put> InodeState<Put> {
     /// Like [`InodeState::update_attributes`], after a command of this mount has changed the file's data.
     pub fn content_committed(&mut self, attributes: &Attributes) {
         self.update_attributes(attributes);
-        // A gap means that another session has written, and the queued data must not overwrite that.
-        if let Some(queued) = &mut self.queued
-            && attributes.content_version == queued.content_version + 1
-        {
-            queued.content_version = attributes.content_version;
-        }
+        self.pending.committed(attributes.content_version);
     }
 
-    /// Records that the packs up to `through` are in the write-back queue.
-    pub fn queue(&mut self, tenure: Tenure, through: u64, is_acknowledged: bool, are_appends: bool) {
-        let (committed, size) = (self.committed.as_ref(), self.size());
-        let queued = self.queued.get_or_insert(Queued {
-            through,
-            acknowledged: 0,
-            tenure,
-            content_version: committed.map_or(0, |committed| committed.content_version),
-            is_named: committed.is_some_and(|committed| committed.links > 0),
-            size,
-            are_appends,
-        });
-        (queued.through, queued.size, queued.are_appends) = (through, size, are_appends);
-        if is_acknowledged {
-            queued.acknowledged = through;
+    /// See [`PendingWrites::defer`].
+    pub fn defer(&mut self, tenure: Tenure, waiting: Waiting, are_appends: bool) {
+        if let Some(committed) = &self.committed {
+            self.pending.defer(tenure, committed, waiting, are_appends);
         }
-    }
-
-    /// Whether the call that queued `pack` has returned to the application.
-    pub fn is_acknowledged(&self, pack: &Pack) -> bool {
-        self.queued
-            .is_some_and(|queued| pack.sequence <= queued.acknowledged)
     }
 
     /// Returns the attributes with the size that applications saw when data was last queued, ignoring later changes by other mounts.
     pub fn queued_attributes(&self) -> Option<Attributes> {
-        let size = self.queued?.size.max(self.buffer.end());
+        let size = self.pending.queued()?.size.max(self.pending.buffer().end());
         Some(Attributes {
             size,
             ..self.attributes()?
         })
     }
 
-    /// Records that an application has set attributes after the uncommitted writes, whose commit must not change them again.
-    pub fn attributes_set(&mut self, changes: &AttributeChanges) {
-        if changes.mtime.is_some() {
-            self.mtime = None;
-        }
-        if changes.mode.is_some() || changes.uid.is_some() || changes.gid.is_some() {
-            self.privileges = Privileges::Keep;
-        }
-    }
-
     /// Size of the file as this mount knows it, with uncommitted writes.
     pub fn size(&self) -> u64 {
-        self.committed_size().max(self.buffer.end())
+        self.committed_size().max(self.pending.buffer().end())
     }
 
     pub fn committed_version(&self) -> Option<u64> {
@@ -350,7 +229,7 @@ impl<Put> InodeState<Put> {
 
     /// Size of the committed data that is still part of the file: 0 while a truncation is deferred.
     pub fn committed_size(&self) -> u64 {
-        match (&self.committed, self.buffer.truncation()) {
+        match (&self.committed, self.pending.buffer().truncation()) {
             (Some(committed), None) => committed.size,
             _ => 0,
         }
@@ -358,36 +237,15 @@ impl<Put> InodeState<Put> {
 
     /// Whether a truncation is committed or queued without any data after it.
     pub fn is_left_empty(&self) -> bool {
-        match self.buffer.truncation() {
-            Some(sequence) => sequence == self.queued_through,
+        match self.pending.buffer().truncation() {
+            Some(_) => self.pending.has_bare_truncation_entry(),
             None => self.committed_size() == 0 && !self.is_unwritten(),
         }
     }
 
     /// Attributes with the effect of uncommitted writes of this mount.
     pub fn attributes(&self) -> Option<Attributes> {
-        let mut attributes = self.committed.clone()?;
-        if self.buffer.truncation().is_some() {
-            (attributes.size, attributes.allocated_bytes) = (0, 0);
-        }
-        if !self.is_clean() {
-            let held_bytes = self.held_bytes();
-            attributes.size = (attributes.size + held_bytes).max(self.buffer.end());
-            attributes.allocated_bytes += self.buffer.bytes() + held_bytes;
-            if let Some(mtime) = self.mtime {
-                attributes.mtime = mtime;
-                attributes.ctime = attributes.ctime.max(mtime);
-            }
-        }
-        let held = self
-            .held_append
-            .as_ref()
-            .map_or(Privileges::Keep, |held| held.privileges);
-        if [self.privileges, self.privileges_sent, held].contains(&Privileges::Drop) {
-            attributes.mode = without_privileges(attributes.mode);
-            attributes.has_capability = false;
-        }
-        Some(attributes)
+        Some(self.pending.applied_to(self.committed.clone()?))
     }
 }
 
@@ -459,25 +317,13 @@ impl<Put> OpenFiles<Put> {
                 uploads: Uploads::default(),
                 state: Mutex::new(InodeState {
                     committed: None,
-                    buffer: WriteBuffer::default(),
-                    held_append: None,
-                    puts: BTreeMap::new(),
+                    pending: PendingWrites::default(),
                     extents: ExtentCache::with_count(&self.extents),
                     tail: PageTail::default(),
                     pages_expire: false,
                     page_writers: 0,
                     last_appended: None,
-                    mtime: None,
-                    privileges: Privileges::Keep,
-                    privileges_sent: Privileges::Keep,
-                    dirty_since: None,
-                    locked_in: None,
-                    queued: None,
-                    queued_through: 0,
-                    direct_commits: 0,
                     lost_with: None,
-                    queued_commit: None,
-                    charged_bytes: 0,
                 }),
             }),
             use_count: 0,

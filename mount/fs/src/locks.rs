@@ -239,10 +239,7 @@ impl<C: Cluster> FileLocks<C> {
     /// unnoticed.
     fn all_released(&self, inode: InodeNumber, session: SessionId) {
         if let Some(node) = self.mount.open.find(inode) {
-            let mut state = node.state.lock();
-            if !state.is_clean() {
-                state.locked_in.get_or_insert(session);
-            }
+            node.state.lock().pending.unlocked(session);
         }
         self.mount.lock_table.released(inode, session);
     }

@@ -227,7 +227,7 @@ impl<C: Cluster> Reads<C> {
     async fn view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         {
             let state = node.state.lock();
-            if state.held_append.is_none()
+            if state.pending.held_append().is_none()
                 && let Ok(view) = view_of(&state, range.clone())
             {
                 return Ok(view);
@@ -240,7 +240,7 @@ impl<C: Cluster> Reads<C> {
     async fn look_up_view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let mut outdated = 0;
         loop {
-            if node.state.lock().held_append.is_some() {
+            if node.state.lock().pending.held_append().is_some() {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
                 let _recorded = self.committer.commit(node, Scope::Sealed).await;
                 check_interrupted()?;
@@ -320,13 +320,13 @@ impl<C: Cluster> Reads<C> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let version_and_size = |state: &InodeState<Put<C>>| {
                 let committed = state.committed.as_ref()?;
-                let is_read_only = state.page_writers == 0 && state.buffer.is_clean();
+                let is_read_only = state.page_writers == 0 && state.pending.buffer().is_clean();
                 is_read_only.then_some((committed.content_version, committed.size))
             };
             let (version, size) = {
                 let state = node.state.lock();
                 let newest @ (version, size) = version_and_size(&state)?;
-                if let Some(held) = &state.held_append {
+                if let Some(held) = state.pending.held_append() {
                     // The last byte of a held append is known without a commit.
                     let at = size + held.bytes() as u64 - 1;
                     let byte = *held.second.last().or(held.first.last())?;
@@ -654,7 +654,7 @@ fn extents_of<Put>(state: &InodeState<Put>, range: &Range<u64>) -> Result<Vec<(E
 fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView, u64> {
     let end = range.end.min(state.size());
     let range = range.start.min(end)..end;
-    let dirty = state.buffer.overlay(range.clone());
+    let dirty = state.pending.buffer().overlay(range.clone());
     let extents = if buffer::covers(&dirty, range.clone()) {
         Vec::new()
     } else {

@@ -5,4 +5,5 @@ pub(crate) mod commit;
 pub(crate) mod dirty;
 pub(crate) mod drain_limit;
 pub(crate) mod failures;
+pub(crate) mod pending;
 pub(crate) mod send;

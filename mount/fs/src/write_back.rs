@@ -54,7 +54,6 @@ use quorumfs_proto::limits::{
 use quorumfs_proto::{FsError, InodeNumber, Operation, Outcome};
 use quorumfs_runtime::Retry;
 
-pub(crate) use self::deferral::Waiting;
 pub use self::diversions::DivertedDirectories;
 pub use self::recovery::RecoveryDirectory;
 use self::rejection::Incident;
@@ -417,17 +416,16 @@ impl<C: Cluster> WriteBack<C> {
                         };
                         locks.push(lock);
                     }
-                    let state = file.state.lock();
-                    let packs = state.buffer.next_batch(*last);
+                    let Some(packs) = file.state.lock().pending.whole_batch(*last) else {
+                        break;
+                    };
                     let new = &packs[earlier.map_or(0, |at| content[at].1.len()).min(packs.len())..];
                     chunks += new.iter().filter(|pack| !pack.is_truncation()).count();
                     // A chunk that was put is committed before it is truncated, so that it is freed at once and leaves no orphan.
                     let mut truncated = packs.iter().rev().skip_while(|pack| !pack.is_truncation());
                     let inline = new.iter().filter(|pack| pack.is_inline());
                     inline_bytes += inline.map(|pack| pack.payload.len()).sum::<usize>();
-                    if state.held_append.is_some()
-                        || packs.last().is_some_and(|youngest| youngest.sequence < *last)
-                        || truncated.any(|pack| !pack.is_inline())
+                    if truncated.any(|pack| !pack.is_inline())
                         || chunks > CHUNKS_TOGETHER_MAX
                         || inline_bytes > COMMAND_INLINE_BYTES_MAX
                     {
@@ -450,7 +448,7 @@ impl<C: Cluster> WriteBack<C> {
             let puts = Vec::from_iter(
                 part.packs
                     .iter()
-                    .filter_map(|pack| part.node.state.lock().puts.get(&pack.sequence).cloned()),
+                    .filter_map(|pack| part.node.state.lock().pending.puts().get(&pack.sequence).cloned()),
             );
             let _upload = (!puts.is_empty()).then(|| self.uploads.begin());
             join_all(puts).await;
@@ -522,8 +520,8 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         loop {
-            let mut packs = file.state.lock().buffer.next_batch(last);
-            let acknowledged = packs.partition_point(|pack| file.state.lock().is_acknowledged(pack));
+            let mut packs = file.state.lock().pending.batch(last);
+            let acknowledged = packs.partition_point(|pack| file.state.lock().pending.is_acknowledged(pack));
             let part = Part {
                 node: file,
                 packs: &packs,
@@ -541,7 +539,7 @@ impl<C: Cluster> WriteBack<C> {
             let Err(error) = self.mount.send(file, &packs, &|_| {}).await else {
                 continue;
             };
-            let is_acknowledged = file.state.lock().is_acknowledged(oldest);
+            let is_acknowledged = file.state.lock().pending.is_acknowledged(oldest);
             if is_acknowledged && (error.is_undecided() || error == FsError::NoSpace) {
                 return Err(self.note_sent(number, error));
             }
@@ -614,15 +612,10 @@ impl<C: Cluster> WriteBack<C> {
         let Ok(lock) = file.commit_lock.try_lock() else {
             return Ok(None);
         };
-        let packs = {
-            let state = file.state.lock();
-            let packs = state.buffer.next_batch(last);
-            let is_whole = packs.last().is_some_and(|youngest| youngest.sequence == last);
-            if !is_whole || state.held_append.is_some() || !packs.iter().all(|pack| pack.is_inline()) {
-                return Ok(None);
-            }
-            packs
-        };
+        let packs = file.state.lock().pending.whole_batch(last).unwrap_or_default();
+        if packs.is_empty() || !packs.iter().all(|pack| pack.is_inline()) {
+            return Ok(None);
+        }
         let first = Entries {
             operations: vec![operation],
             through,

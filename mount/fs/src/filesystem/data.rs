@@ -171,11 +171,8 @@ impl<C: Cluster> Filesystem<C> {
         }
         self.prepare_reply(&file, position, offset + u64::from(length), order)
             .await;
-        if matches!(position, WritePosition::End { .. })
-            && let Some(held) = &mut file.node.state.lock().held_append
-        {
-            // The kernel sends the second part only after this reply, so the wait for it starts now.
-            held.since = Instant::now();
+        if matches!(position, WritePosition::End { .. }) {
+            file.node.state.lock().pending.append_replied();
         }
         Ok(length)
     }

@@ -373,7 +373,7 @@ impl<C: Cluster> Filesystem<C> {
         let (is_dirty, is_unlinked) = {
             let state = file.node.state.lock();
             // The release of another handle must not queue half of a rewrite.
-            let is_rewritten = state.buffer.truncation().is_some() && state.page_writers > 0;
+            let is_rewritten = state.pending.buffer().truncation().is_some() && state.page_writers > 0;
             (!state.is_clean() && !is_rewritten, state.is_unlinked())
         };
         // Bytes written through a mapping may arrive after the close.

@@ -238,7 +238,7 @@ impl<C: Cluster> Filesystem<C> {
         let last = self.mount.dirty.seal(node, Scope::Everything);
         loop {
             file.failures.pending()?;
-            let packs = node.state.lock().buffer.next_batch(last);
+            let packs = node.state.lock().pending.batch(last);
             if packs.last().is_some_and(|youngest| youngest.sequence < last) {
                 self.mount.send_or_discard(node, &packs).await?;
                 continue;
@@ -318,11 +318,8 @@ impl<C: Cluster> Filesystem<C> {
     pub fn put_written(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<C>, FsError> {
         let file = self.mount.open.get(handle)?;
         let mut state = file.node.state.lock();
-        // No commit follows here, so the data must still be committed by age.
-        let dirty_since = state.dirty_since;
-        self.mount.dirty.seal_locked(&file.node, &mut state);
-        state.dirty_since = dirty_since;
-        let put = state.puts.values().next_back().cloned();
+        self.mount.dirty.put_all(&file.node, &mut state);
+        let put = state.pending.puts().values().next_back().cloned();
         Ok(OptionFuture::from(put).map(drop))
     }
 
@@ -337,10 +334,9 @@ impl<C: Cluster> Filesystem<C> {
         {
             // A commit in flight needs its packs until the reply arrives.
             let _lock = file.node.commit_lock.lock().await;
-            let mut state = file.node.state.lock();
-            state.buffer.seal_all();
-            let last = state.buffer.last_sequence();
-            self.mount.dirty.remove_packs_to(&file.node, &mut state, last);
+            self.mount
+                .dirty
+                .remove_all(&file.node, &mut file.node.state.lock());
         }
         self.release(handle).await
     }

@@ -288,7 +288,7 @@ fn spawn_drop<C: Cluster>(
             let is_newest = {
                 let state = node.state.lock();
                 state.page_writers == 0
-                    && state.buffer.truncation().is_none()
+                    && state.pending.buffer().truncation().is_none()
                     && state.committed_version() == Some(last.version)
             };
             if is_newest {

@@ -212,7 +212,7 @@ impl LockTable {
         node: &SharedInode<Put>,
         session: impl Fn() -> SessionId,
     ) -> Result<(), FsError> {
-        let locked_in = node.state.lock().locked_in;
+        let locked_in = node.state.lock().pending.locked_in();
         let handles = self.handles.lock();
         let of_file = handles.values().filter(|(inode, _)| *inode == node.inode);
         let mut sessions = of_file.map(|(_, taken_in)| *taken_in).chain(locked_in);

@@ -21,7 +21,6 @@
 //!   lock, and a queued close that the second part waits for commits both parts together.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -33,11 +32,12 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::caches::page_tail::PageWrite;
 use crate::call_time::{Awaited, spawn_commit};
-use crate::handles::{HeldAppend, InodeState, Queued};
+use crate::handles::InodeState;
 use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
 use crate::mount::Mount;
 use crate::write::buffer::{Pack, Scope};
-use crate::write_back::{Waiting, WriteBack};
+use crate::write::pending::{PendingWrites, Waiting};
+use crate::write_back::WriteBack;
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight buffers. With 64 KiB pages,
@@ -75,7 +75,7 @@ impl<C: Cluster> Committer<C> {
     pub(crate) async fn commit(self: &Arc<Self>, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
         if self.write_back.goes_with_queue(node.inode) {
             let committed = Box::pin(self.commit_with_queue(node, scope)).await;
-            if committed.inspect_err(|_| node.state.lock().commit_later())? {
+            if committed.inspect_err(|_| node.state.lock().pending.commit_later())? {
                 return Ok(());
             }
         }
@@ -140,19 +140,14 @@ impl<C: Cluster> Committer<C> {
         scope: Scope,
         behind_queue: Option<oneshot::Sender<()>>,
     ) -> Result<(), FsError> {
-        let result = {
-            let direct = self.write_back.begin_direct_commit(node, scope).await?;
-            drop(behind_queue);
-            let lock = self
-                .write_back
-                .within_call_time(|| node.awaited(), node.lock_after_append())
-                .await;
-            let _lock = lock.inspect_err(|_| node.state.lock().commit_later())?;
-            self.commit_up_to(node, self.write_back.last_in_order(&direct))
-                .await
-        };
-        self.mount.open.remove_if_idle(node);
-        result
+        let direct = self.write_back.begin_direct_commit(node, scope).await?;
+        drop(behind_queue);
+        let _lock = self
+            .write_back
+            .within_call_time(|| node.awaited(), node.lock_after_append())
+            .await?;
+        self.commit_up_to(node, self.write_back.last_in_order(&direct))
+            .await
     }
 
     /// Commits in a background task, unless one is already waiting to commit this file; that task's scope is then widened to
@@ -160,32 +155,26 @@ impl<C: Cluster> Committer<C> {
     pub(crate) fn commit_in_background(self: &Arc<Self>, node: &OpenInode<C>, scope: Scope) {
         if let Some(last) = self.write_back.queue_appends(node) {
             drop(self.write_back.start_commits(last));
-            let state = node.state.lock();
-            if state.buffer.bytes_after(state.queued_through) == 0 {
+            if node.state.lock().pending.unentered_bytes() == 0 {
                 return;
             }
         }
-        {
-            let mut state = node.state.lock();
-            let queued = state.queued_commit;
-            state.queued_commit = queued.max(Some(scope));
-            if queued.is_some() {
-                return;
-            }
+        if !node.state.lock().pending.request_background(scope) {
+            return;
         }
         let (committer, node) = (Arc::clone(self), Arc::clone(node));
         let committing = async move {
             // Acquired before the commit is announced, so that the write-back queue never waits for a permit.
             let _permit = committer.background.acquire().await;
             let Ok(mut direct) = committer.write_back.begin_direct_commit(&node, scope).await else {
-                node.state.lock().queued_commit = None;
+                node.state.lock().pending.take_background();
                 return;
             };
             let is_behind = {
                 let _lock = node.lock_in_background().await;
-                direct.scope = node.state.lock().queued_commit.take().unwrap_or(scope);
+                direct.scope = node.state.lock().pending.take_background().unwrap_or(scope);
                 let last = committer.write_back.last_in_order(&direct);
-                let is_behind = last < node.state.lock().buffer.last_sequence();
+                let is_behind = last < node.state.lock().pending.buffer().last_sequence();
                 // A failure is recorded for the handles.
                 let _recorded = committer.commit_up_to(&node, last).await;
                 is_behind
@@ -195,7 +184,6 @@ impl<C: Cluster> Committer<C> {
                 // Writers may be waiting for the buffer space of these packs.
                 committer.commit_in_background(&node, Scope::Sealed);
             }
-            committer.mount.open.remove_if_idle(&node);
         };
         if self.keeps_bytes() {
             quorumfs_runtime::spawn(without_time_limit(committing))
@@ -223,21 +211,17 @@ impl<C: Cluster> Committer<C> {
         node: &OpenInode<C>,
         operation: Operation,
     ) -> Result<Outcome, FsError> {
-        let outcome = {
-            let direct = self.write_back.announce_direct_commit(node, Scope::Everything);
-            let locking = async {
-                self.write_back
-                    .commit_before_operations(std::slice::from_ref(&operation))
-                    .await?;
-                self.write_back
-                    .within_call_time(|| node.awaited(), node.lock_after_append())
-                    .await
-            };
-            let _lock = locking.await.inspect_err(|_| node.state.lock().commit_later())?;
-            self.commit_with_locked(node, self.write_back.last_in_order(&direct), operation)
-                .await
-        };
-        self.mount.open.remove_if_idle(node);
+        let direct = self.write_back.announce_direct_commit(node, Scope::Everything);
+        self.write_back
+            .commit_before_operations(std::slice::from_ref(&operation))
+            .await?;
+        let _lock = self
+            .write_back
+            .within_call_time(|| node.awaited(), node.lock_after_append())
+            .await?;
+        let outcome = self
+            .commit_with_locked(node, self.write_back.last_in_order(&direct), operation)
+            .await;
         outcome.map_err(|error| node.state.lock().explain(error))
     }
 
@@ -251,7 +235,7 @@ impl<C: Cluster> Committer<C> {
         // A failure is recorded for the handles.
         let _recorded = self.commit_held_append(node).await;
         loop {
-            let packs = node.state.lock().buffer.next_batch(last);
+            let packs = node.state.lock().pending.batch(last);
             if packs.last().is_some_and(|youngest| youngest.sequence != last) {
                 // A failure is recorded for the handles; it does not concern the operation.
                 let _recorded = self.mount.send_or_discard(node, &packs).await;
@@ -291,10 +275,7 @@ impl<C: Cluster> Committer<C> {
         self.wait_for_space(node).await?;
         let due = {
             let mut state = node.state.lock();
-            if state
-                .queued
-                .is_some_and(|queued| queued.through == Queued::UNSEALED)
-            {
+            if state.pending.has_unsealed_deferrals() {
                 // Seal the deferred appends first, because the queue has admitted them but not this write.
                 self.mount.dirty.seal_locked(node, &mut state);
             }
@@ -306,7 +287,7 @@ impl<C: Cluster> Committer<C> {
             self.mount
                 .dirty
                 .add_to_buffer(node, &mut state, offset, data, privileges);
-            state.buffer.due()
+            state.pending.buffer().due()
         };
         if let Some(scope) = due {
             self.commit_in_background(node, scope);
@@ -339,10 +320,12 @@ impl<C: Cluster> Committer<C> {
             // Not interruptible: the first part may already have been acknowledged to another caller.
             uninterruptible(self.write_back.commit_before(node.inode)).await?;
             let _lock = node.commit_lock.lock().await;
-            let is_closed = matches!(
-                node.state.lock().held_append,
-                Some(HeldAppend { is_open: false, .. })
-            );
+            let is_closed = node
+                .state
+                .lock()
+                .pending
+                .held_append()
+                .is_some_and(|held| !held.is_open);
             if !is_closed {
                 // Another caller has committed it. A failure is recorded for the handles.
                 return Ok(());
@@ -363,17 +346,9 @@ impl<C: Cluster> Committer<C> {
             .commit_up_to(node, self.write_back.last_in_order(&direct))
             .await;
         if may_continue {
-            let mut state = node.state.lock();
-            state.held_append = Some(HeldAppend {
-                first: data,
-                second: Bytes::new(),
-                privileges,
-                since: Instant::now(),
-                is_open: true,
-                expects_more: more_bytes.is_some(),
+            self.mount.dirty.change(node, &mut node.state.lock(), |pending| {
+                pending.hold_append(data, privileges, more_bytes.is_some())
             });
-            state.dirty_since.get_or_insert_with(Instant::now);
-            self.mount.dirty.update(node, &mut state);
             return Ok(());
         }
         while !data.is_empty() {
@@ -383,53 +358,30 @@ impl<C: Cluster> Committer<C> {
         Ok(())
     }
 
-    /// Joins `data` to the held append, if both fit into one command and nothing was written beyond the end of the first part
-    /// meanwhile. Otherwise closes the held append. Returns whether `data` was joined.
+    /// See [`PendingWrites::join_append`].
     fn join_held_append(&self, node: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
         let mut state = node.state.lock();
         let committed = state.committed_size();
-        let buffer_end = state.buffer.end();
-        let Some(held) = state.held_append.as_mut().filter(|held| held.is_open) else {
-            return false;
-        };
-        held.is_open = false;
         node.append_closed.notify_waiters();
-        let fits = held.bytes() + data.len() <= APPEND_BYTES_MAX;
-        if !fits || buffer_end > committed + held.bytes() as u64 {
-            return false;
-        }
-        held.second = data.clone();
-        if privileges == Privileges::Drop {
-            held.privileges = privileges;
-        }
-        self.mount.dirty.update(node, &mut state);
-        true
+        self.mount.dirty.change(node, &mut state, |pending| {
+            pending.join_append(data, privileges, committed)
+        })
     }
 
     /// Commits the held append, if any; the caller holds the commit lock.
     async fn commit_held_append(&self, node: &OpenInode<C>) -> Result<(), FsError> {
-        let held = {
-            let mut state = node.state.lock();
-            let Some(held) = &mut state.held_append else {
-                return Ok(());
-            };
-            // The copy below is what is committed, so nothing may be joined any more.
-            held.is_open = false;
-            held.clone()
+        let Some(held) = node.state.lock().pending.close_append() else {
+            return Ok(());
         };
-        let bytes = held.bytes();
-        let data = if held.second.is_empty() {
-            held.first
-        } else {
-            Bytes::from([held.first, held.second].concat())
-        };
-        let appended = self.mount.append_once(node, &[data], held.privileges).await;
+        let (bytes, privileges) = (held.bytes(), held.privileges);
+        let appended = self.mount.append_once(node, &[held.joined()], privileges).await;
         if let Err(error) = appended {
             tracing::warn!(target: "quorumfs_fs::commit::append", inode = %node.inode, bytes, %error, "cannot commit appended data; it is lost, and the application gets an error");
             let mut state = node.state.lock();
             self.mount.open.failures.record(node.inode, error);
-            state.held_append = None;
-            self.mount.dirty.update(node, &mut state);
+            self.mount
+                .dirty
+                .change(node, &mut state, PendingWrites::settle_append);
         }
         appended
     }
@@ -439,13 +391,13 @@ impl<C: Cluster> Committer<C> {
 fn next_ready_batch<C: Cluster>(state: &InodeState<Put<C>>, last: u64) -> Vec<Arc<Pack>> {
     let mut awaited = 0;
     let is_ready = |pack: &Arc<Pack>| {
-        let put = state.puts.get(&pack.sequence);
+        let put = state.pending.puts().get(&pack.sequence);
         awaited += usize::from(put.is_some_and(|put| put.peek().is_none()));
         awaited <= AWAITED_PUTS_MAX
     };
     state
-        .buffer
-        .next_batch(last)
+        .pending
+        .batch(last)
         .into_iter()
         .take_while(is_ready)
         .collect()

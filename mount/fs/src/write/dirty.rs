@@ -19,6 +19,7 @@ use crate::at_risk::{Mark, Risk};
 use crate::handles::{InodeState, SharedInode};
 use crate::write::buffer::{Pack, Scope};
 use crate::write::drain_limit::DrainLimit;
+use crate::write::pending::{PendingWrites, WriteAttributes};
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does not block other
@@ -62,30 +63,33 @@ impl<C: Cluster> DirtyData<C> {
         }
     }
 
-    /// Updates the charge of `node` after a change of its buffer. `state` is the locked state of `node`.
-    pub(crate) fn update(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
-        let footprint_bytes = state.footprint_bytes();
+    /// Applies `change` to the pending writes of `node`, whose locked state is `state`, and charges the difference in memory.
+    pub(super) fn change<T>(
+        &self,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        change: impl FnOnce(&mut PendingWrites<Put<C>>) -> T,
+    ) -> T {
+        let before = state.pending.footprint_bytes();
+        let result = change(&mut state.pending);
+        let after = state.pending.footprint_bytes();
+        // A late commit may still hold the clean state of an earlier open of the file, while the state of a newer open is listed.
+        if after == before {
+            return result;
+        }
         let mut totals = self.totals.lock();
-        totals.bytes = totals.bytes - state.charged_bytes + footprint_bytes;
-        if state.is_clean() {
-            // A late commit may still hold the state of an earlier open of the file, while the state of a newer open is listed.
-            if state.charged_bytes > 0 {
-                totals.nodes.remove(&node.inode);
-            }
-            state.mtime = None;
-            state.privileges = Privileges::Keep;
-            state.dirty_since = None;
-            state.locked_in = None;
-        } else if state.charged_bytes == 0 {
+        totals.bytes = totals.bytes - before + after;
+        if after == 0 {
+            totals.nodes.remove(&node.inode);
+        } else if before == 0 {
             totals.nodes.insert(node.inode, Arc::clone(node));
             self.added.notify_one();
         }
         Mark::new(self.options.at_risk, Risk::DirtyData).set(!totals.nodes.is_empty());
-        let freed = footprint_bytes < state.charged_bytes;
-        state.charged_bytes = footprint_bytes;
-        if freed {
+        if after < before {
             self.freed.notify_waiters();
         }
+        result
     }
 
     /// Returns the files with dirty bytes.
@@ -108,7 +112,7 @@ impl<C: Cluster> DirtyData<C> {
         loop {
             // Subscribe before the check, so that no notification is missed.
             let freed = self.freed.notified();
-            let is_large = node.state.lock().charged_bytes >= kept;
+            let is_large = node.state.lock().pending.footprint_bytes() >= kept;
             if self.bytes() + if is_large { kept } else { 0 } < self.options.dirty_bytes_max {
                 return;
             }
@@ -130,30 +134,27 @@ impl<C: Cluster> DirtyData<C> {
         data: Bytes,
         privileges: Privileges,
     ) {
-        let full = state.buffer.write(offset, data);
+        let attributes = self.attributes_of_write(privileges);
+        let full = self.change(node, state, |pending| pending.write(offset, data, attributes));
         self.start_puts(node, state, &full);
-        self.note_change(node, state, privileges);
     }
 
-    /// Adds a truncation to the buffer of `node`, whose locked state is `state`, and returns its sequence.
+    /// Adds a truncation to the buffer of `node`, whose locked state is `state`.
     pub(crate) fn truncate(
         &self,
         node: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
         privileges: Privileges,
-    ) -> u64 {
-        let sequence = state.buffer.truncate();
-        self.note_change(node, state, privileges);
-        sequence
+    ) {
+        let attributes = self.attributes_of_write(privileges);
+        self.change(node, state, |pending| pending.truncate(attributes));
     }
 
-    fn note_change(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, privileges: Privileges) {
-        state.mtime = Some(self.cluster.now());
-        state.dirty_since.get_or_insert_with(Instant::now);
-        if privileges == Privileges::Drop {
-            state.privileges = Privileges::Drop;
+    pub(super) fn attributes_of_write(&self, privileges: Privileges) -> WriteAttributes {
+        WriteAttributes {
+            mtime: Some(self.cluster.now()),
+            privileges,
         }
-        self.update(node, state);
     }
 
     /// Seals the bytes of `scope`; returns the sequence of the last pack to commit.
@@ -161,21 +162,21 @@ impl<C: Cluster> DirtyData<C> {
         let mut state = node.state.lock();
         match scope {
             Scope::Everything => self.seal_locked(node, &mut state),
-            Scope::Sealed => state.buffer.last_sequence(),
+            Scope::Sealed => state.pending.buffer().last_sequence(),
         }
     }
 
     /// Like [`DirtyData::seal`], for all bytes. `state` is the locked state of `node`.
     pub(crate) fn seal_locked(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) -> u64 {
-        let packs = state.buffer.seal_all();
-        state.dirty_since = None;
+        self.put_all(node, state);
+        state.pending.commit_now();
+        state.pending.buffer().last_sequence()
+    }
+
+    /// Seals all bytes and starts their puts, although no commit follows.
+    pub(crate) fn put_all(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+        let packs = self.change(node, state, PendingWrites::seal);
         self.start_puts(node, state, &packs);
-        self.update(node, state);
-        let last = state.buffer.last_sequence();
-        if let Some(queued) = &mut state.queued {
-            (queued.through, queued.acknowledged) = (queued.through.min(last), queued.acknowledged.min(last));
-        }
-        last
     }
 
     /// Starts the puts of these packs. Small packs are sent inside the command instead.
@@ -183,7 +184,7 @@ impl<C: Cluster> DirtyData<C> {
         for pack in packs.iter().filter(|pack| !pack.is_inline()) {
             let (cluster, payload) = (Arc::clone(&self.cluster), pack.payload.clone());
             let (place, drain_limit) = (pack.place(node.inode), Arc::clone(&self.drain_limit));
-            let earlier = state.puts.values().nth_back(FILE_PUTS_MAX - 1).cloned();
+            let earlier = state.pending.puts().values().nth_back(FILE_PUTS_MAX - 1).cloned();
             let limit = self.options.call_timeout.filter(|_| earlier.is_some());
             let upload = node.uploads.begin();
             let put = async move {
@@ -210,15 +211,21 @@ impl<C: Cluster> DirtyData<C> {
             };
             let put: Put<C> = put.boxed().shared();
             quorumfs_runtime::spawn(put.clone());
-            state.puts.insert(pack.sequence, put);
+            state.pending.put_started(pack, put);
         }
     }
 
     /// Removes the packs up to `last` from the buffer; the caller holds the commit lock.
     pub(crate) fn remove_packs_to(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, last: u64) {
-        state.buffer.remove_through(last);
-        state.queued.take_if(|queued| queued.through <= last);
-        state.puts = state.puts.split_off(&(last + 1));
-        self.update(node, state);
+        self.change(node, state, |pending| pending.settle(last));
+    }
+
+    /// Removes all pending data; the caller holds the commit lock.
+    pub(crate) fn remove_all(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+        self.change(node, state, |pending| {
+            pending.seal();
+            pending.settle(pending.buffer().last_sequence());
+            pending.settle_append();
+        });
     }
 }

@@ -12,15 +12,14 @@ use quorumfs_client::has_time_limit;
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Privileges, Signature, Target};
 use quorumfs_proto::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX};
-use quorumfs_proto::{
-    Attributes, Command, FsError, Operation, OperationResult, Outcome, SessionId, Timestamp,
-};
+use quorumfs_proto::{Attributes, Command, FsError, Operation, OperationResult, Outcome, SessionId};
 
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::LastByte;
 use crate::mount::Mount;
 use crate::write::buffer::{Pack, after_truncation};
+use crate::write::pending::{PendingWrites, Through, WriteAttributes};
 use crate::{Cluster, FreshContent as _, OpenInode};
 
 /// Maximum number of times that a command replaces chunks which the cluster declared dead although their session is alive. Chunks of
@@ -46,13 +45,6 @@ pub(crate) struct Part<'a, C: Cluster> {
     pub(crate) packs: &'a [Arc<Pack>],
 }
 
-/// The attribute changes that are committed together with written data.
-#[derive(Clone, Copy, Debug)]
-struct WriteAttributes {
-    mtime: Option<Timestamp>,
-    privileges: Privileges,
-}
-
 impl<C: Cluster> Part<'_, C> {
     /// Returns the packs that become chunks. Data that the same command would truncate is not sent.
     fn data(&self) -> &[Arc<Pack>] {
@@ -65,15 +57,12 @@ impl<C: Cluster> Part<'_, C> {
 
     /// Takes the attribute changes of the writes so far. Later writes affect the next commit.
     fn take_attributes(&self) -> WriteAttributes {
-        let mut state = self.node.state.lock();
-        let privileges = match self.packs {
-            [] => Privileges::Keep,
-            _ => std::mem::replace(&mut state.privileges, Privileges::Keep),
-        };
-        state.privileges_sent = privileges;
-        WriteAttributes {
-            mtime: state.mtime,
-            privileges,
+        match self.packs {
+            [] => WriteAttributes {
+                mtime: None,
+                privileges: Privileges::Keep,
+            },
+            _ => self.node.state.lock().pending.begin_command(),
         }
     }
 }
@@ -131,12 +120,8 @@ impl<C: Cluster> Mount<C> {
         let chunks = self.put_chunks(parts, Puts::Started).await?;
         let attributes: Vec<WriteAttributes> = parts.iter().map(Part::take_attributes).collect();
         let sent = self.send_writes(parts, chunks, &attributes, before, add).await;
-        for (part, attributes) in parts.iter().zip(attributes) {
-            let mut state = part.node.state.lock();
-            state.privileges_sent = Privileges::Keep;
-            if sent.is_err() && attributes.privileges == Privileges::Drop {
-                state.privileges = Privileges::Drop;
-            }
+        for part in parts {
+            part.node.state.lock().pending.end_command(sent.is_err());
         }
         sent
     }
@@ -171,8 +156,10 @@ impl<C: Cluster> Mount<C> {
                     add_chunk::<C>(&mut command, &mut stored, pack, chunk);
                     tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "committing the chunk");
                 }
-                let queued = part.node.state.lock().queued;
-                if let Some(queued) = queued.filter(|queued| part.packs[0].sequence <= queued.through) {
+                let queued = part.node.state.lock().pending.queued();
+                if let Some(queued) =
+                    queued.filter(|queued| Through::Pack(part.packs[0].sequence) <= queued.through)
+                {
                     command.operations.push(Operation::DeferredWrite {
                         inode: part.node.inode,
                         tenure: queued.tenure,
@@ -238,7 +225,7 @@ impl<C: Cluster> Mount<C> {
         let may_be_locked = part
             .packs
             .last()
-            .is_some_and(|youngest| !part.node.state.lock().is_acknowledged(youngest));
+            .is_some_and(|youngest| !part.node.state.lock().pending.is_acknowledged(youngest));
         if may_be_locked {
             self.lock_table.check_fence(part.node, || self.cluster.session())
         } else {
@@ -267,14 +254,14 @@ impl<C: Cluster> Mount<C> {
 
     async fn chunk_of(&self, node: &OpenInode<C>, pack: &Pack, which: Puts) -> Result<C::Chunk, FsError> {
         if which == Puts::Started {
-            let Some(put) = node.state.lock().puts.get(&pack.sequence).cloned() else {
+            let Some(put) = node.state.lock().pending.puts().get(&pack.sequence).cloned() else {
                 return Ok(self.cluster.new_chunk(pack.payload.clone(), None));
             };
             match put.await {
                 // Repeat the put if its session has ended, if this commit has no time limit, or if the data must not be lost.
                 Err(FsError::ChunkDead) => {}
                 Err(FsError::TimedOut) if !has_time_limit() => {}
-                Err(_) if node.state.lock().is_acknowledged(pack) => {}
+                Err(_) if node.state.lock().pending.is_acknowledged(pack) => {}
                 chunk => return chunk,
             }
         }
@@ -404,7 +391,8 @@ impl<C: Cluster> Mount<C> {
         tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written data; it is lost, and the application gets an error");
         let mut state = node.state.lock();
         // ESTALE would be misleading: the handle is valid, but data that was acknowledged is lost.
-        let is_late = error == FsError::Stale && (state.queued.is_some() || state.lost_with.is_some());
+        let is_late =
+            error == FsError::Stale && (state.pending.queued().is_some() || state.lost_with.is_some());
         let error = if is_late { FsError::Io } else { error };
         self.open.failures.record(node.inode, error);
         self.dirty.remove_packs_to(node, &mut state, youngest.sequence);
@@ -482,9 +470,7 @@ impl<C: Cluster> Mount<C> {
                         byte: *byte,
                     });
                 }
-                if state.held_append.take().is_some() {
-                    self.dirty.update(node, &mut state);
-                }
+                self.dirty.change(node, &mut state, PendingWrites::settle_append);
             }
             self.open.update(&outcome.touched);
             // The kernel may have cached the bytes at another offset.

@@ -34,10 +34,11 @@ use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Opera
 
 use super::WriteBack;
 use super::prediction::{Known, predict};
-use crate::handles::{InodeState, Queued, SharedInode};
+use crate::handles::{InodeState, OpenFiles, SharedInode};
 use crate::kernel::interrupt::check_interrupted;
 use crate::metadata::leased::Leased;
 use crate::write::buffer::Scope;
+use crate::write::pending::Waiting;
 use crate::write_back::queue::{Deferral, Quota, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode, Put};
 
@@ -113,7 +114,7 @@ impl<C: Cluster> WriteBack<C> {
         {
             // This must happen before a commit can see the entry, because the command places earlier writes after the entry, where they
             // would otherwise override the new attributes.
-            node.state.lock().attributes_set(changes);
+            node.state.lock().pending.attributes_set(changes);
         }
         queue.based_on(view);
         queue.append_change(change, now, how);
@@ -258,7 +259,9 @@ impl<C: Cluster> WriteBack<C> {
         {
             let state = node.state.lock();
             // A shell closes one descriptor of a redirection before anything is written, so a truncation keeps waiting for data.
-            if state.is_clean() || (waiting == Waiting::Nobody && state.buffer.ends_with_truncation()) {
+            if state.is_clean()
+                || (waiting == Waiting::Nobody && state.pending.buffer().ends_with_truncation())
+            {
                 return true;
             }
         }
@@ -267,14 +270,9 @@ impl<C: Cluster> WriteBack<C> {
         self.queue_other_appends(&mut leased.queue, Some(node.inode));
         let state = &mut *node.state.lock();
         // Seal under both locks, so that no append can be deferred between sealing and adding the entry.
-        let last = self.mount.dirty.seal_locked(node, state);
+        self.mount.dirty.seal_locked(node, state);
         // There may be nothing new: a commit may have finished meanwhile, and a release follows the close that queued the data.
-        let is_queued = state.queued_through >= last
-            && state.held_append.is_none()
-            && state
-                .queued
-                .is_some_and(|queued| waiting == Waiting::Caller || queued.acknowledged >= last);
-        if state.is_clean() || is_queued {
+        if state.is_clean() || state.pending.is_entered(waiting) {
             return true;
         }
         let Some(tenure) = lease.and_then(|lease| self.admit(leased, lease, node, state, 0, waiting)) else {
@@ -284,16 +282,13 @@ impl<C: Cluster> WriteBack<C> {
         if state.is_left_empty() && waiting == Waiting::Nobody && !leased.queue.is_private(node.inode) {
             return false;
         }
-        let are_appends = state
-            .queued
-            .is_some_and(|queued| queued.are_appends && queued.through >= last);
-        state.queue(tenure, last, waiting == Waiting::Nobody, are_appends);
+        state.defer(tenure, waiting, state.pending.has_only_appends());
         let queue = &mut leased.queue;
         queue.based_on(&leased.view);
         queue.take_appending(node.inode);
-        add_entry(queue, node, state, last);
+        add_entry(queue, node, state);
         let is_due = queue.last().is_multiple_of(BATCH_ENTRIES)
-            || !state.puts.is_empty()
+            || !state.pending.puts().is_empty()
             || self.is_half_full(queue, 0);
         if is_due && waiting == Waiting::Nobody {
             drop(self.start_commits(queue.last()));
@@ -332,23 +327,17 @@ impl<C: Cluster> WriteBack<C> {
         if offset + length > FILE_BYTES_MAX {
             return false;
         }
-        let last = state.buffer.last_sequence();
-        let are_appends = state.is_clean()
-            || state.queued.is_some_and(|queued| {
-                let has_all = queued.through == Queued::UNSEALED
-                    || (queued.through >= last && state.buffer.is_sealed());
-                queued.are_appends && has_all
-            });
+        let are_appends = state.pending.has_only_appends();
         self.mount
             .dirty
             .add_to_buffer(node, state, offset, data.clone(), privileges);
-        state.queue(tenure, Queued::UNSEALED, true, are_appends);
-        let (queue, bytes) = (&mut leased.queue, state.buffer.bytes_after(state.queued_through));
+        state.defer(tenure, Waiting::Nobody, are_appends);
+        let (queue, bytes) = (&mut leased.queue, state.pending.unentered_bytes());
         queue.based_on(&leased.view);
         queue.take_appending(node.inode);
         if self.is_half_full(queue, bytes) && bytes > APPEND_BYTES_MAX as u64 / 4 {
-            let last = self.mount.dirty.seal_locked(node, state);
-            add_entry(queue, node, state, last);
+            self.mount.dirty.seal_locked(node, state);
+            add_entry(queue, node, state);
             drop(self.start_commits(queue.last()));
         } else {
             queue.add_appending(node.inode, Arc::clone(node), bytes);
@@ -370,15 +359,15 @@ impl<C: Cluster> WriteBack<C> {
         let leased = &mut *self.mount.leases.lock();
         self.queue_other_appends(&mut leased.queue, None);
         let state = &mut *node.state.lock();
-        if state.page_writers == 0 || state.buffer.bytes_after(state.queued_through) > 0 {
+        if state.page_writers == 0 || state.pending.unentered_bytes() > 0 {
             return None;
         }
         let tenure = self.admit(leased, lease, node, state, 0, Waiting::Nobody)?;
         // Later changes are predicted from the cache, which would still show the privileges.
         let is_plain = |file: &Attributes| file.mode == without_privileges(file.mode) && !file.has_capability;
         let committed = state.committed.clone().filter(is_plain)?;
-        let sequence = self.mount.dirty.truncate(node, state, privileges);
-        state.queue(tenure, sequence, true, false);
+        self.mount.dirty.truncate(node, state, privileges);
+        state.defer(tenure, Waiting::Nobody, false);
         leased.queue.based_on(&leased.view);
         leased.queue.begin_rewrite(node.inode, Arc::clone(node));
         Some(committed)
@@ -392,7 +381,7 @@ impl<C: Cluster> WriteBack<C> {
             && let Some(node) = self.mount.open.find(inode)
             && !self.defer_content(&node)
         {
-            node.state.lock().commit_later();
+            node.state.lock().pending.commit_later();
         }
     }
 
@@ -410,14 +399,13 @@ impl<C: Cluster> WriteBack<C> {
         state.update_attributes(&view.attributes(lease, node.inode)?);
         let counted = queue.appending().get(&node.inode).map_or(0, |(_, bytes)| *bytes);
         let growth = Allowance {
-            bytes: (state.buffer.bytes_after(state.queued_through) + more).saturating_sub(counted),
+            bytes: (state.pending.unentered_bytes() + more).saturating_sub(counted),
             inodes: 0,
         };
         // Data written under a lock is discarded if the session expires, so the application must wait for the result.
-        let is_locked = || state.locked_in.is_some() || self.mount.lock_table.is_locked(node.inode);
+        let is_locked = || state.pending.locked_in().is_some() || self.mount.lock_table.is_locked(node.inode);
         let is_taken = queue.accepts(view, growth, self.queue_limits(&terms)?)
-            && state.held_append.is_none()
-            && state.direct_commits == 0
+            && state.pending.may_defer()
             && (waiting == Waiting::Caller || !is_locked())
             && self.own_quota(queue, node.inode).is_some();
         is_taken.then_some(terms.tenure)
@@ -468,40 +456,39 @@ impl<C: Cluster> WriteBack<C> {
         let file = &queue.take_appending(inode)?;
         let state = &mut *file.state.lock();
         // Later writes stay unsealed, so that they are still committed by age.
-        if state
-            .queued
-            .is_some_and(|queued| queued.through == Queued::UNSEALED)
-        {
+        if state.pending.has_unsealed_deferrals() {
             self.mount.dirty.seal_locked(file, state);
         }
-        if let Some(queued) = state.queued {
-            add_entry(queue, file, state, queued.through);
-        }
+        add_entry(queue, file, state);
         Some(queue.last())
     }
 
     /// Begins a direct commit of `node`, and commits the entries that must precede it. The caller must hold no commit lock.
     pub(crate) async fn begin_direct_commit<'a>(
-        self: &Arc<Self>,
+        self: &'a Arc<Self>,
         node: &'a OpenInode<C>,
         scope: Scope,
     ) -> Result<DirectCommit<'a, C>, FsError> {
         let direct = self.announce_direct_commit(node, scope);
-        let made_way = self.commit_before(node.inode).await;
-        made_way.inspect_err(|_| node.state.lock().commit_later())?;
+        self.commit_before(node.inode).await?;
         Ok(direct)
     }
 
     /// Like [`Self::begin_direct_commit`], but leaves it to the caller to wait for the queue.
     pub(crate) fn announce_direct_commit<'a>(
-        &self,
+        &'a self,
         node: &'a OpenInode<C>,
         scope: Scope,
     ) -> DirectCommit<'a, C> {
-        node.state.lock().direct_commits += 1;
+        node.state.lock().pending.begin_direct_commit();
         self.queue_appends(node);
         let last = self.mount.dirty.seal(node, scope);
-        DirectCommit { node, scope, last }
+        DirectCommit {
+            open: &self.mount.open,
+            node,
+            scope,
+            last,
+        }
     }
 
     /// Returns the last pack that `direct` commits; the caller holds the commit lock. Bytes that were written during the wait are
@@ -510,7 +497,7 @@ impl<C: Cluster> WriteBack<C> {
         let node = direct.node;
         let last = self.mount.dirty.seal(node, direct.scope);
         if last > direct.last && self.follows_queue(node.inode) {
-            node.state.lock().commit_later();
+            node.state.lock().pending.commit_later();
             direct.last
         } else {
             last
@@ -533,15 +520,10 @@ fn may_destroy(operation: &Operation) -> bool {
     signature.reshapes() || signature.names().any(|(.., used)| used == NameUse::Removed)
 }
 
-/// Whether the call that queues data waits for its commit.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Waiting {
-    Nobody,
-    Caller,
-}
-
-/// Marks a commit that bypasses the queue as pending, including the time in which it waits for earlier entries.
+/// Marks a commit that bypasses the queue as pending, including the time in which it waits for earlier entries. However the commit
+/// ends, remaining data is committed by age, and a file that is closed and clean is forgotten.
 pub(crate) struct DirectCommit<'a, C: Cluster> {
+    open: &'a OpenFiles<Put<C>>,
     node: &'a OpenInode<C>,
     pub(crate) scope: Scope,
     /// The last pack that was sealed before the wait for the queue.
@@ -550,20 +532,18 @@ pub(crate) struct DirectCommit<'a, C: Cluster> {
 
 impl<C: Cluster> Drop for DirectCommit<'_, C> {
     fn drop(&mut self) {
-        self.node.state.lock().direct_commits -= 1;
+        self.node.state.lock().pending.end_direct_commit();
+        self.open.remove_if_idle(self.node);
     }
 }
 
-/// Queues the packs of `node` up to `last`, unless they are all queued already.
+/// Adds an entry for the queued packs of `node`, unless entries cover them already.
 fn add_entry<Put>(
     queue: &mut WriteBackQueue<Arc<SharedInode<Put>>>,
     node: &Arc<SharedInode<Put>>,
     state: &mut InodeState<Put>,
-    last: u64,
 ) {
-    if last > state.queued_through {
-        let bytes = state.buffer.bytes_after(state.queued_through) - state.buffer.bytes_after(last);
-        state.queued_through = last;
+    if let Some((last, bytes)) = state.pending.take_entry() {
         queue.append_content(Arc::clone(node), last, bytes);
     }
 }

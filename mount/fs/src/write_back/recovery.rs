@@ -128,7 +128,10 @@ impl<C: Cluster> RecoveryDirectory<C> {
     ) -> Result<Option<String>, FsError> {
         let (packs, seen) = file.map_or((Vec::new(), None), |file| {
             let state = file.state.lock();
-            let (mut packs, mut seen) = (state.buffer.packs_through(u64::MAX), state.queued_attributes());
+            let (mut packs, mut seen) = (
+                state.pending.buffer().packs_through(u64::MAX),
+                state.queued_attributes(),
+            );
             // The writer that has emptied the file again can no longer fill it, so the content before that is saved.
             if let Some(last) = packs
                 .iter()

@@ -20,6 +20,7 @@ use super::WriteBack;
 use super::recovery::{Recovery, unless_rejected};
 use crate::write::buffer::{Pack, after_truncation};
 use crate::write::failures::ReportedBy;
+use crate::write::pending::Through;
 use crate::write_back::queue::Change;
 use crate::{Cluster, Durability, OpenInode};
 
@@ -194,7 +195,7 @@ impl<C: Cluster> WriteBack<C> {
         let place = self.recovery.name_of(file.inode);
         // Later writes build on the rejected ones, so they must not reach the file either. After a truncation, that holds for as
         // long as the writers have the file open: they believe it to be empty, and would overwrite its beginning.
-        let is_rewrite = file.state.lock().buffer.truncation().is_some();
+        let is_rewrite = file.state.lock().pending.buffer().truncation().is_some();
         if is_rewrite {
             self.mount.open.fence_writers(file.inode);
         }
@@ -215,7 +216,11 @@ impl<C: Cluster> WriteBack<C> {
             // Writers may have opened the file meanwhile. What they have queued is decided with its own entry.
             self.mount.open.fence_writers(file.inode);
             let state = &mut *file.state.lock();
-            if state.queued.is_none_or(|queued| queued.through <= last) {
+            if state
+                .pending
+                .queued()
+                .is_none_or(|queued| queued.through <= Through::Pack(last))
+            {
                 last = self.mount.dirty.seal_locked(file, state);
             }
         }
@@ -235,7 +240,12 @@ impl<C: Cluster> WriteBack<C> {
     /// Whether `file` had no name when it was written, or was deleted through this mount, and has ended with the session. No other
     /// mount is involved then, and later entries cannot depend on the data.
     async fn is_freed_temporary(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
-        let was_named = file.state.lock().queued.is_none_or(|queued| queued.is_named);
+        let was_named = file
+            .state
+            .lock()
+            .pending
+            .queued()
+            .is_none_or(|queued| queued.is_named);
         Ok((!was_named || self.mount.unlinked.holds(file.inode)) && self.is_freed(file.inode).await?)
     }
 
@@ -249,12 +259,8 @@ impl<C: Cluster> WriteBack<C> {
     /// If all queued data of `file` was appended, appends it at the file's current end. Returns whether it did.
     async fn append_late(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
         self.queue_appends(file);
-        let (packs, privileges) = {
-            let state = file.state.lock();
-            let Some(queued) = state.queued.filter(|queued| queued.are_appends) else {
-                return Ok(false);
-            };
-            (state.buffer.packs_through(queued.through), state.privileges)
+        let Some((packs, privileges)) = file.state.lock().pending.queued_appends() else {
+            return Ok(false);
         };
         let found = unless_rejected(self.mount.cluster.ask(Query::attributes(file.inode)).await)?;
         let is_named = found.is_some_and(|found| found.links > 0);
