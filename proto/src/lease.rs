@@ -33,14 +33,24 @@ pub enum RecallScope {
     IdleWrites(Vec<InodeNumber>),
 }
 
-/// The period between two evictions of a session. A deferred change that arrives in a later tenure than the one in which it was made
+/// The period between two evictions of a session. A change that arrives in a later tenure than the one in which it was made
 /// is *late*: other sessions may have worked on the same inodes in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Tenure {
-    /// The session that held the write leases.
+    /// The session.
     pub session: SessionId,
     /// The number of earlier evictions of the session.
     pub evictions: u64,
+}
+
+impl Tenure {
+    /// Stands for the time after the end of `session`. No command is applied in it.
+    pub fn ended(session: SessionId) -> Tenure {
+        Tenure {
+            session,
+            evictions: u64::MAX,
+        }
+    }
 }
 
 /// How much a session may add to the filesystem with changes that are not committed yet.

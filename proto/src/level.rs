@@ -86,6 +86,7 @@ pub const PUBLIC_BUCKETS: u32 = 25;
 /// Tickets depend on the key that is replaced after a theft, and no longer on the cluster key.
 pub const REPLACED_TICKETS: u32 = 26;
 /// Services that move between machines.
+/// `Condition::Tenure` and `Condition::Version`. A silent mount is evicted even if it holds no write lease.
 pub const FAILOVER: u32 = 27;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = FAILOVER;

@@ -37,6 +37,9 @@ pub const RESERVED_INODES_MAX: u32 = 1024;
 /// Maximum bytes of file data in the write-back queue of a mount. Every node reserves this much for each holder of write leases.
 pub const QUEUE_BYTES_MAX: u64 = 8 << 20;
 
+/// The uncommitted data for which the leader allows when it tells a mount that space is ample: the default size of its write buffers.
+pub const BUFFERED_BYTES_MAX: u64 = 64 << 20;
+
 /// Maximum number of entries in the write-back queue of a mount: some tens of milliseconds of work on a fast network.
 pub const QUEUE_ENTRIES_MAX: usize = 2048;
 

@@ -78,6 +78,7 @@ impl Scope {
         let is_permitted = match operation {
             Operation::ReleaseUnlinked { .. } | Operation::ReclaimLocks { .. } => return Ok(()),
             Operation::Locks { action, .. } if !is_exclusive(action) => return Ok(()),
+            Operation::Require(Condition::Tenure(_)) => return Ok(()),
             // The nodes trust their own gateway to keep trees without a name free of cycles. No system call needs such a tree.
             Operation::CreateDetached { inode, .. } if inode.kind != NewKind::File => {
                 return Err(FsError::NotPermitted);
@@ -127,7 +128,7 @@ impl Scope {
             | Operation::CopyRange { .. }
             | Operation::Accessed { .. }
             | Operation::Locks { .. }
-            | Operation::Require(Condition::Entry { .. })
+            | Operation::Require(Condition::Entry { .. } | Condition::Version { .. })
             | Operation::ReserveInodes { .. }
             | Operation::Deferred { .. }
             | Operation::DeferredPermissions { .. }

@@ -13,8 +13,10 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use quorumfs_proto::codec;
-use quorumfs_proto::lease::{Recall, RecallScope};
-use quorumfs_proto::{ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, limits};
+use quorumfs_proto::lease::{Recall, RecallScope, Tenure};
+use quorumfs_proto::{
+    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, Timestamp, limits,
+};
 use quorumfs_wire::calls::with_notices;
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,7 +24,7 @@ use tonic::{Response, Status, Streaming};
 
 use crate::cluster::Cluster;
 use crate::connector::{NodeClient, Purpose};
-use crate::interface::{Covered, WriteBackHolder};
+use crate::interface::{Covered, Report, WriteBackHolder};
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
 use crate::node_addresses::NodeAddresses;
@@ -70,6 +72,7 @@ impl Protocol for Calls {
         request.round_trip_us = u32::try_from(cluster.clock().round_trip().as_micros()).unwrap_or(u32::MAX);
         request.takes_leases = lease.holder().is_some();
         request.accepts_partial_listings = request.takes_leases;
+        request.validates_files = request.takes_leases;
         request.takes_write_leases = lease.queue().is_some();
         request.holds_changes = lease.queue().is_some_and(WriteBackHolder::holds_all_changes);
         request.hello = cluster.hello().filter(|hello| hello.session != *announced);
@@ -114,6 +117,21 @@ impl Protocol for Calls {
 
     fn learn(response: &CallResponse, cluster: &Cluster, sent_at: BootTime) -> Option<u64> {
         cluster.clock().update(sent_at, response.clock_ns);
+        if let (Some(report), Some(holder)) = (&response.report, cluster.lease().holder())
+            && report.session == cluster.lease().session()
+        {
+            holder.take_report(Report {
+                tenure: Tenure {
+                    session: SessionId(report.session),
+                    evictions: report.evictions,
+                },
+                at: (response.clock_ns != 0).then(|| Timestamp::from_unix_ns(response.clock_ns)),
+                disks_are_tight: report.disks_are_tight,
+                has_quotas: report.has_quotas,
+                ample: &inode_numbers(&report.ample),
+                tight: &inode_numbers(&report.tight),
+            });
+        }
         cluster.lease().granted(sent_at, response.lease.as_ref()?)
     }
 

@@ -9,7 +9,7 @@ use quorumfs_api::statistics::RequestStatistics;
 use quorumfs_flow::Activity;
 
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::lease::{ChangedInode, WriteLease, WriteTerms};
+use quorumfs_proto::lease::{ChangedInode, Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
@@ -29,6 +29,23 @@ pub struct ChunkPart {
 
 /// Returns those of the given unlinked inodes that this client does not have open.
 pub type UnlinkedHandler = Box<dyn Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send + Sync>;
+
+/// What the leader says about this client's session with a response.
+#[derive(Clone, Copy, Debug)]
+pub struct Report<'a> {
+    /// The current tenure.
+    pub tenure: Tenure,
+    /// The time on the leader's clock, if it is known.
+    pub at: Option<Timestamp>,
+    /// Whether the disks may lack space for buffered writes.
+    pub disks_are_tight: bool,
+    /// Whether any quota limits bytes.
+    pub has_quotas: bool,
+    /// Files and quota directories whose quotas have space for all buffered writes.
+    pub ample: &'a [InodeNumber],
+    /// Files and quota directories whose quotas may lack that space.
+    pub tight: &'a [InodeNumber],
+}
 
 /// A cache of state that is covered by read leases. Its methods must not block.
 pub trait LeaseHolder: Send + Sync + 'static {
@@ -60,6 +77,9 @@ pub trait LeaseHolder: Send + Sync + 'static {
     fn commit_all(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
+
+    /// Receives a report before its response is passed on. Older nodes send none.
+    fn take_report(&self, _report: Report<'_>) {}
 
     /// Returns those of `files` whose removal by another mount could lose data or a lock. Until that removal is decided, the others
     /// must not be opened without a query of their attributes.

@@ -76,7 +76,7 @@ pub use chunk::FreshChunk;
 pub use client::Client;
 pub use disk_cache::DiskCache;
 pub use interface::{
-    ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockHandler, LockHolder, UnlinkedHandler,
+    ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockHandler, LockHolder, Report, UnlinkedHandler,
     WriteBackHolder, take_reply,
 };
 pub use options::{ClientOptions, ConnectError};

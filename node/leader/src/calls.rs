@@ -10,6 +10,7 @@
 //! leader frees the parts first.
 
 mod prefetch;
+mod report;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,7 @@ use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{Failure, LogBody, TokenId, View, level};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::command::Condition;
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
@@ -130,18 +132,16 @@ impl LeaderCalls {
     ) -> Result<Granted, Refusal> {
         let (leases, session) = (&self.leases, mutation.request.session);
         debug!(target: "requests", "arrived: {}", mutation.command);
-        if let Some(token) = token {
-            let checked = Failure::split(self.context.view().check_command(token, &mutation.command));
-            if let Err(error) = checked.map_err(Refusal::unavailable)? {
-                let reply = self.write_path.reject(mutation.request, error).await;
-                // A retry gets the outcome of its first execution, whose recalls may still be open.
-                if let ClientResponse::Outcome(Ok(outcome)) = &reply {
-                    leases
-                        .settle(session, &ShownInodes::by_outcome(outcome), outcome.index)
-                        .await;
-                }
-                return Ok((reply, None));
+        let checked = Failure::split(check_sender(&self.context.view(), token, &mutation));
+        if let Err(error) = checked.map_err(Refusal::unavailable)? {
+            let reply = self.write_path.reject(mutation.request, error).await;
+            // A retry gets the outcome of its first execution, whose recalls may still be open.
+            if let ClientResponse::Outcome(Ok(outcome)) = &reply {
+                leases
+                    .settle(session, &ShownInodes::by_outcome(outcome), outcome.index)
+                    .await;
             }
+            return Ok((reply, None));
         }
         let _piggyback = self.admit_piggyback(session, &mut mutation.command);
         let command = &mutation.command;
@@ -213,7 +213,7 @@ impl LeaderCalls {
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
         let mut work = leases.begin_work(session);
-        let is_safe = OptionFuture::from(late.as_mut().map(|late| Box::pin(late.is_safe())));
+        let is_safe = OptionFuture::from(late.as_mut().map(|late| Box::pin(late.is_safe(&self.sessions))));
         let mut reply = if is_safe.await == Some(false) {
             info!(%session, "rejected a late removal, because another mount uses the file or does not respond");
             Box::pin(self.write_path.reject(mutation.request, FsError::Stale)).await
@@ -363,6 +363,12 @@ impl LeaderCalls {
         holding: Holding,
     ) -> Option<WantedWrites> {
         let mut wanted = WantedWrites::by(command, holding);
+        if holding == Holding::NewFiles {
+            // Below a tight quota, a mount can buffer writes only within the allowance of a lease.
+            let view = self.context.view();
+            wanted.files = WantedWrites::by(command, Holding::AllChanges).files;
+            wanted.files.retain(|file| !report::quota_of(&view, *file).1);
+        }
         let inodes = self.select_writes(session, &mut wanted);
         let new_kinds = wanted.new_kinds();
         if (!new_kinds.is_empty() || !inodes.is_empty()) && command.operations.len() < COMMAND_OPERATIONS_MAX
@@ -518,6 +524,17 @@ impl LeaderCalls {
             .admit(session, Admission::InTurn, || reachable.clone());
         drop(recalling.await);
     }
+}
+
+/// Fails if `apply` would reject the mutation because of its sender's token or tenure, so that it need not wait for anybody.
+fn check_sender(view: &View, token: Option<TokenId>, mutation: &Mutation) -> Result<(), Failure> {
+    if let Some(Operation::Require(Condition::Tenure(sent))) = mutation.command.operations.last() {
+        let current = view.tenure(mutation.request.session)?;
+        if sent.session != current.session || sent.evictions < current.evictions {
+            return Err(FsError::Stale.into());
+        }
+    }
+    token.map_or(Ok(()), |token| view.check_command(token, &mutation.command))
 }
 
 /// Returns the names that `command` may change in directories that exist.

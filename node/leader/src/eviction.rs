@@ -1,25 +1,26 @@
-//! Watches the holders of write leases while this node leads: asks them to return idle leases, evicts silent ones, and removes
-//! returned leases from the log's record.
+//! Evicts silent mounts while this node leads. It also asks the holders of write leases to return idle ones, and removes returned
+//! leases from the log's record.
 //!
 //! Invariants:
 //! - A holder's silence is timed only while this node is running and leads a quorum. A new leader counts from zero.
-//! - An eviction takes effect only after the log has it, so that `apply` knows which deferred changes are late.
+//! - An eviction takes effect only after the log has it, so that `apply` knows which changes are late.
 //!
 //! Idle leases are recalled about twice a second, and a recall of write leases that has been open for 2 s is repeated. A successful
 //! put or command, and a response to such a recall, count as progress; a keep-alive does not. Silence does not count while the leader
-//! is processing a request of the holder.
+//! is processing a request of the holder. For a mount without write leases, every call counts.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use quorumfs_metadata::{Failure, LeaseRecordChange, LogBody, View};
+use quorumfs_metadata::{Failure, LeaseRecordChange, LogBody, View, level};
 use quorumfs_proto::SessionId;
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_runtime::{Step, StepResult};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::calls::LeaderCalls;
+use crate::sessions::is_mount;
 
 /// The interval between two checks while there are write leases. A check that comes later counts for no more than two intervals, because
 /// this process may have been stopped while the holders were not.
@@ -74,10 +75,23 @@ async fn check(leader: &LeaderCalls, step: Duration, trims: bool) -> Result<(), 
         leader.leases.recall_all_writes();
     }
     let eviction_time = Duration::from_secs(view.write_back()?.eviction_s.into());
-    for (session, silence) in holders {
+    for &(session, silence) in &holders {
         let closed_for = leader.sessions.closed_for(session).unwrap_or_default();
         if silence >= eviction_time || silence.min(closed_for) >= CLOSED_TIME_MAX {
             evict(leader, &view, session, silence).await?;
+        }
+    }
+    if view.feature_level() >= level::FAILOVER {
+        for (session, silence) in leader.sessions.presence.silent_for(eviction_time / 2) {
+            if holders.iter().any(|(holder, _)| *holder == session) || !is_mount(&view, session)? {
+                continue;
+            }
+            if silence >= eviction_time {
+                evict(leader, &view, session, silence).await?;
+            } else {
+                // The eviction time may be shorter than the interval of keep-alives.
+                leader.sessions.request_keep_alive(session);
+            }
         }
     }
     if trims {
@@ -97,11 +111,18 @@ async fn evict(
     session: SessionId,
     silence: Duration,
 ) -> Result<(), Failure> {
+    let calls = leader.sessions.presence.calls(session);
+    let had_leases = leader.leases.writers().contains(&session);
     if change(leader, session, LeaseRecordChange::Evict).await {
+        leader.sessions.presence.evicted(session, calls);
         leader
             .leases
             .evict(session, leader.context.metadata.position().index);
         let description = view.session(session)?.map(|record| record.description);
+        if !had_leases {
+            info!(%session, description, "a mount is silent; it validates its open files when it returns");
+            return Ok(());
+        }
         warn!(
             %session,
             description,

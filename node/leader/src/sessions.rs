@@ -8,6 +8,8 @@
 //! A session ends early if its process has evidently exited: its host closed the connection, no proxy is involved, and the client did
 //! not reconnect within [`RECONNECT_MS_MAX`]. It also ends when its mount token is revoked or expires.
 
+mod presence;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use quorumfs_wire as wire;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::info;
 
+use self::presence::Presence;
 use crate::call_stream::CallStream;
 use crate::connection_info::Connection;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
@@ -120,6 +123,8 @@ pub struct SessionTracker {
     context: Arc<Context>,
     /// The last contact of each session that has called this leader recently.
     contacts: Mutex<HashMap<SessionId, Contact>>,
+    /// The silence of sessions as it counts towards their eviction.
+    pub presence: Presence,
     answers: mpsc::Sender<PendingReply>,
     answers_due: tokio::sync::Mutex<mpsc::Receiver<PendingReply>>,
     /// Notified at each check, and whenever sessions have released something.
@@ -133,6 +138,7 @@ impl SessionTracker {
         let tracker = Arc::new(SessionTracker {
             context: context.clone(),
             contacts: Mutex::default(),
+            presence: Presence::default(),
             answers,
             answers_due: answers_due.into(),
             freeable: Notify::new(),
@@ -298,6 +304,7 @@ impl SessionTracker {
         if !consensus.claims_to_lead() || term.as_ref().is_some_and(|term| term.number != number) {
             *term = None;
             self.contacts.lock().clear();
+            self.presence.clear();
         }
         if !consensus.is_leader() {
             return Ok(Step::Idle);
@@ -324,6 +331,9 @@ impl SessionTracker {
                 .values_mut()
                 .for_each(|contact| contact.pass_over(outage));
         }
+        let passed = (now - term.checked_at).min(2 * IDLE_INTERVAL);
+        self.presence
+            .pass_time(passed, self.context.view().living_sessions());
         term.checked_at = now;
         self.check(term).await.context("cannot check the sessions")
     }
@@ -595,14 +605,19 @@ fn silence_action(contact: Option<&mut Contact>, noted: RecordedSilence, leading
 pub fn living_mounts(view: &View) -> Result<Vec<SessionId>, Failure> {
     let mut mounts = Vec::new();
     for session in view.living_sessions() {
-        if let Some(record) = view.session(session)?
-            && Origin::of_description(&record.description) == Origin::Mount
-            && !view.only_makes_content(session)
-        {
+        if is_mount(view, session)? {
             mounts.push(session);
         }
     }
     Ok(mounts)
+}
+
+/// Whether `session` exists and does not belong to a node.
+pub(crate) fn is_mount(view: &View, session: SessionId) -> Result<bool, Failure> {
+    let origin = view
+        .session(session)?
+        .map(|record| Origin::of_description(&record.description));
+    Ok(origin == Some(Origin::Mount) && !view.only_makes_content(session))
 }
 
 #[cfg(test)]

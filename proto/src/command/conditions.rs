@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Target;
 use crate::ids::InodeNumber;
+use crate::lease::Tenure;
 use crate::name::Name;
 use crate::path_lock::{LockToken, PathUse};
 use crate::snapshot::SnapshotId;
@@ -56,6 +57,16 @@ pub enum Condition {
     Plain {
         /// The directory.
         directory: InodeNumber,
+    },
+    /// This is the sender's current tenure. Otherwise the command fails with [`crate::FsError::Stale`], and the sender must check
+    /// what other clients have changed before it sends the command again.
+    Tenure(Tenure),
+    /// The data of the file has this version. Otherwise the command fails with [`crate::FsError::Stale`].
+    Version {
+        /// The file.
+        inode: InodeNumber,
+        /// The expected content version.
+        content_version: u64,
     },
 }
 

@@ -79,6 +79,9 @@ impl Operation {
             } => it.on(inode).grows().since(level::OBJECTS),
             // Deleting a folder marker must work on full disks.
             Operation::SetObject { inode, .. } => it.on(inode).since(level::OBJECTS),
+            Operation::Require(Condition::Version { inode, .. }) => {
+                it.on(&Target::Inode(*inode)).since(level::FAILOVER)
+            }
             Operation::Deferred { inode, .. } => it.shown(inode).since(level::LOCKS),
             Operation::DeferredWriteV1 { inode, .. } => it.shown(inode).since(level::WRITE_BACK),
             Operation::DeferredPermissions { inode, .. } => it.shown(inode).since(level::PERMISSIONS),
@@ -95,6 +98,7 @@ impl Operation {
             Operation::SetPublic { .. } => it.since(level::PUBLIC_BUCKETS),
             Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),
             Operation::Require(Condition::Restoring { .. }) => it.since(level::SPACE),
+            Operation::Require(Condition::Tenure(_)) => it.since(level::FAILOVER),
             Operation::LockPath { .. } => it.grows().since(level::CONDITIONS),
             Operation::Snapshot(action) => it.since(action.level()),
             Operation::AdministerSnapshots(_) => it.since(level::SPACE),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_client::{LeaseHolder, WriteBackHolder};
+use quorumfs_client::{LeaseHolder, Report, WriteBackHolder};
 use quorumfs_leases::Time;
 use quorumfs_leases::holder::WriteLeases;
 use quorumfs_leases::shown::ShownInodes;
@@ -72,6 +72,12 @@ impl Default for Leases {
 impl Leases {
     pub(crate) fn take(&self, session: SessionId, holder: Box<dyn LeaseHolder>) {
         self.holders.lock().insert(session, holder);
+    }
+
+    pub(crate) fn report(&self, session: SessionId, report: Report<'_>) {
+        if let Some(holder) = self.holders.lock().get(&session) {
+            holder.take_report(report);
+        }
     }
 
     pub(crate) fn are_taken_by(&self, session: SessionId) -> bool {

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_client::{
-    Cluster, Covered, FreshContent, LeaseHolder, LockHandler, UnlinkedHandler, WriteBackHolder,
+    Cluster, Covered, FreshContent, LeaseHolder, LockHandler, Report, UnlinkedHandler, WriteBackHolder,
 };
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
@@ -23,7 +23,8 @@ use quorumfs_metadata::{
 };
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::chunk::{Extent, FilePlace};
-use quorumfs_proto::lease::{WriteLease, WriteTerms};
+use quorumfs_proto::command::Condition;
+use quorumfs_proto::lease::{Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, Space};
 use quorumfs_proto::{
     ChunkBody, ChunkId, Command, FsError, InodeNumber, Lane, NewChunk, Operation, Outcome, Query, RequestId,
@@ -59,7 +60,7 @@ pub struct MemoryCluster {
     /// The sessions that were ended; they have no leases.
     ended: Mutex<BTreeSet<SessionId>>,
     leases: Leases,
-    /// The commands that took effect, in order.
+    /// The commands that took effect, in order, without their tenures.
     pub commands: Mutex<Vec<Command>>,
     /// The number of puts.
     pub puts: AtomicU64,
@@ -91,6 +92,8 @@ pub struct Connection {
     /// The cluster.
     pub cluster: Arc<MemoryCluster>,
     session: Arc<AtomicU64>,
+    /// The session under which the mount has registered its callbacks.
+    first_session: SessionId,
     counter: Arc<AtomicU64>,
     pauses: Arc<AtomicU64>,
 }
@@ -209,6 +212,7 @@ impl MemoryCluster {
         Connection {
             cluster: Arc::clone(self),
             session: Arc::new(AtomicU64::new(session.0)),
+            first_session: session,
             counter: Arc::default(),
             pauses: Arc::default(),
         }
@@ -226,6 +230,14 @@ impl MemoryCluster {
             let work_max = RECLAIM_WORK_MAX;
             let freed = state.apply(LogBody::Reclaim { work_max });
             self.remove_dead_chunks(&freed);
+        }
+    }
+
+    /// Counts the usage of new quotas, as the leader does in the background.
+    pub fn count_for_quotas(&self) {
+        let mut state = self.state.lock();
+        while state.view().counts_for_quotas() {
+            state.apply(LogBody::CountForQuotas { entries_max: 1_000 });
         }
     }
 
@@ -290,7 +302,7 @@ impl MemoryCluster {
     }
 
     /// Applies a command. The caller must wait for the recalls before it returns the result.
-    fn apply(&self, session: SessionId, command: Command) -> (Result<Outcome, FsError>, Vec<OpenRecall>) {
+    fn apply(&self, session: SessionId, mut command: Command) -> (Result<Outcome, FsError>, Vec<OpenRecall>) {
         if let Err(error) = command.validate(session) {
             return (Err(error), Vec::new());
         }
@@ -315,6 +327,9 @@ impl MemoryCluster {
         }
         let (result, recalls) = self.apply_mutation(session, command.clone());
         if result.is_ok() {
+            command
+                .operations
+                .retain(|operation| !matches!(operation, Operation::Require(Condition::Tenure(_))));
             self.commands.lock().push(command);
         }
         (result, recalls)
@@ -425,6 +440,25 @@ impl Connection {
         }
     }
 
+    /// Sends the report that accompanies a response. All quotas count as tight, and full disks come as a surprise.
+    fn report(&self) {
+        let (session, view) = (self.session(), self.cluster.state.lock().view());
+        let tenure = if view.is_living(session) {
+            view.tenure(session).expect("readable")
+        } else {
+            Tenure::ended(session)
+        };
+        let report = Report {
+            tenure,
+            at: Some(self.now()),
+            disks_are_tight: false,
+            has_quotas: view.has_byte_quotas(),
+            ample: &[],
+            tight: &[],
+        };
+        self.cluster.leases.report(self.first_session, report);
+    }
+
     /// Yields a varying number of times, so that other tasks interleave.
     async fn pause(&self) {
         for _ in 0..self.pauses.fetch_add(1, Ordering::Relaxed) * 7 % 5 {
@@ -454,6 +488,7 @@ impl Cluster for Connection {
         let (value, recalls) = self.cluster.apply(self.session(), command);
         leases.wait_for(recalls).await;
         leases.end_call(self.session(), &needed);
+        self.report();
         let Ok(outcome) = &value else {
             self.pause().await;
             return Covered::by_nothing(value);
@@ -487,6 +522,7 @@ impl Cluster for Connection {
         };
         let leases = &self.cluster.leases;
         let covers = leases.cover(self.session(), &shown, as_of).await;
+        self.report();
         if let Query::ReadDirectory { inode, .. } = query
             && covers
             && !inode.is_past()

@@ -197,7 +197,12 @@ impl SpaceMonitor {
 
     /// Returns `false` if a quorum is reachable but too few nodes have unreserved space.
     pub fn quorum_has_space(&self) -> bool {
-        self.quorum_space_now(self.reserved_bytes()) != QuorumSpace::Full
+        self.quorum_has_space_for(0)
+    }
+
+    /// Like [`Self::quorum_has_space`], after another `bytes` of file data.
+    pub fn quorum_has_space_for(&self, bytes: u64) -> bool {
+        self.quorum_space_now(self.reserved_bytes().saturating_add(bytes)) != QuorumSpace::Full
     }
 
     /// Returns `false` if a quorum is reachable but too few nodes have space even for a restore.

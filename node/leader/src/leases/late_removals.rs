@@ -3,6 +3,9 @@
 //! The cluster knows neither which files are open nor what mounts have buffered, so the content version alone would let the removal
 //! destroy data whose `fsync` then succeeds.
 //!
+//! A mount that is still silent after its own eviction need not answer: it validates its files when it returns, and saves the data of
+//! those that are gone. Its locks count as a use until they expire. Any other mount that does not answer prevents the removal.
+//!
 //! Invariant: no mount starts to use the file between its answer and the decision. A mount that has been asked queries the file's
 //! attributes at its next open, and that query waits until the command has been applied or rejected.
 
@@ -14,7 +17,7 @@ use quorumfs_proto::{Command, FileKind, InodeNumber, Operation, SessionId};
 
 use super::{COMMIT_TIME_MAX, Leases, OPTIONS, State};
 use crate::call_stream::{Notice, Occasion};
-use crate::sessions::living_mounts;
+use crate::sessions::{SessionTracker, living_mounts};
 
 /// Interval at which an unanswered question is repeated, because the mount may have had no stream.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,6 +36,10 @@ pub struct LateRemoval<'a> {
     files: Vec<InodeNumber>,
     /// The mounts to ask, each with the files that it can reach.
     others: Vec<(SessionId, Vec<InodeNumber>)>,
+    /// The sessions that may hold locks on the files.
+    lockers: Vec<SessionId>,
+    /// How long the mounts have to answer.
+    patience: Duration,
     /// The numbers of the questions.
     numbers: Vec<u64>,
 }
@@ -59,11 +66,20 @@ impl Leases {
             }
             others.extend((!reachable.is_empty()).then_some((other, reachable)));
         }
+        let mut lockers = Vec::new();
+        for &file in &files {
+            let locks = view.locks(file)?;
+            lockers.extend(locks.held.iter().map(|lock| lock.session).chain(locks.decider));
+        }
+        // The margin lets the eviction of a mount that has just fallen silent take effect.
+        let patience = Duration::from_secs(view.write_back()?.eviction_s.into()) + COMMIT_TIME_MAX;
         self.state.lock().removing.extend(&files);
         Ok(Some(LateRemoval {
             leases: self,
             files,
             others,
+            lockers,
+            patience,
             numbers: Vec::new(),
         }))
     }
@@ -77,8 +93,8 @@ impl Leases {
 }
 
 impl LateRemoval<'_> {
-    /// Returns whether every other mount has confirmed in time that it does not use the files.
-    pub async fn is_safe(&mut self) -> bool {
+    /// Returns whether every other mount is absent, or has confirmed in time that it does not use the files.
+    pub async fn is_safe(&mut self, sessions: &SessionTracker) -> bool {
         let leases = self.leases;
         let mut requests = Vec::new();
         for &(session, _) in &self.others {
@@ -92,14 +108,22 @@ impl LateRemoval<'_> {
             self.numbers.push(request.number);
             requests.push(request);
         }
+        let answer = |&Question { session, is_used }: &Question| {
+            is_used.or_else(|| {
+                sessions
+                    .presence
+                    .is_absent(session)
+                    .then(|| self.lockers.contains(&session))
+            })
+        };
         let verdict = |state: &State| {
-            let answers = || self.numbers.iter().map(|number| state.questions[number].is_used);
+            let answers = || self.numbers.iter().map(|number| answer(&state.questions[number]));
             if answers().any(|is_used| is_used == Some(true)) {
                 return Some(false);
             }
             answers().all(|is_used| is_used.is_some()).then_some(true)
         };
-        let deadline = leases.now() + COMMIT_TIME_MAX;
+        let deadline = leases.now() + self.patience;
         loop {
             for (request, (session, files)) in requests.iter().zip(&self.others) {
                 let state = leases.state.lock();

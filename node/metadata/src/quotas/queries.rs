@@ -222,6 +222,14 @@ impl View {
         self.summary.has_quota(directory)
     }
 
+    /// Whether any quota limits bytes.
+    pub fn has_byte_quotas(&self) -> bool {
+        self.summary
+            .quotas
+            .values()
+            .any(|quota| quota.limits.is_some_and(|limits| limits.bytes.is_some()))
+    }
+
     /// Whether there are any quotas.
     pub fn has_quotas(&self) -> bool {
         !self.summary.quotas.is_empty()

@@ -27,6 +27,11 @@ impl View {
         Ok(self.get::<WriteLeases>(&(session, index))?.unwrap_or_default())
     }
 
+    /// Whether `session` is open.
+    pub fn is_living(&self, session: SessionId) -> bool {
+        self.summary.living.contains_key(&session)
+    }
+
     /// Returns the current tenure of a live session: its ID and the number of times that it was evicted.
     pub fn tenure(&self, session: SessionId) -> Result<Tenure, StorageFault> {
         let evictions = self.get::<Evictions>(&session)?.unwrap_or(0);

@@ -100,6 +100,11 @@ pub(super) async fn answer(
     if !matches!(reply, ClientResponse::Refused(_)) {
         let time = node.parts().and_then(|parts| parts.context.stamps.told());
         response.clock_ns = time.map_or(0, Timestamp::unix_ns);
+        if request.validates_files
+            && let Some(parts) = node.parts()
+        {
+            response.report = parts.calls.report(session, reply);
+        }
     }
     let metrics = node.metrics();
     let origin = origin_of(node, session);
@@ -343,6 +348,10 @@ impl Execution<'_> {
     /// [`Refusal`] if this node cannot be confirmed as leader.
     async fn begin_lease_call(&self) -> Result<Option<LeaseCall>, Refusal> {
         let Execution { parts, request, .. } = *self;
+        parts
+            .sessions
+            .presence
+            .heard(self.session, request.validates_files);
         parts.calls.enter_term().await?;
         let term = parts.context.consensus.term();
         let lapse_in_ms = if request.lease_term == term {

@@ -8,6 +8,7 @@ use quorumfs_proto::{FsError, OperationResult};
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
 use crate::locks::paths::require_unlocked;
+use crate::sessions::apply::deferred::is_late;
 
 pub(crate) fn require(
     transaction: &mut Transaction,
@@ -45,6 +46,11 @@ pub(crate) fn require(
             transaction.completed_upload = Some((*upload, *part_bytes));
             transaction.inode(*upload)?.attributes.links > 0
         }
+        Condition::Tenure(tenure) => !is_late(transaction, *tenure)?,
+        Condition::Version {
+            inode,
+            content_version,
+        } => transaction.inode(*inode)?.attributes.content_version == *content_version,
         Condition::Unlocked { path, change, tokens } => {
             require_unlocked(transaction, path, *change, tokens)?;
             true
