@@ -182,6 +182,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                         .gid
                         .and_then(|gid| owners.groups.changed(current.gid, gid));
                 }
+                fs.require_unfenced(inode, || caller.process())?;
                 let changed = fs.set_attributes(inode, handle, changes).await?;
                 if !may_clear_setgid {
                     return Ok(changed);
@@ -333,7 +334,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let place = place.and_then(|(parent, name)| {
             Some((self.cluster_inode(parent).ok()?, Name::new(name.into_vec()).ok()?))
         });
-        let effective = self.effective_flags(flags);
+        let effective = self.effective_flags(request, flags);
         let (caller, inode) = (request.pid(), self.cluster_inode(inode));
         self.serve_yielding(
             (Verb::Open, request, reply),
@@ -369,7 +370,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             EntryLocation::In(parent, name.clone()),
             self.cluster_inode(parent),
         );
-        let (caller, flags) = (request.pid(), self.effective_flags(flags));
+        let (caller, flags) = (request.pid(), self.effective_flags(request, flags));
         let view = self.view.clone();
         self.serve_yielding(
             (Verb::Create, request, reply),
@@ -397,7 +398,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyCreate,
     ) {
         let new = self.new_file(mode, umask, owner);
-        let (parent, flags) = (self.cluster_inode(parent), self.effective_flags(flags));
+        let (parent, flags) = (self.cluster_inode(parent), self.effective_flags(request, flags));
         let view = self.view.clone();
         self.serve_yielding(
             (Verb::Create, request, reply),
@@ -540,7 +541,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn syncfs(&self, request: &Request, _root: INodeNo, reply: ReplyEmpty) {
         self.serve(
             (Verb::Syncfs, request, reply),
-            |fs| async { spawn_commit(async move { fs.commit_all().await }).await },
+            |fs| async { spawn_commit(async move { fs.sync_all(false).await }).await },
             reply_ok,
         );
     }
@@ -702,6 +703,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             call,
             move |fs| async move {
                 let (inode, name, mode) = (inode?, name?, convert::xattr_mode(flags)?);
+                fs.require_unfenced(inode, || caller.process())?;
                 fs.set_xattr(inode, name.as_bytes(), value, mode).await?;
                 if AclKind::of(&name) == Some(AclKind::Access) && !caller.is_root() {
                     fs.changed_by(inode, |gid| caller.is_in(gid)).await?;
@@ -728,16 +730,17 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         self.serve(
             (Verb::GetXattr, request, reply),
             move |fs| async move {
+                let may_unmount =
+                    || caller.is_root() || caller.uid() == Some(nix::unistd::geteuid().as_raw());
                 if is_leaving {
-                    let may_unmount =
-                        caller.is_root() || caller.uid() == Some(nix::unistd::geteuid().as_raw());
-                    fs.write_back().prepare_to_leave(may_unmount).await?;
+                    fs.write_back().prepare_to_leave(may_unmount()).await?;
                     return Ok(Bytes::new());
                 }
                 let (inode, name) = (inode?, checked_name?);
                 match name.as_bytes() {
                     name if is_root && name == SYNC.to_bytes() => {
-                        spawn_commit(async move { fs.commit_all().await }).await?
+                        let may_unmount = may_unmount();
+                        spawn_commit(async move { fs.sync_all(may_unmount).await }).await?
                     }
                     name if name == quota_text::ATTRIBUTE.as_bytes() => {
                         return Ok(quota_text::format(&fs.quota(inode).await?).into());
@@ -926,8 +929,11 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 
     /// Converts the flags of open(2), and applies the mount's access time option unless they include O_NOATIME.
-    fn effective_flags(&self, flags: i32) -> OpenFlags {
+    fn effective_flags(&self, request: &Request, flags: i32) -> OpenFlags {
         let mut flags = OpenFlags::from(flags);
+        if flags.write {
+            flags.process = self.caller(request).process();
+        }
         if flags.access_time != AccessTime::Never {
             flags.access_time = *self.access_time.lock();
         }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use quorumfs_proto::FsError;
+use quorumfs_proto::{FsError, Operation};
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::HANG;
 
@@ -58,11 +58,14 @@ fn late_rename_ignores_readers() {
 }
 
 #[test]
-fn late_rename_needs_every_answer() {
+fn late_rename_ignores_absent_mount() {
     let sandbox = stage("late-rename-silence");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
     prepare_notes(&absent);
+    let file = other.run(other.files.open("/d/notes", libc::O_RDWR)).unwrap();
+    regain_directory(&absent);
+    other.run(file.write_bytes(&"work", "work".into())).unwrap();
     for number in 0..10 {
         absent.write(format!("d/{number}"), "new").unwrap();
     }
@@ -70,10 +73,77 @@ fn late_rename_needs_every_answer() {
     other.paused(|| {
         absent.paused(|| std::thread::sleep(Duration::from_secs(20)));
         let began = Instant::now();
-        assert_eq!(absent.sync_directory("d"), Err(FsError::Io));
-        assert!(began.elapsed() < Duration::from_secs(15), "each file waited");
+        absent.sync_directory("d").unwrap();
+        assert!(began.elapsed() < Duration::from_secs(4), "the rename waited");
     });
+    assert_eq!(other.run(file.fsync()), Err(FsError::Io));
+    assert_eq!(other.read("d/notes").unwrap(), b"saved");
+    let incident = &other.list("quorumfs-recovered")[0];
+    assert_eq!(
+        other
+            .read(format!("quorumfs-recovered/{incident}/d/notes"))
+            .unwrap(),
+        b"work"
+    );
+}
+
+/// Lets `mount` defer its changes in "d" again, after another mount has used that directory.
+fn regain_directory(mount: &Mount) {
+    std::thread::sleep(Duration::from_secs(30));
+    for name in ["d/third", "d/fourth"] {
+        mount.write(name, "old").expect("the call succeeds");
+        mount.sync_directory("d").expect("the call succeeds");
+    }
+    mount.list("d");
+}
+
+#[test]
+fn absent_lock_stops_late_rename() {
+    let sandbox = stage("late-rename-lock");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    prepare_notes(&absent);
+    let file = other.run(other.files.open("/d/notes", libc::O_RDWR)).unwrap();
+    other.run(file.lock()).unwrap();
+    regain_directory(&absent);
+    save_notes(&absent);
+    other.paused(|| {
+        absent.paused(|| std::thread::sleep(Duration::from_secs(20)));
+        assert_eq!(absent.sync_directory(""), Err(FsError::Io));
+    });
+    let synced = absent
+        .files
+        .with_file("/d/notes", libc::O_RDONLY, async |file| file.fsync().await);
+    assert_eq!(absent.run(synced), Err(FsError::Io));
     assert_eq!(other.read("d/notes").unwrap(), b"old");
+}
+
+#[test]
+fn idle_mount_keeps_its_tenure() {
+    let sandbox = stage("idle-tenure");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    cluster.wait_feature_level();
+    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let shortest = Operation::SetWriteBack {
+        eviction_s: Some(3),
+        defers_appends: None,
+    };
+    other
+        .run(other.files.fs.apply_atomically(vec![shortest]))
+        .unwrap();
+    other.write("file", "old").unwrap();
+    let file = mount.run(mount.files.open("/file", libc::O_RDWR)).unwrap();
+    std::thread::sleep(LONG_ABSENCE);
+    assert!(!cluster.log(1).contains("a mount is silent"));
+    mount.paused(|| {
+        std::thread::sleep(Duration::from_secs(8));
+        let writing = other.files.with_file("/file", libc::O_RDWR, async |file| {
+            file.write_bytes(&"new", "new".into()).await
+        });
+        other.run(writing).unwrap();
+    });
+    let written = mount.run(file.write_bytes(&"late", "late".into()));
+    assert_eq!(written.and(mount.run(file.fsync())), Err(FsError::Io));
 }
 
 #[test]

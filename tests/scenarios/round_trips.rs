@@ -9,7 +9,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join;
-use quorumfs_proto::Query;
+use quorumfs_proto::quota::QuotaLimits;
+use quorumfs_proto::{InodeNumber, Query};
 use quorumfs_sim::files::Outcome;
 use quorumfs_sim::time::sleep_ms;
 use quorumfs_tests::mount_tokens::MountToken;
@@ -90,21 +91,7 @@ fn changing_a_tree_takes_few_round_trips() {
     let (sandbox, mut report) = (stage("round-trips-change"), Report::default());
     let (cluster, writer) = start_with_tree(&sandbox);
     writer.unmount();
-    for (what, action, bounds) in [
-        ("chmod -R", Action::Chmod, CHMOD),
-        ("rewrite", Action::Write(SECOND), REWRITE),
-        ("rewritten files", Action::Read(SECOND), FIRST_READ),
-        ("rm -r", Action::Remove, REMOVAL),
-    ] {
-        sleep(USE_EXPIRY);
-        let mount = Remote::new(&cluster);
-        report.check(
-            what,
-            measure(&mount, async move |shell| walk(shell, TREE, action).await),
-            bounds,
-        );
-        mount.unmount();
-    }
+    change_tree(&cluster, &mut report);
 
     let mounts = [Remote::new(&cluster), Remote::new(&cluster)];
     let [writer, poller] = &mounts;
@@ -142,6 +129,51 @@ fn changing_a_tree_takes_few_round_trips() {
     let copy = measure(writer, async move |shell| fill(shell, "/polled/", count).await);
     report.check("polled directory", copy, POLLED_COPY);
     polling.wait();
+    report.finish();
+}
+
+fn change_tree(cluster: &Cluster, report: &mut Report) {
+    for (what, action, bounds) in [
+        ("chmod -R", Action::Chmod, CHMOD),
+        ("rewrite", Action::Write(SECOND), REWRITE),
+        ("rewritten files", Action::Read(SECOND), FIRST_READ),
+        ("rm -r", Action::Remove, REMOVAL),
+    ] {
+        sleep(USE_EXPIRY);
+        let mount = Remote::new(cluster);
+        report.check(
+            what,
+            measure(&mount, async move |shell| walk(shell, TREE, action).await),
+            bounds,
+        );
+        mount.unmount();
+    }
+}
+
+#[test]
+fn tight_quota_adds_no_round_trips() {
+    let (sandbox, mut report) = (stage("round-trips-quota"), Report::default());
+    let (cluster, writer) = start_with_tree(&sandbox);
+    let copy = |prefix: &'static str| {
+        sleep(USE_EXPIRY);
+        measure(&writer, async move |shell| {
+            shell.0.mkdir(prefix).await?;
+            fill(shell, &format!("{prefix}/"), DIRECTORIES * FILES_PER_DIRECTORY).await
+        })
+    };
+    let unlimited = copy("/unlimited").wait();
+    let limits = QuotaLimits {
+        bytes: Some(32 << 20),
+        inodes: None,
+    };
+    writer.run(async move |shell| shell.0.fs.set_quota(InodeNumber::ROOT, Some(limits)).await);
+    report.check(
+        "copy",
+        copy("/limited"),
+        unlimited.map(|figure| figure + COMMAND_JITTER),
+    );
+    writer.unmount();
+    change_tree(&cluster, &mut report);
     report.finish();
 }
 

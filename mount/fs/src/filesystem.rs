@@ -16,7 +16,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join};
 use futures::stream::{self, StreamExt as _};
 use quorumfs_api::statistics::{CacheStatistics, RequestStatistics};
-use quorumfs_client::{LeaseHolder, LockHolder};
+use quorumfs_client::{LeaseHolder, LockHolder, Report, without_time_limit};
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, SessionId};
 use quorumfs_runtime::Step;
@@ -250,9 +250,20 @@ impl<C: Cluster> Filesystem<C> {
         queue.and(results.into_iter().collect())
     }
 
+    /// Like [`Filesystem::commit_all`], but also fails, once, if a change was rejected earlier. For a caller who `may_unmount`, this
+    /// takes the place of the report to the unmount.
+    pub async fn sync_all(&self, may_unmount: bool) -> Result<(), FsError> {
+        let committed = self.commit_all().await;
+        committed.and(self.write_back.report_to_sync_all(may_unmount))
+    }
+
     /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`], and access times that are due.
     /// Returns whether entries or dirty bytes remain.
     async fn commit_old_changes(self: Arc<Self>) -> bool {
+        if !self.mount.open.is_empty() {
+            // Without this, changes that other clients make after this mount's return would count as conflicts.
+            let _repeated = without_time_limit(self.mount.validate()).await;
+        }
         let dirty_age = Duration::from_millis(self.mount.options.dirty_age_ms);
         for node in self.mount.dirty.nodes() {
             let dirty_since = node.state.lock().pending.dirty_since();
@@ -381,6 +392,12 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
             filesystem.commit_all().await.ok()
         });
         committing.map(drop).boxed()
+    }
+
+    fn take_report(&self, report: Report<'_>) {
+        if let Some(filesystem) = self.0.upgrade() {
+            filesystem.mount.take_report(report);
+        }
     }
 
     fn in_use(&self, files: &[InodeNumber]) -> Vec<InodeNumber> {

@@ -4,9 +4,11 @@
 //! committed or lost, so an inode in use is never reported as unused. The table is locked before the state of a file, and neither lock
 //! is held across an await.
 
+mod fencing;
+
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -16,6 +18,7 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
 use tokio::sync::{MutexGuard, Notify};
 
+pub(crate) use self::fencing::WriteKind;
 use crate::at_risk::Mark;
 use crate::caches::extent_cache::{ExtentCache, ExtentCount};
 use crate::caches::page_tail::PageTail;
@@ -24,6 +27,8 @@ use crate::call_time::{Awaited, Uploads};
 use crate::kernel::interrupt::interruptible;
 use crate::kernel::open_flags::OpenFlags;
 use crate::read::readahead::Readahead;
+use crate::write::base::{Base, HandleHistory};
+use crate::write::buffer::covers;
 use crate::write::failures::{Failures, HandleFailures};
 use crate::write::pending::{PendingWrites, Waiting};
 
@@ -62,6 +67,11 @@ pub struct SharedInode<Put> {
 impl<Put> SharedInode<Put> {
     pub(crate) fn awaited(&self) -> Awaited {
         Awaited::Only(vec![self.uploads.clone()])
+    }
+
+    /// Whether the file has yet to be validated after an absence.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.state.lock().base.frozen().is_some()
     }
 
     /// Returns a future for the puts that have been started so far.
@@ -131,6 +141,7 @@ pub struct InodeState<Put> {
     /// The newest attributes from the cluster; `None` until the first open has completed.
     pub committed: Option<Attributes>,
     pub pending: PendingWrites<Put>,
+    pub base: Base,
     /// The extents of the committed data.
     pub extents: ExtentCache,
     /// The state of the kernel's pages beyond the end of the file.
@@ -196,8 +207,9 @@ impl<Put> InodeState<Put> {
         }
     }
 
-    /// Like [`InodeState::update_attributes`], after a command of this mount has changed the file's data.
-    pub fn content_committed(&mut self, attributes: &Attributes) {
+    /// Like [`InodeState::update_attributes`], after a command of this mount has made this number of `changes` to the file's data.
+    pub fn content_committed(&mut self, attributes: &Attributes, changes: u64) {
+        self.base.committed(attributes.content_version, changes);
         self.update_attributes(attributes);
         self.pending.committed(attributes.content_version);
     }
@@ -210,8 +222,16 @@ impl<Put> InodeState<Put> {
     }
 
     /// Returns the attributes with the size that applications saw when data was last queued, ignoring later changes by other mounts.
+    /// Returns `None` if no data is pending.
     pub fn queued_attributes(&self) -> Option<Attributes> {
-        let size = self.pending.queued()?.size.max(self.pending.buffer().end());
+        if self.is_clean() {
+            return None;
+        }
+        let size = self
+            .pending
+            .queued()
+            .map_or(self.committed_size(), |queued| queued.size)
+            .max(self.pending.buffer().end());
         Some(Attributes {
             size,
             ..self.attributes()?
@@ -221,6 +241,25 @@ impl<Put> InodeState<Put> {
     /// Size of the file as this mount knows it, with uncommitted writes.
     pub fn size(&self) -> u64 {
         self.committed_size().max(self.pending.buffer().end())
+    }
+
+    /// Whether a write to `range` is known to need no quota, because it replaces data or fills reserved space.
+    pub fn is_allocated(&self, range: Range<u64>) -> bool {
+        let is_committed = |file: &Attributes| {
+            let mut holes_from = range.start;
+            for extent in self
+                .extents
+                .lookup(file.content_version, range.clone())
+                .unwrap_or_default()
+            {
+                if extent.file_offset <= holes_from {
+                    holes_from = extent.file_end();
+                }
+            }
+            file.allocated_bytes >= file.size || holes_from >= range.end
+        };
+        (range.end <= self.committed_size() && self.committed.as_ref().is_some_and(is_committed))
+            || covers(&self.pending.buffer().overlay(range.clone()), range)
     }
 
     pub fn committed_version(&self) -> Option<u64> {
@@ -258,8 +297,8 @@ pub struct OpenFile<Put> {
     /// The page cache invalidation requested at open. The first request on this handle proves that the kernel has performed it.
     pub drop_id: Mutex<Option<DropId>>,
     pub(crate) failures: HandleFailures,
-    /// See [`OpenFiles::fence_writers`].
-    pub(crate) is_fenced: AtomicBool,
+    /// No other lock is taken under this one.
+    pub(crate) history: Mutex<HandleHistory>,
 }
 
 #[derive(Debug)]
@@ -273,6 +312,10 @@ struct Entry<Put> {
 struct Tables<Put> {
     inodes: HashMap<InodeNumber, Entry<Put>>,
     files: HashMap<Handle, Arc<OpenFile<Put>>>,
+    /// See [`OpenFiles::keep_closed`].
+    closed: Vec<Arc<OpenFile<Put>>>,
+    /// The number of fenced handles in `files`.
+    fenced: usize,
     last_handle: Handle,
     /// The number of handles that allow a writable shared mapping.
     mappable: usize,
@@ -294,6 +337,8 @@ impl<Put> OpenFiles<Put> {
             tables: Mutex::new(Tables {
                 inodes: HashMap::new(),
                 files: HashMap::new(),
+                closed: Vec::new(),
+                fenced: 0,
                 last_handle: 0,
                 mappable: 0,
             }),
@@ -318,6 +363,7 @@ impl<Put> OpenFiles<Put> {
                 state: Mutex::new(InodeState {
                     committed: None,
                     pending: PendingWrites::default(),
+                    base: Base::default(),
                     extents: ExtentCache::with_count(&self.extents),
                     tail: PageTail::default(),
                     pages_expire: false,
@@ -346,15 +392,6 @@ impl<Put> OpenFiles<Put> {
             .values()
             .filter(|file| file.node.inode == inode && file.flags.write);
         writers.find_map(|file| file.failures.pending().err())
-    }
-
-    /// Makes the current write handles of `inode` fail until they are closed.
-    pub(crate) fn fence_writers(&self, inode: InodeNumber) {
-        for file in self.tables.lock().files.values() {
-            if file.node.inode == inode && file.flags.write {
-                file.is_fenced.store(true, Ordering::Relaxed);
-            }
-        }
     }
 
     /// Whether `inode` is dirty, open for writing, or being opened.
@@ -397,6 +434,10 @@ impl<Put> OpenFiles<Put> {
         let mut tables = self.tables.lock();
         tables.mappable += usize::from(flags.read && flags.write);
         self.has_mappable.set(tables.mappable > 0);
+        // The state of an earlier open would take the writes of this one for those of another client.
+        tables
+            .closed
+            .retain(|closed| closed.node.inode != node.inode || Arc::ptr_eq(&closed.node, &node));
         tables.last_handle += 1;
         let handle = tables.last_handle;
         let file = OpenFile {
@@ -404,7 +445,10 @@ impl<Put> OpenFiles<Put> {
             flags,
             readahead: Mutex::default(),
             drop_id: Mutex::new(drop_id),
-            is_fenced: AtomicBool::new(false),
+            history: Mutex::new(HandleHistory {
+                is_strict: flags.sync,
+                ..HandleHistory::default()
+            }),
             failures,
         };
         tables.files.insert(handle, Arc::new(file));
@@ -420,6 +464,7 @@ impl<Put> OpenFiles<Put> {
     pub fn remove(&self, handle: Handle) -> Result<Arc<OpenFile<Put>>, FsError> {
         let mut tables = self.tables.lock();
         let file = tables.files.remove(&handle).ok_or(FsError::Stale)?;
+        tables.fenced -= usize::from(file.is_fenced());
         tables.mappable -= usize::from(file.flags.read && file.flags.write);
         self.has_mappable.set(tables.mappable > 0);
         drop(tables);

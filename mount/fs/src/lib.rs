@@ -33,6 +33,8 @@
 //! Invariants:
 //! - Commands that change the data of a file are sent one at a time, in the order of the writes.
 //! - mtime is the time of the write, not of its commit, and the commit of a write never undoes a later change of attributes.
+//! - After an absence, no data is changed until the open files are validated ([`write::validation`]).
+//! - A write is accepted only if there is space for it ([`write::space`]).
 //! - Only the write-back queue predicts a decision of the cluster.
 //!
 //! Every operation must be polled to completion, so a caller that may be dropped must spawn it. An operation that is only waiting
@@ -147,7 +149,7 @@ impl Default for FsOptions {
             durability: Durability::Close,
             synchronous: Synchronous::Nothing,
             cache_bytes: 128 << 20,
-            dirty_bytes_max: 64 << 20,
+            dirty_bytes_max: quorumfs_proto::limits::BUFFERED_BYTES_MAX,
             dirty_age_ms: 750,
             lookup_grace_ms: 2500,
             root: InodeNumber::ROOT,

@@ -146,6 +146,7 @@ impl<C: Cluster> FileLocks<C> {
                 progress = polled.inspect_err(|_| self.withdraw(&file, lock))?;
             }
             if let Progress::Taken = progress {
+                self.mount.open.note_lock(handle, wanted.process);
                 return Ok(());
             }
         }
@@ -406,7 +407,7 @@ impl<C: Cluster> FileLocks<C> {
     /// [`FsError::Io`] if a lock that was taken through the handle was lost.
     pub(crate) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put<C>>>, FsError> {
         let file = self.mount.open.get(handle)?;
-        if file.is_fenced.load(std::sync::atomic::Ordering::Relaxed)
+        if file.is_fenced()
             || self
                 .mount
                 .lock_table

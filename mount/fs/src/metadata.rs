@@ -31,6 +31,7 @@ use crate::Cluster;
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
 use crate::read::prefetch::{Kind, Prefetcher};
+use crate::write::tenure::Period;
 use crate::write_back::WriteBack;
 use crate::write_back::queue::Deferral;
 
@@ -157,26 +158,51 @@ impl<C: Cluster> Metadata<C> {
         then: &[Operation],
         how: Deferral,
     ) -> Result<Outcome, FsError> {
+        self.mutate_for(&self.mount.tenures.period(), operation, then, how)
+            .await
+    }
+
+    /// Like [`Self::mutate_with`], for a call that `began` in this period and may have waited since.
+    pub(crate) async fn mutate_for(
+        &self,
+        began: &Arc<Period>,
+        operation: Operation,
+        then: &[Operation],
+        how: Deferral,
+    ) -> Result<Outcome, FsError> {
         if then.is_empty() {
             self.prefetcher.before_name_change(&operation).await;
-            if let Some(outcome) = self.write_back.defer(&operation, how) {
+            if !began.has_ended()
+                && let Some(outcome) = self.write_back.defer(&operation, how)
+            {
                 return Ok(outcome);
             }
-            if let Some(outcome) = Box::pin(self.write_back.piggyback(&operation)).await? {
+            if let Some(outcome) = Box::pin(self.write_back.piggyback(&operation, began)).await? {
                 return Ok(outcome);
             }
         }
         let mut command = Command::single(operation);
         command.operations.extend_from_slice(then);
-        Box::pin(self.mutate_all(command, &[])).await
+        Box::pin(self.mutate_since(began, command, &[])).await
     }
 
     /// Sends `command` and updates the attributes of open files. `stored` lists its chunks, which have already been put.
     pub(crate) async fn mutate_all(&self, command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
+        self.mutate_since(&self.mount.tenures.period(), command, stored)
+            .await
+    }
+
+    /// Like [`Self::mutate_all`], for a call that `began` in this period.
+    pub(crate) async fn mutate_since(
+        &self,
+        began: &Period,
+        command: Command,
+        stored: &[C::Chunk],
+    ) -> Result<Outcome, FsError> {
         self.write_back
             .commit_before_operations(&command.operations)
             .await?;
-        let outcome = interruptible(self.mount.leases.send_command(command, stored, 0)).await?;
+        let outcome = interruptible(self.mount.send_change(command, stored, began)).await?;
         self.mount.open.update(&outcome.touched);
         Ok(outcome)
     }

@@ -11,6 +11,8 @@ use crate::metadata::leased::Leases;
 use crate::metadata::recent_lookups::RecentLookups;
 use crate::metadata::unlinked::Unlinked;
 use crate::write::dirty::DirtyData;
+use crate::write::space::SpaceReports;
+use crate::write::tenure::Tenures;
 use crate::{Cluster, FsOptions, Put};
 
 /// The cluster, the options and the tables of one mount. Each table has its own locks.
@@ -26,6 +28,8 @@ pub(crate) struct Mount<C: Cluster> {
     pub dirty: DirtyData<C>,
     pub leases: Leases<C>,
     pub chunks: ChunkCache,
+    pub tenures: Tenures,
+    pub space: SpaceReports,
 }
 
 impl<C: Cluster> Mount<C> {
@@ -35,6 +39,8 @@ impl<C: Cluster> Mount<C> {
             open: OpenFiles::new(mark(Risk::MappableFiles), mark(Risk::UnreportedLoss)),
             lock_table: LockTable::new(mark(Risk::Locks)),
             unlinked: Unlinked::default(),
+            tenures: Tenures::default(),
+            space: SpaceReports::default(),
             chunks: ChunkCache::new(options.cache_bytes),
             recent_lookups: RecentLookups::new(options.lookup_grace_ms),
             access_times: AccessTimes::default(),

@@ -244,6 +244,9 @@ impl<C: Cluster> Reads<C> {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
                 let _recorded = self.committer.commit(node, Scope::Sealed).await;
                 check_interrupted()?;
+                if let Some(refusal) = node.state.lock().pending.refusal() {
+                    return Err(refusal.error);
+                }
                 continue;
             }
             let from = match view_of(&node.state.lock(), range.clone()) {

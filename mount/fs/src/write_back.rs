@@ -48,6 +48,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join_all};
 use parking_lot::Mutex;
 use quorumfs_client::{WriteBackHolder, has_time_limit, with_reserve};
+use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::{
     COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX, RESERVED_INODES_MAX,
 };
@@ -55,6 +56,7 @@ use quorumfs_proto::{FsError, InodeNumber, Operation, Outcome};
 use quorumfs_runtime::Retry;
 
 pub use self::diversions::DivertedDirectories;
+use self::recovery::Recovery;
 pub use self::recovery::RecoveryDirectory;
 use self::rejection::Incident;
 use self::reports::Reports;
@@ -64,7 +66,8 @@ use crate::kernel::interrupt::interruptible;
 use crate::metadata::leased::Leased;
 use crate::mount::Mount;
 use crate::write::buffer::Pack;
-use crate::write::send::{Entries, Part};
+use crate::write::send::{Entries, Part, Requester};
+use crate::write::tenure::Period;
 use crate::write_back::queue::{Change, Entry, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode};
 
@@ -76,8 +79,8 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 
 /// Maximum number of chunks in one command of several files.
 const CHUNKS_TOGETHER_MAX: usize = 128;
-/// Maximum number of entries in one command. Each takes two operations, and the leader may add one.
-const ENTRIES_TOGETHER_MAX: usize = (COMMAND_OPERATIONS_MAX - 1) / 2;
+/// Maximum number of entries in one command. Each takes two operations, the tenure takes one, and the leader may add one.
+const ENTRIES_TOGETHER_MAX: usize = (COMMAND_OPERATIONS_MAX - 2) / 2;
 /// The pause between two attempts at an entry that cannot be committed. Each attempt costs the full disks a log entry.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -135,6 +138,8 @@ pub struct WriteBack<C: Cluster> {
     recovery: RecoveryDirectory<C>,
     /// Held while entries are committed. It is taken before any commit lock.
     turn: tokio::sync::Mutex<Turn>,
+    /// Where the rejected data of direct commits is saved, and the tenure in which that began. Taken after a commit lock.
+    direct_recovery: tokio::sync::Mutex<(Option<Tenure>, Recovery)>,
     is_stalled: AtomicBool,
     /// The number of rejected entries on which a later call may have relied.
     rejections: AtomicU64,
@@ -151,6 +156,7 @@ impl<C: Cluster> WriteBack<C> {
         WriteBack {
             recovery: RecoveryDirectory::new(mount.clone()),
             turn: tokio::sync::Mutex::default(),
+            direct_recovery: tokio::sync::Mutex::default(),
             is_stalled: AtomicBool::default(),
             rejections: AtomicU64::default(),
             reports: Mutex::new(Reports::new(Mark::new(
@@ -300,6 +306,11 @@ impl<C: Cluster> WriteBack<C> {
         self.reports.lock().unmount(may_unmount)
     }
 
+    /// Like [`Self::report_to_unmount`], for a sync of the whole mount.
+    pub(crate) fn report_to_sync_all(&self, may_unmount: bool) -> Result<(), FsError> {
+        self.reports.lock().sync_all(may_unmount)
+    }
+
     async fn commit_through(&self, last: u64) -> Result<(), FsError> {
         let turn = &mut *self.turn.lock().await;
         loop {
@@ -382,7 +393,10 @@ impl<C: Cluster> WriteBack<C> {
         if !goes_singly && entries.len() > 1 {
             match self.commit_together(entries, decided).await {
                 Err(error) if error.is_undecided() => return Err(error),
-                Err(FsError::Stale) => turn.singly_through = decided + entries.len() as u64,
+                // The conditions of late rewrites can also make the command too large.
+                Err(FsError::Stale | FsError::InvalidArgument | FsError::TooBig) => {
+                    turn.singly_through = decided + entries.len() as u64
+                }
                 // Send the first entry alone, to find out which entry was rejected.
                 Ok(0) | Err(_) => {}
                 committed => return committed,
@@ -416,7 +430,8 @@ impl<C: Cluster> WriteBack<C> {
                         };
                         locks.push(lock);
                     }
-                    let Some(packs) = file.state.lock().pending.whole_batch(*last) else {
+                    let pending = &file.state.lock().pending;
+                    let Some(packs) = pending.whole_batch(pending.queued_up_to(*last)) else {
                         break;
                     };
                     let new = &packs[earlier.map_or(0, |at| content[at].1.len()).min(packs.len())..];
@@ -439,7 +454,7 @@ impl<C: Cluster> WriteBack<C> {
             }
             count += 1;
         }
-        let parts = Vec::from_iter(content.iter().map(|(node, packs)| Part { node, packs }));
+        let parts = Vec::from_iter(content.iter().map(|(node, packs)| Part::buffered(node, packs)));
         if changes.is_empty() && parts.iter().all(|part| part.packs.is_empty()) {
             return Ok(count);
         }
@@ -454,7 +469,11 @@ impl<C: Cluster> WriteBack<C> {
             join_all(puts).await;
         }
         // Data comes last, because the same command may create its file or change the file's attributes.
-        match self.mount.send_together(&parts, &together, &|_| {}).await {
+        match self
+            .mount
+            .send_together(&parts, &together, &|_| {}, Requester::Nobody)
+            .await
+        {
             Ok(_) => Ok(count),
             // The command was not sent, because one file has lost its lock. The other entries can still be committed.
             Err(FsError::Io) if parts.iter().any(|part| self.mount.may_commit(part).is_err()) => Ok(0),
@@ -487,12 +506,19 @@ impl<C: Cluster> WriteBack<C> {
         was_sent: bool,
         incident: &mut Incident,
     ) -> Result<(), FsError> {
-        let error = if incident.is_open() && change.removed.is_some() {
+        let error = if incident.is_open()
+            && (change.removed.is_some() || self.belongs_to_rejected(change, incident))
+        {
             None
         } else {
             match self
                 .mount
-                .send_together(&[], &self.entries_of([change], number), &|_| {})
+                .send_together(
+                    &[],
+                    &self.entries_of([change], number),
+                    &|_| {},
+                    Requester::Nobody,
+                )
                 .await
             {
                 Ok(_) => {
@@ -520,12 +546,10 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         loop {
+            let last = file.state.lock().pending.queued_up_to(last);
             let mut packs = file.state.lock().pending.batch(last);
             let acknowledged = packs.partition_point(|pack| file.state.lock().pending.is_acknowledged(pack));
-            let part = Part {
-                node: file,
-                packs: &packs,
-            };
+            let part = Part::buffered(file, &packs);
             if acknowledged > 0 && self.mount.may_commit(&part).is_err() {
                 // A truncation or append that preceded a lost lock is still committed.
                 packs.truncate(acknowledged);
@@ -536,7 +560,11 @@ impl<C: Cluster> WriteBack<C> {
             if incident.forbids(file, &packs) {
                 return self.reject_content(file, None, was_sent, incident).await;
             }
-            let Err(error) = self.mount.send(file, &packs, &|_| {}).await else {
+            let Err(error) = self
+                .mount
+                .send(Part::buffered(file, &packs), &|_| {}, Requester::Nobody)
+                .await
+            else {
                 continue;
             };
             let is_acknowledged = file.state.lock().pending.is_acknowledged(oldest);
@@ -548,8 +576,8 @@ impl<C: Cluster> WriteBack<C> {
             {
                 return self.reject_content(file, Some(error), was_sent, incident).await;
             }
-            // The application is still waiting, so it receives the error.
-            self.mount.discard_failed(file, &packs, error);
+            // No close has returned, so no later entry relies on the data.
+            self.settle_failure(file, &packs, error).await;
         }
     }
 
@@ -563,6 +591,7 @@ impl<C: Cluster> WriteBack<C> {
     pub(crate) async fn piggyback(
         self: &Arc<Self>,
         operation: &Operation,
+        began: &Arc<Period>,
     ) -> Result<Option<Outcome>, FsError> {
         if !operation.may_be_piggybacked() {
             return Ok(None);
@@ -574,8 +603,9 @@ impl<C: Cluster> WriteBack<C> {
             }
             queue.last()
         };
-        let (write_back, operation) = (Arc::clone(self), operation.clone());
-        let committed = spawn_commit(async move { write_back.commit_with_piggyback(operation).await });
+        let (write_back, operation, began) = (Arc::clone(self), operation.clone(), Arc::clone(began));
+        let committed =
+            spawn_commit(async move { write_back.commit_with_piggyback(operation, &began).await });
         self.wait_for_commit(last, committed).await
     }
 
@@ -593,7 +623,11 @@ impl<C: Cluster> WriteBack<C> {
         may_carry.then(|| (file.clone(), *last))
     }
 
-    async fn commit_with_piggyback(&self, operation: Operation) -> Result<Option<Outcome>, FsError> {
+    async fn commit_with_piggyback(
+        &self,
+        operation: Operation,
+        began: &Period,
+    ) -> Result<Option<Outcome>, FsError> {
         let turn = self.turn.try_lock().ok();
         let Some(_turn) = turn.filter(|turn| !turn.incident.is_open() && !self.is_stalled()) else {
             return Ok(None);
@@ -612,6 +646,7 @@ impl<C: Cluster> WriteBack<C> {
         let Ok(lock) = file.commit_lock.try_lock() else {
             return Ok(None);
         };
+        let last = file.state.lock().pending.queued_up_to(last);
         let packs = file.state.lock().pending.whole_batch(last).unwrap_or_default();
         if packs.is_empty() || !packs.iter().all(|pack| pack.is_inline()) {
             return Ok(None);
@@ -620,12 +655,13 @@ impl<C: Cluster> WriteBack<C> {
             operations: vec![operation],
             through,
         };
-        let part = Part {
-            node: &file,
-            packs: &packs,
-        };
+        let part = Part::buffered(&file, &packs);
         // Recalls wait for this command, because it holds the turn.
-        let sent = with_reserve(self.mount.send_together(&[part], &first, &|_| {})).await;
+        let sent = with_reserve(
+            self.mount
+                .send_together(&[part], &first, &|_| {}, Requester::Path(began)),
+        )
+        .await;
         drop(lock);
         self.mount.open.remove_if_idle(&file);
         match sent {

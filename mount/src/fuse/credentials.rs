@@ -35,6 +35,16 @@ impl Credentials {
         self.uid.map(|uid| self.owners.users.swap(uid))
     }
 
+    /// Returns the ID of the caller's process, or 0 if it is unknown. FUSE names only the thread.
+    pub fn process(self) -> u32 {
+        // This test for a main thread is much cheaper than reading the status, and settles most opens.
+        // SAFETY: the call takes no pointers, and the signal 0 is not delivered.
+        if unsafe { libc::syscall(libc::SYS_tgkill, self.thread, self.thread, 0) } == 0 {
+            return self.thread;
+        }
+        ids_in(&self.status(), "Tgid:").next().unwrap_or(0)
+    }
+
     pub fn is_root(self) -> bool {
         // The fourth id is the one that applies to file access.
         self.uid.or_else(|| ids_in(&self.status(), "Uid:").nth(3)) == Some(0)
@@ -82,6 +92,25 @@ fn ids_in<'a>(status: &'a str, field: &'a str) -> impl Iterator<Item = u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn threads_share_their_process() {
+        let process_of = |thread| {
+            Credentials {
+                thread,
+                uid: None,
+                gid: None,
+                owners: OwnerMap::default(),
+            }
+            .process()
+        };
+        let other = std::thread::spawn(move || process_of(nix::unistd::gettid().as_raw() as u32));
+        let own = std::process::id();
+        assert_eq!(
+            [process_of(own), other.join().unwrap(), process_of(0)],
+            [own, own, 0]
+        );
+    }
 
     #[test]
     fn the_groups_of_a_program_are_found() {

@@ -1,4 +1,4 @@
-//! Errors that must reach an application through the real kernel: lost writes, and directories that an eviction has diverted.
+//! Errors that must reach an application through the real kernel: unstored writes, and directories that an eviction has diverted.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -12,7 +12,7 @@ use quorumfs_tests::posix::{self, errno, sync_directory, write_synced};
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
 #[test]
-fn fsync_reports_lost_write() {
+fn fsync_reports_unstored_pages() {
     const QUOTA: &str = "user.quorumfs.quota";
     let sandbox = Sandbox::light("lost-write");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
@@ -28,15 +28,24 @@ fn fsync_reports_lost_write() {
             .ends_with(b"counting")
     });
     let mut file = File::create(&new).expect("create");
-    file.write_all(&[7; 100_000]).expect("write");
-    // The child inherits the descriptor and closes it.
-    shell("true");
+    assert_eq!(errno(file.write_all(&[7; 100_000])), libc::EDQUOT);
+    file.set_len(100_000).expect("a hole needs no quota");
+    // A store to a mapping cannot be refused, and the child ignores the errors of its closes.
+    let store =
+        "import mmap, os, sys; mmap.mmap(os.open(sys.argv[1], os.O_RDWR), 0).write(bytes([7]) * 100000)";
+    shell(&format!("python3 -c '{store}' '{}'", new.display()));
     assert_eq!(errno(fs::rename(&new, &document)), libc::EDQUOT);
     let other = File::open(&new).expect("open");
     assert_eq!(errno(other.sync_all()), libc::EDQUOT);
     assert_eq!(errno(fs::rename(&new, &document)), libc::EDQUOT);
     assert_eq!(errno(file.sync_all()), libc::EDQUOT);
     assert_eq!(fs::read(&document).expect("read"), b"old");
+    posix::set_xattr(&directory, QUOTA, b"bytes=200000", 0).expect("raise the quota");
+    file.sync_all().expect("the same handle works again");
+    assert_eq!(
+        fs::read(cluster.mount().path("limited/new")).expect("read"),
+        [7; 100_000]
+    );
 }
 
 #[test]

@@ -36,11 +36,12 @@ fn create_many(directory: &Path) -> usize {
     refused.expect("a limit of files")
 }
 
-/// Writes until an error occurs, which must be EDQUOT and must be reported no later than the close.
+/// Writes until an error occurs, which must be EDQUOT from `write` itself.
 fn write_too_much(path: &Path, mebibytes: usize) {
     let mut file = File::create(path).expect("create");
     let written = (0..mebibytes).try_for_each(|_| file.write_all(&[7; 1 << 20]));
-    assert_eq!(errno(written.and_then(|()| posix::close(file))), libc::EDQUOT);
+    assert_eq!(errno(written), libc::EDQUOT);
+    posix::close(file).expect("the accepted writes fit");
 }
 
 #[test]
@@ -133,8 +134,8 @@ fn a_close_tells_of_a_quota_that_was_set_after_the_first_look_at_the_file() {
         .write(true)
         .open(home.join("known"))
         .expect("open");
-    file.write_all_at(&[2; 4096], 1 << 20).expect("write");
-    assert_eq!(errno(posix::close(file)), libc::EDQUOT);
+    assert_eq!(errno(file.write_all_at(&[2; 4096], 1 << 20)), libc::EDQUOT);
+    posix::close(file).expect("close");
     assert_eq!(look().len(), 1 << 20);
     other.unmount();
     mount.unmount();

@@ -9,10 +9,10 @@ use quorumfs_proto::{
 
 use super::Filesystem;
 use crate::Cluster;
-use crate::handles::Handle;
+use crate::handles::{Handle, WriteKind};
 use crate::metadata::quota::FreeSpace;
 use crate::read::prefetch::Kind;
-use crate::write::send::entry_of;
+use crate::write::send::{Requester, entry_of};
 use crate::write_back::queue::Deferral;
 
 const SET_GROUP_ID: u16 = 0o2000;
@@ -39,10 +39,12 @@ impl<C: Cluster> Filesystem<C> {
         handle: Option<Handle>,
         changes: AttributeChanges,
     ) -> Result<Attributes, FsError> {
-        if let Some(handle) = handle.filter(|_| changes.size.is_some()) {
-            // Like a write, a truncation must not go through a handle that has lost its lock.
-            self.locks.file_of_request(handle)?;
-        }
+        let began = self.mount.tenures.period();
+        // Like a write, a truncation must not go through a handle that is fenced.
+        let file = match (handle, changes.size) {
+            (Some(handle), Some(_)) => Some(self.locks.file_of_request(handle)?),
+            _ => None,
+        };
         if changes == AttributeChanges::default() {
             return self.attributes(inode, None).await;
         }
@@ -63,6 +65,7 @@ impl<C: Cluster> Filesystem<C> {
         self.metadata.prefetcher.before_change(lease, inode).await;
         if handle.is_none()
             && only_empties(&changes)
+            && !began.has_ended()
             && let Some(node) = self.mount.open.find(inode)
             && let Some(committed) = self
                 .write_back
@@ -83,11 +86,21 @@ impl<C: Cluster> Filesystem<C> {
         {
             return Ok(self.pages.present(attributes).await);
         }
-        let attributes = self.change(inode, set).await?;
+        let requester = match &file {
+            Some(file) => Requester::Handle(file, WriteKind::Other),
+            None => Requester::Path(&began),
+        };
+        let attributes = self.change(inode, set, requester).await?;
         if empties {
             self.mount.open.failures.forget(inode);
         }
         Ok(attributes)
+    }
+
+    /// Fails with [`FsError::Io`] if `process` has only fenced write handles of `inode`. FUSE does not say through which handle a mode or
+    /// time is set, and those that were meant for rejected data must not be given to another client's.
+    pub fn require_unfenced(&self, inode: InodeNumber, process: impl FnOnce() -> u32) -> Result<(), FsError> {
+        self.mount.open.require_unfenced(inode, process)
     }
 
     /// Clears the setgid bit after a change by a user outside the inode's group. `is_in` tests the user's membership of a group.
@@ -127,13 +140,23 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Sends an operation on one inode together with the commit of earlier writes; returns the inode's new attributes.
-    async fn change(&self, inode: InodeNumber, operation: Operation) -> Result<Attributes, FsError> {
+    async fn change(
+        &self,
+        inode: InodeNumber,
+        operation: Operation,
+        requester: Requester<'_, C>,
+    ) -> Result<Attributes, FsError> {
         let resizes = operation.signature().reshapes();
         // Announce before waiting for the queue, because this change may overtake changes that are deferred meanwhile.
         let changing = self.mount.leases.announce_change(inode);
-        let outcome = match self.mount.open.find(inode) {
-            Some(node) => self.committer.commit_with(&node, operation).await?,
-            None => self.metadata.mutate_all(Command::single(operation), &[]).await?,
+        let outcome = match (self.mount.open.find(inode), requester) {
+            (Some(node), _) => self.committer.commit_with(&node, operation, requester).await?,
+            (None, Requester::Path(began)) => {
+                self.metadata
+                    .mutate_since(began, Command::single(operation), &[])
+                    .await?
+            }
+            (None, _) => self.metadata.mutate_all(Command::single(operation), &[]).await?,
         };
         drop(changing);
         let attributes = match outcome.attributes_of(inode) {
@@ -184,7 +207,7 @@ impl<C: Cluster> Filesystem<C> {
             mode,
         };
         // Commit earlier writes first: a write removes `security.capability`, but must not remove a value that was set later.
-        self.change(inode, set).await.map(drop)
+        self.change(inode, set, Requester::Nobody).await.map(drop)
     }
 
     /// Returns the names of all extended attributes.

@@ -19,12 +19,12 @@ use quorumfs_proto::{FsError, Operation, OperationResult, Query, Reply};
 use super::Filesystem;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::caches::page_tail::{Order, PageWrite, Reader};
-use crate::handles::{Handle, OpenFile};
-use crate::kernel::interrupt::check_interrupted;
+use crate::handles::{Handle, OpenFile, WriteKind};
 use crate::kernel::open_flags::{AccessTime, OpenFlags};
 use crate::read::readahead::ReadaheadLimits;
 use crate::read::seek::{Sought, find};
 use crate::write::buffer::Scope;
+use crate::write::send::Requester;
 use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
 
 /// The position of a write.
@@ -103,7 +103,8 @@ impl<C: Cluster> Filesystem<C> {
             .await
     }
 
-    /// Writes `data` and returns its length. A write with O_DIRECT is committed before this returns. An append is also committed
+    /// Writes `data` and returns its length. A write with O_DIRECT, or one for which space may be lacking, is committed before this
+    /// returns. An append is also committed
     /// first, in commands of up to 1 MiB. The exceptions are deferred appends, and appends that are held because a second part may
     /// follow.
     ///
@@ -137,6 +138,9 @@ impl<C: Cluster> Filesystem<C> {
         if self.write_back.is_stalled() {
             return Err(FsError::NoSpace);
         }
+        if position != WritePosition::At(offset) {
+            self.mount.require_writable(&file, WriteKind::Append).await?;
+        }
         // Only appends that bypass the page cache are deferred: the kernel caches other appends where it believes the file to end.
         let may_defer = file.flags.append && !file.flags.direct && !file.flags.sync;
         match position {
@@ -146,7 +150,7 @@ impl<C: Cluster> Filesystem<C> {
                 self.mount.open.page_versions.forget(file.node.inode);
             }
             WritePosition::End { more_bytes, .. } => {
-                Box::pin(self.committer.append(&file.node, data, privileges, more_bytes)).await?;
+                Box::pin(self.committer.append(&file, data, privileges, more_bytes)).await?;
             }
             WritePosition::At(_) => {
                 let page_write = (!file.flags.append).then_some(PageWrite {
@@ -154,14 +158,8 @@ impl<C: Cluster> Filesystem<C> {
                     arrived_at: Instant::now(),
                 });
                 self.committer
-                    .buffer(&file.node, offset, data, privileges, page_write)
+                    .write(&file, offset, data, privileges, page_write)
                     .await?;
-                if file.flags.direct {
-                    // With O_DIRECT, other mounts see the data when the write returns.
-                    let committed = Box::pin(self.committer.commit(&file.node, Scope::Everything)).await;
-                    check_interrupted()?;
-                    file.failures.report_to_sync().and(committed)?;
-                }
             }
         }
         if position == WritePosition::At(offset) && file.flags.append {
@@ -209,9 +207,13 @@ impl<C: Cluster> Filesystem<C> {
         if !data.is_empty() {
             // The kernel treats the pages as clean even after an error.
             self.committer
-                .buffer(&file.node, offset, data, Privileges::Keep, None)
+                .write_pages(&file, offset, data)
                 .await
-                .inspect_err(|error| self.mount.open.failures.record(file.node.inode, *error))?;
+                .inspect_err(|error| {
+                    if !file.is_fenced() {
+                        self.mount.open.failures.record(file.node.inode, *error)
+                    }
+                })?;
         }
         Ok(length)
     }
@@ -273,7 +275,7 @@ impl<C: Cluster> Filesystem<C> {
                 extends: how.extends,
                 privileges,
             };
-            offset += self.process(node, allocate).await?;
+            offset += self.process(&file, allocate).await?;
         }
         if how.extends {
             self.pages.prepare_size(node, end).await;
@@ -315,7 +317,7 @@ impl<C: Cluster> Filesystem<C> {
             to_offset,
             privileges,
         };
-        let bytes = self.process(&copy.node, share).await?;
+        let bytes = self.process(&copy, share).await?;
         self.pages.prepare_size(&copy.node, to_offset + bytes).await;
         if self.mount.options.synchronous == Synchronous::Everything {
             self.fsync(to).await?;
@@ -323,9 +325,12 @@ impl<C: Cluster> Filesystem<C> {
         Ok(bytes)
     }
 
-    /// Sends `operation`, which changes `node`, and returns how many bytes of its range it has processed.
-    async fn process(&self, node: &OpenInode<C>, operation: Operation) -> Result<u64, FsError> {
-        let outcome = self.committer.commit_with(node, operation).await?;
+    /// Sends `operation`, which changes `file`, and returns how many bytes of its range it has processed.
+    async fn process(&self, file: &OpenFile<Put<C>>, operation: Operation) -> Result<u64, FsError> {
+        let outcome = self
+            .committer
+            .commit_with(&file.node, operation, Requester::Handle(file, WriteKind::Other))
+            .await?;
         match outcome.results.last() {
             Some(OperationResult::Processed { bytes }) => Ok(*bytes),
             _ => {

@@ -17,7 +17,7 @@ use crate::Cluster;
 use crate::metadata::recent_lookups::ThreadId;
 use crate::metadata::unlinked::UnlinkedBy;
 use crate::write::failures::ReportedBy;
-use crate::write::send::entry_of;
+use crate::write::send::{Requester, entry_of};
 use crate::write_back::queue::Deferral;
 
 /// The directories that a rename moved.
@@ -183,7 +183,7 @@ impl<C: Cluster> Filesystem<C> {
             }
         }
         let outcome = match node.filter(|node| !self.write_back.defer_content(node)) {
-            Some(node) => self.committer.commit_with(&node, link).await?,
+            Some(node) => self.committer.commit_with(&node, link, Requester::Nobody).await?,
             None => self.metadata.mutate(link).await?,
         };
         self.mount.recent_lookups.add(inode);
@@ -230,6 +230,7 @@ impl<C: Cluster> Filesystem<C> {
         let from_name = Name::new(from_name.to_vec())?;
         let to_name = Name::new(to_name.to_vec())?;
         let stays_in_place = self.write_back.diverted().watch(to_parent);
+        let began = self.mount.tenures.period();
         let mut loss = self.commit_named(from_parent, &from_name).await?;
         if mode == RenameMode::Exchange {
             loss = loss.or(self.commit_named(to_parent, &to_name).await?);
@@ -242,16 +243,17 @@ impl<C: Cluster> Filesystem<C> {
             (Some(error), _) => return Err(refuse_replacement(&to_name, error)),
         };
         let _pending = self.mount.unlinked.begin_call();
+        let rename = Operation::Rename {
+            from_parent: Target::Inode(from_parent),
+            from_name,
+            to_parent: Target::Inode(to_parent),
+            to_name: to_name.clone(),
+            mode: allowed_mode,
+            held: Held::Open,
+        };
         let outcome = self
             .metadata
-            .mutate(Operation::Rename {
-                from_parent: Target::Inode(from_parent),
-                from_name,
-                to_parent: Target::Inode(to_parent),
-                to_name: to_name.clone(),
-                mode: allowed_mode,
-                held: Held::Open,
-            })
+            .mutate_for(&began, rename, &[], Deferral::IfAllowed)
             .await
             .map_err(|error| match loss {
                 Some(lost) if error == FsError::Exists && allowed_mode != mode => {

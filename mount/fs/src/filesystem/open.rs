@@ -166,6 +166,9 @@ impl<C: Cluster> Filesystem<C> {
             let attributes = self.metadata.attributes(node.inode).await?;
             node.state.lock().update_attributes(&attributes);
         }
+        if flags.write {
+            self.clear_absence(node).await?;
+        }
         let committed = node.state.lock().committed.clone().ok_or(FsError::Io)?;
         match committed.kind {
             FileKind::File => {}
@@ -192,6 +195,22 @@ impl<C: Cluster> Filesystem<C> {
             .open
             .page_versions
             .opened(node.inode, committed.content_version))
+    }
+
+    /// Keeps a new write handle from sharing the fate of older ones, and from committing what they have left in the buffer or in the
+    /// kernel's pages.
+    async fn clear_absence(&self, node: &OpenInode<C>) -> Result<(), FsError> {
+        if node.is_frozen() {
+            Box::pin(interruptible(self.mount.validate())).await?;
+        }
+        if node.state.lock().pending.is_rejected() {
+            Box::pin(self.committer.commit_before_change(node)).await?;
+        }
+        if self.mount.open.has_fenced(node.inode) {
+            // The kernel writes dirty pages back before it drops them, which fails through a fenced handle.
+            self.pages.drop_pages(node, 0).await;
+        }
+        Ok(())
     }
 
     /// Fails if the file also has a name outside the token's directory, for which the nodes reject even an empty change. Otherwise
@@ -345,6 +364,9 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn fsync(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         let committed = self.committer.commit(&file.node, Scope::Everything).await;
+        if committed.is_ok() {
+            file.note_sync();
+        }
         // A caller that has been killed would consume the errors without seeing them.
         check_interrupted()?;
         file.failures
@@ -369,6 +391,9 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     async fn finish_release(&self, handle: Handle, file: Arc<OpenFile<Put<C>>>) -> Result<(), FsError> {
+        if !self.mount.dirty.is_empty() && self.mount.tenures.current().is_some() {
+            self.mount.open.keep_closed(&file);
+        }
         self.locks.release_locks_of(handle, file.node.inode).await;
         let (is_dirty, is_unlinked) = {
             let state = file.node.state.lock();
@@ -391,7 +416,8 @@ impl<C: Cluster> Filesystem<C> {
     /// Waits until the entries of this directory are durable, and with `durability=fsync` all other changes too.
     ///
     /// # Errors
-    /// The error of the commit; [`FsError::Io`] if a deferred change in this directory was rejected.
+    /// The error of the commit; [`FsError::Io`] if a deferred change in this directory was rejected, or any change if it is the
+    /// mounted directory.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
         self.write_back.commit_before(inode).await?;
         check_interrupted()?;

@@ -25,7 +25,7 @@ use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::kernel::open_flags::OpenFlags;
 use crate::metadata::inherit;
 use crate::write::buffer::{Pack, PackRange, Scope};
-use crate::write::send::{ChunkRetries, entry_of};
+use crate::write::send::{ChunkRetries, Part, Requester, entry_of};
 use crate::write_back::queue::Deferral;
 
 /// Maximum number of directories created by one command, which holds at most 256 operations. Longer paths take several commands.
@@ -240,7 +240,7 @@ impl<C: Cluster> Filesystem<C> {
             file.failures.pending()?;
             let packs = node.state.lock().pending.batch(last);
             if packs.last().is_some_and(|youngest| youngest.sequence < last) {
-                self.mount.send_or_discard(node, &packs).await?;
+                self.committer.send_batch(node, &packs).await?;
                 continue;
             }
             let add = |operations: &mut Vec<Operation>| {
@@ -257,7 +257,12 @@ impl<C: Cluster> Filesystem<C> {
             // `send` checks the results of the puts.
             interruptible(node.puts().map(Ok)).await?;
             check_interrupted()?;
-            return entry_of(&self.mount.send(node, &packs, &add).await?);
+            return entry_of(
+                &self
+                    .mount
+                    .send(Part::buffered(node, &packs), &add, Requester::Nobody)
+                    .await?,
+            );
         }
     }
 

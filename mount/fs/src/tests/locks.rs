@@ -215,8 +215,11 @@ async fn what_was_written_under_a_lock_that_is_lost_cannot_overwrite_after_its_r
             .await
             .unwrap();
         one.cluster().renew(3);
-        one.locks().lock(first, wanted, true).await.unwrap();
-        assert_eq!(read(&one, first, 0, 3).await, "new", "{durability:?}");
+        let locked = one.locks().lock(first, wanted, true).await;
+        // Only a mount with leases validates its files, which fences the handle.
+        assert_eq!(locked.is_err(), durability == Durability::Fsync);
+        let reader = one.open(inode, libc::O_RDONLY.into()).await.unwrap().handle;
+        assert_eq!(read(&one, reader, 0, 3).await, "new", "{durability:?}");
         assert_eq!(one.fsync(first).await, Err(FsError::Io));
         assert_eq!(contents(&other, "file").await, b"new");
     }

@@ -1,5 +1,6 @@
 //! The filesystem on a cluster in memory.
 
+mod absences;
 mod appends;
 mod changes;
 mod closes;
@@ -18,6 +19,7 @@ mod rejections;
 mod rewrites;
 mod scattered;
 mod slow_links;
+mod space;
 pub(crate) mod support;
 mod tmpfile;
 mod unlinked;

@@ -32,7 +32,7 @@ async fn make_directory(mount: &Mount, parent: InodeNumber, name: &str) -> Inode
         .inode
 }
 
-async fn find(mount: &Mount, path: &str) -> Result<Attributes, FsError> {
+pub(super) async fn find(mount: &Mount, path: &str) -> Result<Attributes, FsError> {
     let names = path.split('/').map(|name| Name::new(name.to_owned()).unwrap());
     mount.resolve(&Vec::from_iter(names)).await
 }
@@ -91,7 +91,13 @@ async fn p1_a_late_removal_spares_what_another_mount_has_written() {
         for _ in 0..2 {
             assert_eq!(one.fsync_directory(directory).await, Err(FsError::Io));
         }
-        assert_eq!(one.fsync_directory(ROOT).await, Ok(()), "it is not affected");
+        assert_eq!(
+            one.fsync_directory(ROOT).await,
+            Err(FsError::Io),
+            "the root reports every rejection"
+        );
+        let unaffected = find(&one, RECOVERY_DIRECTORY).await.unwrap().inode;
+        assert_eq!(one.fsync_directory(unaffected).await, Ok(()));
         assert_eq!(text_at(&other, "d/notes").await, "work");
         if replaces {
             assert_eq!(

@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use quorumfs_memory::MemoryCluster;
-use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime};
+use quorumfs_proto::command::{AttributeChanges, Privileges, RenameMode, SetTime};
 use quorumfs_proto::lock::LockOwner;
 use quorumfs_proto::{FsError, InodeNumber, Operation, Timestamp};
 
+use super::absences::saved;
 use super::closes::{content, leased_file, overwrite, two_mounts};
 use super::deferred_appends::{append, open_for_appends};
 use super::held::{Mount, close, write};
@@ -283,4 +284,72 @@ async fn rejected_truncation_fences_its_writer() {
     assert_eq!(content(&other, file).await, "newer");
     let saved = format!("{}/file", incident(&other).await);
     assert_eq!(text_at(&other, &saved).await, "closed");
+}
+
+#[tokio::test]
+async fn late_rewrite_spares_renamed_file() {
+    let (cluster, one, other) = two_mounts();
+    let file = another_file(&one, "report").await;
+    assert!(rewrite(&one, file, b"late").await);
+    cluster.evict(1).await;
+    other
+        .rename(ROOT, b"report", ROOT, b"kept", RenameMode::Replace)
+        .await
+        .unwrap();
+    assert_eq!(one.fsync_directory(ROOT).await, Err(FsError::Io));
+    assert_eq!(content(&other, file).await, "another");
+    assert_eq!(content(&other, saved(&other, "report").await.inode).await, "late");
+}
+
+#[tokio::test]
+async fn late_rewrite_precedes_own_rename() {
+    let (cluster, one, other) = two_mounts();
+    let file = another_file(&one, "report").await;
+    assert_eq!(one.lookup(ROOT, b"final").await, Err(FsError::NotFound));
+    assert!(rewrite(&one, file, b"late").await);
+    one.rename(ROOT, b"report", ROOT, b"final", RenameMode::Replace)
+        .await
+        .unwrap();
+    assert!(one.dirty_bytes() > 0);
+    cluster.evict(1).await;
+    assert_eq!(one.fsync_directory(ROOT).await, Ok(()));
+    assert_eq!(support::contents(&other, "final").await, b"late");
+}
+
+#[tokio::test]
+async fn attributes_follow_rejected_data() {
+    for truncates in [true, false] {
+        let (cluster, one, other) = two_mounts();
+        let files = [
+            another_file(&one, "edited").await,
+            another_file(&one, "next").await,
+        ];
+        let mtime = Timestamp::from_unix_ns(7);
+        for file in files {
+            let handle = one.open(file, read_write()).await.unwrap().handle;
+            if truncates {
+                truncate(&one, file, None).await;
+            }
+            write(&one, handle, b"the copy").await;
+            let changes = AttributeChanges {
+                mode: Some(0o666),
+                mtime: Some(SetTime::At(mtime)),
+                ..AttributeChanges::default()
+            };
+            one.set_attributes(file, None, changes).await.unwrap();
+            close(&one, handle).await.unwrap();
+        }
+        cluster.evict(1).await;
+        overwrite(&other, files[0], b"private").await;
+        assert_eq!(one.sync_all(false).await, Err(FsError::Io));
+        assert_eq!(one.sync_all(false).await, Ok(()));
+        for (file, name) in files.into_iter().zip(["edited", "next"]) {
+            let (kept, copy) = (
+                other.attributes(file, None).await.unwrap(),
+                saved(&other, name).await,
+            );
+            assert!(kept.mode == 0o644 && kept.mtime != mtime, "{name}: {kept:?}");
+            assert_eq!((copy.mode, copy.mtime, copy.size), (0o666, mtime, 8), "{name}");
+        }
+    }
 }

@@ -113,6 +113,17 @@ impl Pack {
     }
 }
 
+/// Returns the packs for a write that bypasses the buffer of its file.
+pub fn packs_of(offset: u64, data: Bytes) -> Vec<Arc<Pack>> {
+    let mut buffer = WriteBuffer::default();
+    let mut at = offset;
+    for piece in data.chunks(CELL_BYTES as usize) {
+        buffer.seal(data.slice_ref(piece), vec![whole_range(at, piece.len() as u64)]);
+        at += piece.len() as u64;
+    }
+    buffer.sealed.into()
+}
+
 /// Returns the packs that follow the last truncation, or `None` if there is no truncation among them.
 pub fn after_truncation(packs: &[Arc<Pack>]) -> Option<&[Arc<Pack>]> {
     let at = packs.iter().rposition(|pack| pack.is_truncation())?;

@@ -3,49 +3,31 @@
 //! Invariants: commands that change the data of a file are sent one at a time under its commit lock, so they take effect in the order
 //! of the writes. Packs stay readable in the buffer until their command has completed.
 //!
-//! Data either joins the write-back queue or is committed *directly*. If the data of a direct commit cannot be stored, it is
-//! discarded and each handle reports the error, as after a failed write-back in the kernel ([`crate::write::failures`]).
-//!
-//! # Appends
-//!
-//! The cluster determines their offset at the commit. A sole writer may defer short appends instead ([`crate::write_back`]).
-//!
-//! An append is one command, so its bytes are contiguous. But a kernel request carries at most 1 MiB and 256 pages, so a write of up
-//! to 1 MiB may arrive in two parts if its buffer is unaligned or it has several buffers. The kernel holds the inode lock meanwhile,
-//! so the second part is this mount's next append to the file. The total length is known for write(2), but not for other calls.
-//!
-//! - An append that may be a first part ([`may_continue`]) is acknowledged and held. If the next append fits, both share a command,
-//!   which is harmless if they were separate writes. Held bytes are dirty data: they are committed before all later writes, by the
-//!   next commit or read of the file or by age, and a failure is recorded for the file's handles.
-//! - A second part is joined to the first before it waits for anything. A commit can therefore wait for it while holding the commit
-//!   lock, and a queued close that the second part waits for commits both parts together.
+//! Data either joins the write-back queue or is committed *directly*. If there is no space for the data of a direct commit, it is
+//! kept and retried. After a conflict it is saved in the recovery directory. After any other failure it is discarded, and each handle
+//! reports the error, as after a failed write-back in the kernel ([`crate::write::failures`]).
+
+mod accept;
+mod append;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
 use quorumfs_client::without_time_limit;
-use quorumfs_proto::command::Privileges;
-use quorumfs_proto::limits::{CHUNK_BYTES_MAX, LANES_MAX};
+use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{FsError, Operation, Outcome};
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::caches::page_tail::PageWrite;
+pub use self::append::may_be_first_part;
 use crate::call_time::{Awaited, spawn_commit};
 use crate::handles::InodeState;
-use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
+use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::mount::Mount;
 use crate::write::buffer::{Pack, Scope};
-use crate::write::pending::{PendingWrites, Waiting};
+use crate::write::pending::Waiting;
+use crate::write::send::{Part, Requester, Source};
 use crate::write_back::WriteBack;
 use crate::{Cluster, Durability, OpenInode, Put};
-
-/// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight buffers. With 64 KiB pages,
-/// this covers only a single buffer.
-const SECOND_PART_BYTES_MAX: usize = 64 << 10;
-
-/// Maximum number of bytes per command.
-const APPEND_BYTES_MAX: usize = CHUNK_BYTES_MAX as usize;
 
 /// Maximum number of unfinished puts that one command waits for. A command that waited for all of them would free buffer space only
 /// after the last put, and the network would be idle until the application has written more.
@@ -130,7 +112,7 @@ impl<C: Cluster> Committer<C> {
             // This close must also commit the attributes that were set meanwhile.
             self.write_back.commit_before(node.inode).await?;
         }
-        Ok(true)
+        Ok(node.state.lock().pending.refusal().is_none())
     }
 
     /// Commits outside the queue. Drops `behind_queue` once the entries that must come first are committed.
@@ -175,9 +157,9 @@ impl<C: Cluster> Committer<C> {
                 direct.scope = node.state.lock().pending.take_background().unwrap_or(scope);
                 let last = committer.write_back.last_in_order(&direct);
                 let is_behind = last < node.state.lock().pending.buffer().last_sequence();
-                // A failure is recorded for the handles.
+                // A failure is recorded for the handles, or its data is retried by age.
                 let _recorded = committer.commit_up_to(&node, last).await;
-                is_behind
+                is_behind && node.state.lock().pending.refusal().is_none()
             };
             drop(direct);
             if is_behind {
@@ -194,13 +176,49 @@ impl<C: Cluster> Committer<C> {
 
     /// Commits the packs up to the sequence `last`; the caller holds the commit lock.
     async fn commit_up_to(&self, node: &OpenInode<C>, last: u64) -> Result<(), FsError> {
+        self.drop_if_deleted(node);
         let mut result = self.commit_held_append(node).await;
+        if node.state.lock().pending.held_append().is_some() {
+            return result;
+        }
         loop {
             let packs = next_ready_batch::<C>(&node.state.lock(), last);
             if packs.is_empty() {
                 return result;
             }
-            result = result.and(self.mount.send_or_discard(node, &packs).await);
+            let sent = self.send_batch(node, &packs).await;
+            match node.state.lock().pending.refusal() {
+                None => result = result.and(sent),
+                // The oldest pack alone may still fit.
+                Some(_) if packs.len() > 1 => {}
+                Some(_) => return sent,
+            }
+        }
+    }
+
+    /// Commits `packs`, or settles their failure; the caller holds the commit lock.
+    pub(crate) async fn send_batch(&self, node: &OpenInode<C>, packs: &[Arc<Pack>]) -> Result<(), FsError> {
+        match self
+            .mount
+            .send(Part::buffered(node, packs), &|_| {}, Requester::Nobody)
+            .await
+        {
+            Ok(_) => Ok(()),
+            Err(error) => Err(self.write_back.settle_failure(node, packs, error).await),
+        }
+    }
+
+    /// Drops the refused data of a file that was closed and deleted, which would otherwise keep the file's space from being freed.
+    fn drop_if_deleted(&self, node: &OpenInode<C>) {
+        if node.state.lock().pending.refusal().is_none() || self.mount.open.use_count(node.inode) > 0 {
+            return;
+        }
+        let (here, elsewhere) = self.mount.unlinked.all();
+        let state = &mut *node.state.lock();
+        if here.contains(&node.inode)
+            || (!state.pending.is_rejected() && (state.is_unlinked() || elsewhere.contains(&node.inode)))
+        {
+            self.mount.dirty.remove_all(node, state);
         }
     }
 
@@ -210,7 +228,9 @@ impl<C: Cluster> Committer<C> {
         &self,
         node: &OpenInode<C>,
         operation: Operation,
+        requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
+        let rejections = node.state.lock().pending.rejections();
         let direct = self.write_back.announce_direct_commit(node, Scope::Everything);
         self.write_back
             .commit_before_operations(std::slice::from_ref(&operation))
@@ -219,84 +239,48 @@ impl<C: Cluster> Committer<C> {
             .write_back
             .within_call_time(|| node.awaited(), node.lock_after_append())
             .await?;
-        let outcome = self
-            .commit_with_locked(node, self.write_back.last_in_order(&direct), operation)
-            .await;
-        outcome.map_err(|error| node.state.lock().explain(error))
-    }
-
-    async fn commit_with_locked(
-        &self,
-        node: &OpenInode<C>,
-        last: u64,
-        operation: Operation,
-    ) -> Result<Outcome, FsError> {
+        let last = self.write_back.last_in_order(&direct);
         let add = |operations: &mut Vec<Operation>| operations.push(operation.clone());
-        // A failure is recorded for the handles.
-        let _recorded = self.commit_held_append(node).await;
-        loop {
-            let packs = node.state.lock().pending.batch(last);
-            if packs.last().is_some_and(|youngest| youngest.sequence != last) {
-                // A failure is recorded for the handles; it does not concern the operation.
-                let _recorded = self.mount.send_or_discard(node, &packs).await;
-                continue;
-            }
-            if let Err(gone) = check_interrupted() {
-                let _recorded = self.mount.send_or_discard(node, &packs).await;
-                return Err(gone);
-            }
-            let sending = self.mount.send(node, &packs, &add);
+        let packs = node.state.lock().pending.whole_batch(last).unwrap_or_default();
+        if !packs.is_empty() && check_interrupted().is_ok() {
             // Written bytes are not dropped when the caller of the operation is interrupted.
-            let sent = if packs.is_empty() {
-                interruptible(sending).await
-            } else {
-                sending.await
-            };
-            match sent {
-                Err(error) if !packs.is_empty() && is_rejection(error) => {
-                    // Sent separately, to find out which of the two was rejected.
-                    let _recorded = self.mount.send_or_discard(node, &packs).await;
-                    return self.mount.send(node, &[], &add).await;
-                }
-                sent => return sent.inspect_err(|error| self.mount.discard_failed(node, &packs, *error)),
+            match self
+                .mount
+                .send(Part::buffered(node, &packs), &add, requester)
+                .await
+            {
+                Ok(outcome) => return Ok(outcome),
+                // They are sent separately, to find out which of the two was rejected.
+                Err(error) if is_rejection(error) => {}
+                Err(error) => return Err(self.write_back.settle_failure(node, &packs, error).await),
             }
         }
-    }
-
-    /// Adds `data` to the file's buffer once the mount has space for it. `page_write` is set for a write through the page cache.
-    pub(crate) async fn buffer(
-        self: &Arc<Self>,
-        node: &OpenInode<C>,
-        offset: u64,
-        data: Bytes,
-        privileges: Privileges,
-        page_write: Option<PageWrite>,
-    ) -> Result<(), FsError> {
-        self.wait_for_space(node).await?;
-        let due = {
-            let mut state = node.state.lock();
-            if state.pending.has_unsealed_deferrals() {
-                // Seal the deferred appends first, because the queue has admitted them but not this write.
-                self.mount.dirty.seal_locked(node, &mut state);
+        // Lost data is recorded for the handles, and does not concern the operation.
+        let _recorded = self.commit_up_to(node, last).await;
+        check_interrupted()?;
+        let drops_refused = {
+            let state = node.state.lock();
+            match state.pending.refusal() {
+                // The operation was meant for the rejected data.
+                _ if state.pending.rejections() != rejections => return Err(FsError::Io),
+                Some(refusal) if !cuts_off_pending(&operation, &state) => return Err(refusal.error),
+                refusal => refusal.is_some(),
             }
-            if let Some(sent) = page_write {
-                let size = state.size();
-                let end = offset + data.len() as u64;
-                state.tail.record_write(size, offset, end, sent);
-            }
-            self.mount
-                .dirty
-                .add_to_buffer(node, &mut state, offset, data, privileges);
-            state.pending.buffer().due()
         };
-        if let Some(scope) = due {
-            self.commit_in_background(node, scope);
+        let sent = interruptible(self.mount.send(Part::buffered(node, &[]), &add, requester)).await;
+        let state = &mut *node.state.lock();
+        if drops_refused && sent.is_ok() {
+            self.mount.dirty.change(node, state, |pending| {
+                pending.settle_append();
+                pending.settle(last);
+            });
         }
-        Ok(())
+        sent.map_err(|error| state.explain(error))
     }
 
     /// Waits until the mount can buffer more data of `node`, and commits all dirty files meanwhile. Any put helps to free space.
-    async fn wait_for_space(self: &Arc<Self>, node: &OpenInode<C>) -> Result<(), FsError> {
+    /// Returns false if the buffers are full of refused data.
+    async fn has_buffer_space(self: &Arc<Self>, node: &OpenInode<C>) -> Result<bool, FsError> {
         let commit_all = || {
             for dirty in self.mount.dirty.nodes() {
                 self.commit_in_background(&dirty, Scope::Everything);
@@ -308,83 +292,57 @@ impl<C: Cluster> Committer<C> {
             .await
     }
 
-    /// Appends `data` in commands of at most [`APPEND_BYTES_MAX`].
-    pub(crate) async fn append(
-        self: &Arc<Self>,
-        node: &OpenInode<C>,
-        mut data: Bytes,
-        privileges: Privileges,
-        more_bytes: Option<u64>,
-    ) -> Result<(), FsError> {
-        if self.join_held_append(node, &data, privileges) {
-            // Not interruptible: the first part may already have been acknowledged to another caller.
-            uninterruptible(self.write_back.commit_before(node.inode)).await?;
-            let _lock = node.commit_lock.lock().await;
-            let is_closed = node
-                .state
-                .lock()
-                .pending
-                .held_append()
-                .is_some_and(|held| !held.is_open);
-            if !is_closed {
-                // Another caller has committed it. A failure is recorded for the handles.
-                return Ok(());
-            }
-            return self.commit_held_append(node).await;
-        }
-        let direct = self
-            .write_back
-            .begin_direct_commit(node, Scope::Everything)
-            .await?;
-        let may_continue = may_continue(data.len(), more_bytes);
-        if may_continue {
-            self.wait_for_space(node).await?;
-        }
-        let _lock = node.lock_commits().await?;
-        // Earlier writes may determine the end of the file. A failure is recorded for the handles.
-        let _recorded = self
-            .commit_up_to(node, self.write_back.last_in_order(&direct))
-            .await;
-        if may_continue {
-            self.mount.dirty.change(node, &mut node.state.lock(), |pending| {
-                pending.hold_append(data, privileges, more_bytes.is_some())
-            });
-            return Ok(());
-        }
-        while !data.is_empty() {
-            let part = data.split_to(data.len().min(APPEND_BYTES_MAX));
-            interruptible(self.mount.append_once(node, &[part], privileges)).await?;
-        }
-        Ok(())
-    }
-
-    /// See [`PendingWrites::join_append`].
-    fn join_held_append(&self, node: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
-        let mut state = node.state.lock();
-        let committed = state.committed_size();
-        node.append_closed.notify_waiters();
-        self.mount.dirty.change(node, &mut state, |pending| {
-            pending.join_append(data, privileges, committed)
-        })
-    }
-
     /// Commits the held append, if any; the caller holds the commit lock.
     async fn commit_held_append(&self, node: &OpenInode<C>) -> Result<(), FsError> {
         let Some(held) = node.state.lock().pending.close_append() else {
             return Ok(());
         };
-        let (bytes, privileges) = (held.bytes(), held.privileges);
-        let appended = self.mount.append_once(node, &[held.joined()], privileges).await;
-        if let Err(error) = appended {
-            tracing::warn!(target: "quorumfs_fs::commit::append", inode = %node.inode, bytes, %error, "cannot commit appended data; it is lost, and the application gets an error");
-            let mut state = node.state.lock();
-            self.mount.open.failures.record(node.inode, error);
-            self.mount
-                .dirty
-                .change(node, &mut state, PendingWrites::settle_append);
+        let source = Source::Append(held.privileges);
+        match self
+            .mount
+            .send_unbuffered(node, (0, held.joined()), source, Requester::Nobody)
+            .await
+        {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.write_back.settle_failure(node, &[], error).await),
         }
-        appended
     }
+
+    /// Commits the earlier writes to `node` for a write that bypasses the buffer, and returns the guards under which that is sent.
+    async fn make_way<'a>(
+        self: &'a Arc<Self>,
+        node: &'a OpenInode<C>,
+    ) -> Result<impl Send + use<'a, C>, FsError> {
+        if self.mount.options.call_timeout.is_some() && !node.state.lock().pending.buffer().is_clean() {
+            // Unlike the commit below, this one goes on if the call times out.
+            self.commit_before_change(node).await?;
+        }
+        let direct = self
+            .write_back
+            .begin_direct_commit(node, Scope::Everything)
+            .await?;
+        let lock = self
+            .write_back
+            .within_call_time(|| node.awaited(), node.lock_commits())
+            .await?;
+        // Lost data is recorded for the handles.
+        let _recorded = self
+            .commit_up_to(node, self.write_back.last_in_order(&direct))
+            .await;
+        let refusal = node.state.lock().pending.refusal();
+        refusal.map_or(Ok((lock, direct)), |refusal| Err(refusal.error))
+    }
+}
+
+/// Whether `operation` is a truncation that leaves nothing of the pending data.
+fn cuts_off_pending<Put>(operation: &Operation, state: &InodeState<Put>) -> bool {
+    let Operation::SetAttributes { changes, .. } = operation else {
+        return false;
+    };
+    changes.size.is_some_and(|size| {
+        state.pending.buffer().overlay(0..size).is_empty()
+            && (state.pending.held_append().is_none() || size <= state.committed_size())
+    })
 }
 
 /// Returns the packs up to `last` for the next command, of which at most [`AWAITED_PUTS_MAX`] have unfinished puts.
@@ -406,16 +364,4 @@ fn next_ready_batch<C: Cluster>(state: &InodeState<Put<C>>, last: u64) -> Vec<Ar
 /// Whether the cluster definitely rejected one of the command's operations.
 fn is_rejection(error: FsError) -> bool {
     !error.is_undecided() && error != FsError::ChunkDead
-}
-
-/// Whether an append of `bytes` may be the first part of a write of at most [`APPEND_BYTES_MAX`]. `more_bytes` is the
-/// length of the rest, if known.
-fn may_continue(bytes: usize, more_bytes: Option<u64>) -> bool {
-    may_be_first_part(bytes)
-        && more_bytes.is_none_or(|more| more > 0 && bytes as u64 + more <= APPEND_BYTES_MAX as u64)
-}
-
-/// Whether the kernel may have split a write so that the first part has this length.
-pub fn may_be_first_part(bytes: usize) -> bool {
-    (APPEND_BYTES_MAX - SECOND_PART_BYTES_MAX..APPEND_BYTES_MAX).contains(&bytes)
 }

@@ -12,14 +12,14 @@ use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use quorumfs_proto::command::Privileges;
-use quorumfs_proto::{FsError, InodeNumber};
+use quorumfs_proto::{FsError, InodeNumber, Name};
 use tokio::sync::Notify;
 
 use crate::at_risk::{Mark, Risk};
 use crate::handles::{InodeState, SharedInode};
 use crate::write::buffer::{Pack, Scope};
 use crate::write::drain_limit::DrainLimit;
-use crate::write::pending::{PendingWrites, WriteAttributes};
+use crate::write::pending::{PendingWrites, Refusal, WriteAttributes};
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does not block other
@@ -106,15 +106,23 @@ impl<C: Cluster> DirtyData<C> {
         self.totals.lock().bytes
     }
 
-    /// Waits until there is space for more dirty data of `node`. Calls `write_back_all` whenever there is none.
-    pub(crate) async fn wait_for_space(&self, node: &SharedInode<Put<C>>, write_back_all: impl Fn()) {
+    /// Waits until there is space for more dirty data of `node`. Calls `write_back_all` whenever there is none. Returns false
+    /// if refused data fills the buffers, because that may never leave.
+    pub(crate) async fn wait_for_space(&self, node: &SharedInode<Put<C>>, write_back_all: impl Fn()) -> bool {
         let kept = self.options.dirty_bytes_max / RESERVE_DIVISOR;
         loop {
             // Subscribe before the check, so that no notification is missed.
             let freed = self.freed.notified();
             let is_large = node.state.lock().pending.footprint_bytes() >= kept;
             if self.bytes() + if is_large { kept } else { 0 } < self.options.dirty_bytes_max {
-                return;
+                return true;
+            }
+            let refused_bytes = |node: &OpenInode<C>| {
+                let pending = &node.state.lock().pending;
+                pending.refusal().map_or(0, |_| pending.footprint_bytes())
+            };
+            if self.nodes().iter().map(refused_bytes).sum::<u64>() > self.options.dirty_bytes_max / 2 {
+                return false;
             }
             write_back_all();
             freed.await;
@@ -145,9 +153,10 @@ impl<C: Cluster> DirtyData<C> {
         node: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
         privileges: Privileges,
+        name: Option<(InodeNumber, Name)>,
     ) {
         let attributes = self.attributes_of_write(privileges);
-        self.change(node, state, |pending| pending.truncate(attributes));
+        self.change(node, state, |pending| pending.truncate(attributes, name));
     }
 
     pub(super) fn attributes_of_write(&self, privileges: Privileges) -> WriteAttributes {
@@ -218,6 +227,31 @@ impl<C: Cluster> DirtyData<C> {
     /// Removes the packs up to `last` from the buffer; the caller holds the commit lock.
     pub(crate) fn remove_packs_to(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, last: u64) {
         self.change(node, state, |pending| pending.settle(last));
+    }
+
+    /// Keeps the data of `node`, which could not be stored because of `error`, for later attempts. The caller holds the commit lock.
+    pub(crate) fn keep_refused(&self, node: &OpenInode<C>, error: FsError) {
+        let mut state = node.state.lock();
+        if state.pending.refusal().is_none() {
+            tracing::warn!(inode = %node.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
+            self.freed.notify_waiters();
+        }
+        let content_version = state.committed_version().unwrap_or(0);
+        state.pending.refuse(Refusal {
+            error,
+            content_version,
+        });
+    }
+
+    /// Seals all data of `node` for the recovery directory, and returns the last pack. The caller holds the commit lock.
+    pub(crate) fn seal_for_recovery(&self, node: &OpenInode<C>) -> u64 {
+        let state = &mut *node.state.lock();
+        let end = state.committed_size();
+        self.change(node, state, |pending| {
+            pending.begin_saving(end);
+            pending.seal();
+            pending.buffer().last_sequence()
+        })
     }
 
     /// Removes all pending data; the caller holds the commit lock.

@@ -6,6 +6,7 @@
 //! - Changes leave in the order in which they were made: the held append, then the packs by sequence.
 //! - The queued packs are the oldest ones, and the acknowledged packs are the oldest of those.
 //! - Nothing is deferred while a direct commit is pending, so neither route overtakes the other.
+//! - Rejected data never reaches its file, and refused data is committed directly, one pack at a time.
 //!
 //! This module does no I/O and takes no lock. [`crate::write::dirty`] starts the puts and charges the memory.
 
@@ -18,7 +19,7 @@ use quorumfs_proto::command::{AttributeChanges, Privileges};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::rules::attributes::without_privileges;
-use quorumfs_proto::{Attributes, SessionId, Timestamp};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, SessionId, Timestamp};
 
 use crate::write::buffer::{Pack, Scope, WriteBuffer};
 
@@ -101,6 +102,14 @@ pub struct WriteAttributes {
     pub privileges: Privileges,
 }
 
+/// The reason why data that the cluster has not stored is kept for another attempt.
+#[derive(Clone, Copy, Debug)]
+pub struct Refusal {
+    pub error: FsError,
+    /// The version of the file at the time. The data may wait for long, and must not then replace newer data.
+    pub content_version: u64,
+}
+
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct PendingWrites<Put> {
@@ -125,6 +134,13 @@ pub struct PendingWrites<Put> {
     direct_commits: u32,
     /// The scope of the background commit that is waiting for its turn.
     background: Option<Scope>,
+    /// The first pack with mapped pages for which no quota was available.
+    unadmitted_from: Option<u64>,
+    refusal: Option<Refusal>,
+    is_rejected: bool,
+    rejections: u64,
+    /// The directory and name under which the file was opened for each deferred truncation, by its sequence.
+    rewritten_names: BTreeMap<u64, (InodeNumber, Name)>,
 }
 
 impl<Put> Default for PendingWrites<Put> {
@@ -142,6 +158,11 @@ impl<Put> Default for PendingWrites<Put> {
             entered_through: 0,
             direct_commits: 0,
             background: None,
+            unadmitted_from: None,
+            refusal: None,
+            is_rejected: false,
+            rejections: 0,
+            rewritten_names: BTreeMap::new(),
         }
     }
 }
@@ -180,10 +201,16 @@ impl<Put> PendingWrites<Put> {
         self.buffer.write(offset, data)
     }
 
-    /// Empties the file, and returns the sequence of the truncation.
-    pub(super) fn truncate(&mut self, attributes: WriteAttributes) -> u64 {
+    /// Empties the file, which the application knows by this directory and `name`.
+    pub(super) fn truncate(&mut self, attributes: WriteAttributes, name: Option<(InodeNumber, Name)>) {
         self.note_change(attributes);
-        self.buffer.truncate()
+        let sequence = self.buffer.truncate();
+        self.rewritten_names.extend(name.map(|name| (sequence, name)));
+    }
+
+    /// Returns the name for the last truncation up to the pack `last`.
+    pub fn rewritten_name(&self, last: u64) -> Option<(InodeNumber, Name)> {
+        Some(self.rewritten_names.range(..=last).next_back()?.1.clone())
     }
 
     fn note_change(&mut self, attributes: WriteAttributes) {
@@ -305,7 +332,7 @@ impl<Put> PendingWrites<Put> {
 
     /// Whether data can join the write-back queue without overtaking other changes of the file.
     pub fn may_defer(&self) -> bool {
-        self.held_append.is_none() && self.direct_commits == 0
+        self.held_append.is_none() && self.direct_commits == 0 && self.refusal.is_none() && !self.is_rejected
     }
 
     /// Routes all data written so far through the write-back queue. `committed` is the file without that data.
@@ -355,11 +382,19 @@ impl<Put> PendingWrites<Put> {
 
     /// Returns the queued packs and their effect on privileges, if they are all appends.
     pub fn queued_appends(&self) -> Option<(Vec<Arc<Pack>>, Privileges)> {
-        let queued = self.queued().filter(|queued| queued.are_appends)?;
+        let queued = self
+            .queued()
+            .filter(|queued| queued.are_appends && !self.is_rejected)?;
         Some((
             self.buffer.packs_through(self.last_of(queued.through)),
             self.privileges,
         ))
+    }
+
+    /// Returns the last pack that the queue must commit for an entry that ends at `last`. Refused data has left the queue.
+    pub fn queued_up_to(&self, last: u64) -> u64 {
+        self.queued()
+            .map_or(0, |queued| self.last_of(queued.through).min(last))
     }
 
     fn last_of(&self, through: Through) -> u64 {
@@ -449,7 +484,11 @@ impl<Put> PendingWrites<Put> {
 
     /// Returns the oldest packs up to `last` that fit into one command. They stay readable until they are settled.
     pub fn batch(&self, last: u64) -> Vec<Arc<Pack>> {
-        self.buffer.next_batch(last)
+        let mut packs = self.buffer.next_batch(last);
+        if self.refusal.is_some() {
+            packs.truncate(1);
+        }
+        packs
     }
 
     /// Like [`Self::batch`], if one command can carry everything up to `last`.
@@ -495,25 +534,83 @@ impl<Put> PendingWrites<Put> {
     pub(super) fn settle(&mut self, last: u64) {
         self.buffer.remove_through(last);
         self.puts = self.puts.split_off(&(last + 1));
+        self.rewritten_names = self.rewritten_names.split_off(&(last + 1));
         if self
             .queued()
             .is_some_and(|queued| queued.through <= Through::Pack(last))
         {
             self.route = Route::Direct;
         }
-        self.reset_if_clean();
+        self.note_settled();
     }
 
     /// Like [`Self::settle`], for the held append.
     pub(super) fn settle_append(&mut self) {
         self.held_append = None;
-        self.reset_if_clean();
+        self.note_settled();
     }
 
-    fn reset_if_clean(&mut self) {
+    fn note_settled(&mut self) {
+        self.refusal = None;
         if self.is_clean() {
             (self.mtime, self.privileges) = (None, Privileges::Keep);
-            (self.dirty_since, self.locked_in) = (None, None);
+            (self.dirty_since, self.locked_in, self.unadmitted_from) = (None, None, None);
+            self.is_rejected = false;
         }
     }
 }
+
+/// Lack of space, and conflicts.
+impl<Put> PendingWrites<Put> {
+    /// Whether quota was available when the data up to the pack `last` was accepted.
+    pub fn is_admitted(&self, last: u64) -> bool {
+        self.unadmitted_from.is_none_or(|first| last < first)
+    }
+
+    /// Records that the data which is not sealed yet, and all later data, may exceed a quota.
+    pub fn end_admission(&mut self) {
+        self.unadmitted_from
+            .get_or_insert(self.buffer.last_sequence() + 1);
+    }
+
+    pub fn refusal(&self) -> Option<Refusal> {
+        self.refusal
+    }
+
+    /// Keeps the data for later direct commits. It leaves the queue, where it would block the removals that free space.
+    pub(super) fn refuse(&mut self, refusal: Refusal) {
+        self.refusal.get_or_insert(refusal).error = refusal.error;
+        (self.route, self.entered_through) = (Route::Direct, 0);
+        if refusal.error == FsError::NoSpace {
+            // Failed puts must be repeated, and the others would occupy space meanwhile.
+            self.puts.clear();
+        }
+        self.commit_later();
+    }
+
+    pub fn is_rejected(&self) -> bool {
+        self.is_rejected
+    }
+
+    /// Marks all data as conflicting with the work of another client.
+    pub fn reject(&mut self) {
+        self.is_rejected = !self.is_clean();
+        self.commit_later();
+    }
+
+    /// How often data was saved in the recovery directory instead of being committed.
+    pub fn rejections(&self) -> u64 {
+        self.rejections
+    }
+
+    /// Prepares the data for the recovery directory: the held append becomes a write at the `end` of the file.
+    pub(super) fn begin_saving(&mut self, end: u64) {
+        self.rejections += 1;
+        if let Some(held) = self.held_append.take() {
+            self.buffer.write(end, held.joined());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

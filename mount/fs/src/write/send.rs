@@ -1,4 +1,4 @@
-//! Builds a command from file data, sends it, and records the outcome.
+//! Builds every command that changes the data of an open file, adds its conditions, sends it, and records the outcome.
 //!
 //! Invariant: a command references a chunk only after its put was acknowledged (P2). The caller holds the commit lock of each file,
 //! and decides what happens to the packs if the command fails.
@@ -10,17 +10,19 @@ use futures::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::has_time_limit;
 use quorumfs_proto::chunk::{Extent, FilePlace};
-use quorumfs_proto::command::{Privileges, Signature, Target};
-use quorumfs_proto::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX};
+use quorumfs_proto::command::{Condition, Privileges, SeenInode, Signature, Target};
+use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{Attributes, Command, FsError, Operation, OperationResult, Outcome, SessionId};
 
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
-use crate::handles::LastByte;
+use crate::handles::{LastByte, OpenFile, WriteKind};
 use crate::mount::Mount;
-use crate::write::buffer::{Pack, after_truncation};
-use crate::write::pending::{PendingWrites, Through, WriteAttributes};
-use crate::{Cluster, FreshContent as _, OpenInode};
+use crate::write::buffer::{Pack, after_truncation, packs_of};
+use crate::write::pending::{HeldAppend, PendingWrites, Queued, Refusal, Through, WriteAttributes};
+use crate::write::tenure::Period;
+use crate::{Cluster, FreshContent as _, OpenInode, Put};
 
 /// Maximum number of times that a command replaces chunks which the cluster declared dead although their session is alive. Chunks of
 /// an expired session do not count: a session expires after a minute without contact, and a commit must outlast that (P6).
@@ -39,13 +41,59 @@ enum Puts {
 /// Appends operations to a command; they can refer to the results of earlier ones by index.
 pub(crate) type AddOperations<'a> = &'a (dyn Fn(&mut Vec<Operation>) + Send + Sync);
 
+/// The call that waits for a command. After an absence, it determines whether the command may still be sent.
+pub(crate) enum Requester<'a, C: Cluster> {
+    /// The command has only accepted changes, or destroys nothing.
+    Nobody,
+    Handle(&'a OpenFile<Put<C>>, WriteKind),
+    /// A call that names its file by a path, and began in this period.
+    Path(&'a Period),
+}
+
+impl<C: Cluster> Clone for Requester<'_, C> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<C: Cluster> Copy for Requester<'_, C> {}
+
+/// Where the packs of a [`Part`] come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// The write buffer of the file.
+    Buffer,
+    /// A write that bypasses the buffer.
+    Write(Privileges),
+    /// An append, whose offsets count from the end of the file.
+    Append(Privileges),
+}
+
 /// Packs of one file that are committed together.
 pub(crate) struct Part<'a, C: Cluster> {
     pub(crate) node: &'a OpenInode<C>,
     pub(crate) packs: &'a [Arc<Pack>],
+    pub(crate) source: Source,
 }
 
-impl<C: Cluster> Part<'_, C> {
+impl<'a, C: Cluster> Part<'a, C> {
+    pub(crate) fn buffered(node: &'a OpenInode<C>, packs: &'a [Arc<Pack>]) -> Self {
+        Part {
+            node,
+            packs,
+            source: Source::Buffer,
+        }
+    }
+
+    /// Returns the youngest pack, if the packs are in the write buffer.
+    fn youngest_buffered(&self) -> Option<&Pack> {
+        if self.source == Source::Buffer {
+            self.packs.last().map(Arc::as_ref)
+        } else {
+            None
+        }
+    }
+
     /// Returns the packs that become chunks. Data that the same command would truncate is not sent.
     fn data(&self) -> &[Arc<Pack>] {
         after_truncation(self.packs).unwrap_or(self.packs)
@@ -55,15 +103,38 @@ impl<C: Cluster> Part<'_, C> {
         after_truncation(self.packs).is_some()
     }
 
-    /// Takes the attribute changes of the writes so far. Later writes affect the next commit.
-    fn take_attributes(&self) -> WriteAttributes {
-        match self.packs {
-            [] => WriteAttributes {
-                mtime: None,
-                privileges: Privileges::Keep,
+    /// Returns the operation that writes these `extents`.
+    fn operation(
+        &self,
+        extents: Vec<Extent>,
+        WriteAttributes { mtime, privileges }: WriteAttributes,
+    ) -> Operation {
+        let inode = Target::Inode(self.node.inode);
+        match self.source {
+            Source::Append(_) => Operation::Append {
+                inode,
+                extents,
+                privileges,
             },
-            _ => self.node.state.lock().pending.begin_command(),
+            _ if self.truncates() => Operation::ReplaceContent {
+                inode,
+                extents,
+                mtime,
+                privileges,
+            },
+            _ => Operation::Write {
+                inode,
+                extents,
+                mtime,
+                privileges,
+            },
         }
+    }
+
+    /// Whether quota was available when the data was accepted.
+    fn is_admitted(&self) -> bool {
+        self.youngest_buffered()
+            .is_none_or(|youngest| self.node.state.lock().pending.is_admitted(youngest.sequence))
     }
 }
 
@@ -102,24 +173,50 @@ impl<C: Cluster> Mount<C> {
     /// Sends one command: the packs, then the operations of `add`.
     pub(crate) async fn send(
         &self,
-        node: &OpenInode<C>,
-        packs: &[Arc<Pack>],
+        part: Part<'_, C>,
         add: AddOperations<'_>,
+        requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
-        self.send_together(&[Part { node, packs }], &Entries::default(), add)
+        self.send_together(&[part], &Entries::default(), add, requester)
             .await
     }
 
+    /// Sends `data`, which is not in the write buffer, in one command. An append that succeeds settles the held append.
+    pub(crate) async fn send_unbuffered(
+        &self,
+        node: &OpenInode<C>,
+        (offset, data): (u64, Bytes),
+        source: Source,
+        requester: Requester<'_, C>,
+    ) -> Result<(), FsError> {
+        let packs = &packs_of(offset, data);
+        self.send(Part { node, packs, source }, &|_| {}, requester)
+            .await
+            .map(drop)
+    }
+
     /// Like [`Self::send`], for packs of several files. The command begins with the queue entries in `before`.
+    ///
+    /// # Errors
+    /// [`FsError::Stale`] also if the command was not sent because of a conflict; [`FsError::Io`] instead if the conflict is that of
+    /// `requester`, and the command has no buffered data.
     pub(crate) async fn send_together(
         &self,
         parts: &[Part<'_, C>],
         before: &Entries,
         add: AddOperations<'_>,
+        requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
+        self.require_unrejected(parts, before)?;
         let chunks = self.put_chunks(parts, Puts::Started).await?;
-        let attributes: Vec<WriteAttributes> = parts.iter().map(Part::take_attributes).collect();
-        let sent = self.send_writes(parts, chunks, &attributes, before, add).await;
+        let attributes = Vec::from_iter(parts.iter().map(|part| match part.source {
+            Source::Buffer if part.packs.is_empty() => self.dirty.attributes_of_write(Privileges::Keep),
+            Source::Buffer => part.node.state.lock().pending.begin_command(),
+            Source::Write(privileges) | Source::Append(privileges) => {
+                self.dirty.attributes_of_write(privileges)
+            }
+        }));
+        let sent = Box::pin(self.send_writes(parts, chunks, &attributes, before, add, requester)).await;
         for part in parts {
             part.node.state.lock().pending.end_command(sent.is_err());
         }
@@ -133,83 +230,171 @@ impl<C: Cluster> Mount<C> {
         attributes: &[WriteAttributes],
         before: &Entries,
         add: AddOperations<'_>,
+        requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
-        let mut retries = ChunkRetries::default();
+        let (mut retries, mut overdraws) = (ChunkRetries::default(), false);
         // A release waits for the queue, so the queue must not wait for a release.
         let mut releases = parts
             .first()
             .filter(|_| before.through == 0)
             .and_then(|part| self.releases_for(part.node));
         loop {
+            let permit = self.permit().await?;
+            self.require_unrejected(parts, before)?;
             parts.iter().try_for_each(|part| self.may_commit(part))?;
             let mut command = Command::of(before.operations.clone());
             let mut stored = Vec::new();
             let mut extents = Vec::with_capacity(parts.len());
             for ((part, chunks), attributes) in parts.iter().zip(&chunks).zip(attributes) {
-                let written = part.data().iter().zip(chunks);
-                let written = written.flat_map(|(pack, chunk)| pack.extents(chunk.id()));
-                extents.push(written.collect::<Vec<Extent>>());
-                if part.packs.is_empty() {
-                    continue;
-                }
+                let mut written = Vec::new();
                 for (pack, chunk) in part.data().iter().zip(chunks) {
+                    written.extend(pack.extents(chunk.id()));
                     add_chunk::<C>(&mut command, &mut stored, pack, chunk);
                     tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "committing the chunk");
                 }
-                let queued = part.node.state.lock().pending.queued();
-                if let Some(queued) =
-                    queued.filter(|queued| Through::Pack(part.packs[0].sequence) <= queued.through)
-                {
-                    command.operations.push(Operation::DeferredWrite {
-                        inode: part.node.inode,
-                        tenure: queued.tenure,
-                        content_version: queued.content_version,
-                        is_named: queued.is_named && !self.unlinked.holds(part.node.inode),
-                    });
+                if !part.packs.is_empty() {
+                    let write = part.operation(written.clone(), *attributes);
+                    command
+                        .operations
+                        .extend(self.with_conditions(part, write, permit.tenure, overdraws));
                 }
-                let (inode, extents) = (
-                    Target::Inode(part.node.inode),
-                    extents.last().cloned().unwrap_or_default(),
-                );
-                let WriteAttributes { mtime, privileges } = *attributes;
-                command.operations.push(if part.truncates() {
-                    Operation::ReplaceContent {
-                        inode,
-                        extents,
-                        mtime,
-                        privileges,
-                    }
-                } else {
-                    Operation::Write {
-                        inode,
-                        extents,
-                        mtime,
-                        privileges,
-                    }
-                });
+                extents.push(written);
             }
             let writes = command.operations.len();
             add(&mut command.operations);
             let resizes = command.signatures().skip(writes).any(Signature::reshapes);
-            match self.leases.send_command(command, &stored, before.through).await {
-                Ok(outcome) => {
-                    for ((part, extents), chunks) in parts.iter().zip(&extents).zip(&chunks) {
-                        self.record_committed(part, extents, &outcome, resizes);
-                        self.keep_written(part, chunks, &outcome);
+            let may_overdraw = permit.tenure.is_some()
+                && !overdraws
+                && writes == command.operations.len()
+                && matches!(requester, Requester::Nobody);
+            let allowed = match requester {
+                Requester::Nobody => Ok(()),
+                Requester::Handle(file, kind) => self.open.admit_change(file, kind),
+                Requester::Path(began) => self.require_untouched(&command.operations, began).await,
+            };
+            // An undecided error would cost the buffered data, which can still be sent alone.
+            let has_buffered = parts.iter().any(|part| part.youngest_buffered().is_some());
+            allowed.map_err(|error| if has_buffered { FsError::Stale } else { error })?;
+            let error = match self
+                .send_in_tenure(&permit, command, &stored, before.through)
+                .await
+            {
+                Ok(Some(outcome)) => {
+                    for ((part, extents), chunks) in parts.iter().zip(extents).zip(&chunks) {
+                        if let Source::Append(_) = part.source {
+                            self.record_appended(part, extents, &outcome);
+                        } else {
+                            self.record_committed(part, &extents, &outcome, resizes);
+                            self.keep_written(part, chunks, &outcome);
+                        }
                     }
                     self.open.update(&outcome.touched);
                     return Ok(outcome);
                 }
-                Err(FsError::ChunkDead) => {
+                Ok(None) => continue,
+                Err(error) => error,
+            };
+            drop(permit);
+            match error {
+                FsError::ChunkDead => {
                     // One rejection is one attempt, however many files the command writes.
                     let dead = chunks.iter().flatten().next().ok_or(FsError::ChunkDead)?;
                     retries.record(dead.id().session)?;
                     chunks = self.put_chunks(parts, Puts::New).await?;
                 }
-                Err(FsError::QuotaExceeded) if OptionFuture::from(releases.take()).await == Some(true) => {}
-                Err(error) => return Err(error),
+                FsError::QuotaExceeded if OptionFuture::from(releases.take()).await == Some(true) => {}
+                FsError::QuotaExceeded if may_overdraw && parts.iter().all(Part::is_admitted) => {
+                    overdraws = true
+                }
+                error => return Err(error),
             }
         }
+    }
+
+    /// Fails with [`FsError::Stale`] if the command would give a file rejected data, or the attributes that belong to such data.
+    fn require_unrejected(&self, parts: &[Part<'_, C>], before: &Entries) -> Result<(), FsError> {
+        let changed = before.operations.iter().filter_map(|operation| match operation {
+            Operation::SetAttributes { inode, .. } => self.open.find(inode.number()?),
+            _ => None,
+        });
+        let mut nodes = changed.chain(parts.iter().map(|part| Arc::clone(part.node)));
+        if nodes.any(|node| node.state.lock().pending.is_rejected()) {
+            Err(FsError::Stale)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Surrounds the `write` of `part` with the conditions of its file. If it `overdraws`, quotas do not reject it.
+    fn with_conditions(
+        &self,
+        part: &Part<'_, C>,
+        write: Operation,
+        tenure: Option<Tenure>,
+        overdraws: bool,
+    ) -> impl Iterator<Item = Operation> + use<C> {
+        let inode = part.node.inode;
+        let is_removed_here = self.unlinked.holds(inode);
+        let state = part.node.state.lock();
+        let (mut version, mut marker, mut name) = (None, None, None);
+        if let Some(youngest) = part.youngest_buffered() {
+            let pending = &state.pending;
+            if let Some(queued) = pending
+                .queued()
+                .filter(|queued| Through::Pack(part.packs[0].sequence) <= queued.through)
+            {
+                let Queued {
+                    content_version,
+                    is_named,
+                    ..
+                } = queued;
+                marker = Some(Operation::DeferredWrite {
+                    inode,
+                    tenure: queued.tenure,
+                    content_version,
+                    is_named: is_named && !is_removed_here,
+                });
+                if tenure.is_some_and(|tenure| tenure != queued.tenure) {
+                    // Another client may have kept the old content under a new name.
+                    let seen = Some(SeenInode {
+                        inode,
+                        content_version: None,
+                    });
+                    name = pending
+                        .rewritten_name(youngest.sequence)
+                        .map(|(parent, name)| Condition::Entry {
+                            parent: Target::Inode(parent),
+                            name,
+                            seen,
+                        });
+                }
+            }
+            if let Some(Refusal { content_version, .. }) = pending.refusal()
+                && !state.base.is_shared()
+            {
+                version = Some(Condition::Version {
+                    inode,
+                    content_version,
+                });
+            }
+        }
+        if let (None, Some(tenure), true) = (&marker, tenure, overdraws) {
+            // The version is compared only in another tenure, in which the command fails anyway.
+            marker = Some(Operation::DeferredWrite {
+                inode,
+                tenure,
+                content_version: 0,
+                is_named: false,
+            });
+        }
+        [
+            version.map(Operation::Require),
+            marker,
+            Some(write),
+            name.map(Operation::Require),
+        ]
+        .into_iter()
+        .flatten()
     }
 
     /// If `node` has no name, returns [`crate::metadata::unlinked::Unlinked::releases`]. Temporary files that were just closed still count
@@ -222,10 +407,11 @@ impl<C: Cluster> Mount<C> {
     /// Checks that the packs were not written under a lock that has been lost. Data of a deferred close was never written under a
     /// lock.
     pub(crate) fn may_commit(&self, part: &Part<'_, C>) -> Result<(), FsError> {
-        let may_be_locked = part
-            .packs
-            .last()
-            .is_some_and(|youngest| !part.node.state.lock().pending.is_acknowledged(youngest));
+        let may_be_locked = part.source != Source::Buffer
+            || part
+                .packs
+                .last()
+                .is_some_and(|youngest| !part.node.state.lock().pending.is_acknowledged(youngest));
         if may_be_locked {
             self.lock_table.check_fence(part.node, || self.cluster.session())
         } else {
@@ -237,11 +423,7 @@ impl<C: Cluster> Mount<C> {
     async fn put_chunks(&self, parts: &[Part<'_, C>], which: Puts) -> Result<Vec<Vec<C::Chunk>>, FsError> {
         let mut puts = Vec::new();
         for part in parts {
-            puts.extend(
-                part.data()
-                    .iter()
-                    .map(|pack| self.chunk_of(part.node, pack, which)),
-            );
+            puts.extend(part.data().iter().map(|pack| self.chunk_of(part, pack, which)));
         }
         let chunks: Vec<_> = stream::iter(puts)
             .buffered(REPEATED_PUTS_MAX)
@@ -252,11 +434,13 @@ impl<C: Cluster> Mount<C> {
         Ok(parts.iter().map(of_part).collect())
     }
 
-    async fn chunk_of(&self, node: &OpenInode<C>, pack: &Pack, which: Puts) -> Result<C::Chunk, FsError> {
-        if which == Puts::Started {
-            let Some(put) = node.state.lock().pending.puts().get(&pack.sequence).cloned() else {
-                return Ok(self.cluster.new_chunk(pack.payload.clone(), None));
-            };
+    async fn chunk_of(&self, part: &Part<'_, C>, pack: &Pack, which: Puts) -> Result<C::Chunk, FsError> {
+        let node = part.node;
+        if pack.is_inline() {
+            return Ok(self.cluster.new_chunk(pack.payload.clone(), None));
+        }
+        let started = node.state.lock().pending.puts().get(&pack.sequence).cloned();
+        if let (Puts::Started, Source::Buffer, Some(put)) = (which, part.source, started) {
             match put.await {
                 // Repeat the put if its session has ended, if this commit has no time limit, or if the data must not be lost.
                 Err(FsError::ChunkDead) => {}
@@ -266,7 +450,11 @@ impl<C: Cluster> Mount<C> {
             }
         }
         let _upload = node.uploads.begin();
-        Box::pin(self.put_new_chunk(pack, pack.place(node.inode), &mut ChunkRetries::default())).await
+        let place = match part.source {
+            Source::Append(_) => None,
+            _ => pack.place(node.inode),
+        };
+        Box::pin(self.put_new_chunk(pack, place, &mut ChunkRetries::default())).await
     }
 
     /// Puts the bytes of `pack`, which will be at `place`, as a new chunk, and retries with another chunk if the session ends
@@ -311,16 +499,16 @@ impl<C: Cluster> Mount<C> {
 
     /// Records the committed packs: removes them from the buffer and updates what is cached of the file.
     fn record_committed(&self, part: &Part<'_, C>, extents: &[Extent], outcome: &Outcome, resizes: bool) {
-        let Part { node, packs } = *part;
+        let Part { node, packs, .. } = *part;
         {
             let mut state = node.state.lock();
-            if let Some(youngest) = packs.last() {
+            if let Some(youngest) = part.youngest_buffered() {
                 self.dirty.remove_packs_to(node, &mut state, youngest.sequence);
             }
             let known = state.committed_version();
             if let Some(attributes) = outcome.attributes_of(node.inode) {
                 if resizes || !packs.is_empty() {
-                    state.content_committed(attributes)
+                    state.content_committed(attributes, u64::from(resizes) + u64::from(!packs.is_empty()))
                 } else {
                     state.update_attributes(attributes)
                 }
@@ -372,22 +560,17 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    pub(crate) async fn send_or_discard(
-        &self,
-        node: &OpenInode<C>,
-        packs: &[Arc<Pack>],
-    ) -> Result<(), FsError> {
-        let sent = self.send(node, packs, &|_| {}).await;
-        sent.map(drop)
-            .inspect_err(|error| self.discard_failed(node, packs, *error))
-    }
-
-    /// Drops packs whose commit failed and records the failure for every handle of the file.
+    /// Drops the `packs` whose commit has failed, or the held append if there are none, and records the failure for every handle.
     pub(crate) fn discard_failed(&self, node: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
-        let Some(youngest) = packs.last() else {
-            return;
+        let bytes: usize = match packs {
+            [] => node
+                .state
+                .lock()
+                .pending
+                .held_append()
+                .map_or(0, HeldAppend::bytes),
+            _ => packs.iter().map(|pack| pack.payload.len()).sum(),
         };
-        let bytes: usize = packs.iter().map(|pack| pack.payload.len()).sum();
         tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written data; it is lost, and the application gets an error");
         let mut state = node.state.lock();
         // ESTALE would be misleading: the handle is valid, but data that was acknowledged is lost.
@@ -395,88 +578,36 @@ impl<C: Cluster> Mount<C> {
             error == FsError::Stale && (state.pending.queued().is_some() || state.lost_with.is_some());
         let error = if is_late { FsError::Io } else { error };
         self.open.failures.record(node.inode, error);
-        self.dirty.remove_packs_to(node, &mut state, youngest.sequence);
+        match packs.last() {
+            Some(youngest) => self.dirty.remove_packs_to(node, &mut state, youngest.sequence),
+            None => self.dirty.change(node, &mut state, PendingWrites::settle_append),
+        }
         drop(state);
         self.open.page_versions.forget(node.inode);
     }
 
-    /// Appends `pieces`, each of which fits into a chunk, in one command. On success, clears the file's `held_append`. The caller
-    /// holds the commit lock.
-    pub(crate) async fn append_once(
-        &self,
-        node: &OpenInode<C>,
-        pieces: &[Bytes],
-        privileges: Privileges,
-    ) -> Result<(), FsError> {
-        let mut retries = ChunkRetries::default();
-        let mut releases = self.releases_for(node);
-        'attempts: loop {
-            self.lock_table.check_fence(node, || self.cluster.session())?;
-            let (mut chunks, mut stored, mut extents, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
-            for piece in pieces {
-                let (chunk, length) = (self.cluster.new_chunk(piece.clone(), None), piece.len() as u32);
-                extents.push(Extent {
-                    file_offset: bytes,
-                    length,
-                    chunk: chunk.id(),
-                    chunk_offset: 0,
-                });
-                bytes += u64::from(length);
-                if length <= INLINE_BYTES_MAX {
-                    chunks.push(chunk.inline());
-                } else {
-                    let _upload = node.uploads.begin();
-                    match self.cluster.put_chunk(&chunk).await {
-                        Err(FsError::ChunkDead) => {
-                            retries.record(chunk.id().session)?;
-                            continue 'attempts;
-                        }
-                        put => put?,
-                    }
-                    chunks.push(chunk.stored());
-                    stored.push(chunk);
-                }
-            }
-            let command = Command {
-                chunks,
-                operations: vec![Operation::Append {
-                    inode: Target::Inode(node.inode),
-                    extents: extents.clone(),
-                    privileges,
-                }],
-            };
-            let outcome = match self.leases.send_command(command, &stored, 0).await {
-                Err(FsError::ChunkDead) => {
-                    retries.record(extents.first().ok_or(FsError::Io)?.chunk.session)?;
-                    continue;
-                }
-                Err(FsError::QuotaExceeded) if OptionFuture::from(releases.take()).await == Some(true) => {
-                    continue;
-                }
-                other => other?,
-            };
-            {
-                let mut state = node.state.lock();
-                if let Some(OperationResult::Appended { offset }) = outcome.results.first()
-                    && let Some(attributes) = outcome.attributes_of(node.inode)
-                {
-                    extents.iter_mut().for_each(|extent| extent.file_offset += offset);
-                    state.extents.patch(attributes.content_version, &extents);
-                    // Update the size under the same lock that clears `held_append`, or the appended bytes would be counted twice.
-                    state.content_committed(attributes);
-                    state.last_appended = pieces.last().and_then(|piece| piece.last()).map(|byte| LastByte {
-                        version: attributes.content_version,
-                        at: *offset + bytes - 1,
-                        byte: *byte,
-                    });
-                }
-                self.dirty.change(node, &mut state, PendingWrites::settle_append);
-            }
-            self.open.update(&outcome.touched);
-            // The kernel may have cached the bytes at another offset.
-            self.open.page_versions.forget(node.inode);
-            return Ok(());
+    /// Like [`Self::record_committed`], for an append.
+    fn record_appended(&self, part: &Part<'_, C>, mut extents: Vec<Extent>, outcome: &Outcome) {
+        let node = part.node;
+        let mut state = node.state.lock();
+        if let Some(OperationResult::Appended { offset }) = outcome.results.last()
+            && let Some(attributes) = outcome.attributes_of(node.inode)
+        {
+            extents.iter_mut().for_each(|extent| extent.file_offset += offset);
+            state.extents.patch(attributes.content_version, &extents);
+            // Update the size under the same lock that settles the held append, or its bytes would be counted twice.
+            state.content_committed(attributes, 1);
+            let byte = part.packs.last().and_then(|pack| pack.payload.last());
+            state.last_appended = byte.zip(extents.last()).map(|(byte, extent)| LastByte {
+                version: attributes.content_version,
+                at: extent.file_end() - 1,
+                byte: *byte,
+            });
         }
+        self.dirty.change(node, &mut state, PendingWrites::settle_append);
+        drop(state);
+        // The kernel may have cached the bytes at another offset.
+        self.open.page_versions.forget(node.inode);
     }
 }
 

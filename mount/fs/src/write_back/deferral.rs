@@ -6,7 +6,8 @@
 //!
 //! # File data
 //!
-//! The queue takes the data of closed files and of deferred appends.
+//! The queue takes the data of closed files and of deferred appends. Below a tight quota it also takes buffered writes, because only
+//! the allowance of a write lease reserves space for them. They count as deferred appends, except that no close has relied on them.
 //!
 //! The data stays in the write buffer of its file. An entry only records the last pack to commit at that position in the queue.
 //!
@@ -39,7 +40,9 @@ use crate::kernel::interrupt::check_interrupted;
 use crate::metadata::leased::Leased;
 use crate::write::buffer::Scope;
 use crate::write::pending::Waiting;
-use crate::write_back::queue::{Deferral, Quota, WriteBackQueue};
+use crate::write::space::Space;
+use crate::write::validation::may_destroy;
+use crate::write_back::queue::{Deferral, Entry, Quota, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum length of a deferred append. For a longer one, the commit costs little compared with the transfer.
@@ -169,7 +172,13 @@ impl<C: Cluster> WriteBack<C> {
         let queue = &self.mount.leases.lock().queue;
         match self.mount.options.durability {
             Durability::Fsync => !queue.is_empty() || !queue.appending().is_empty(),
-            Durability::Close => queue.changes(inode) || queue.is_overdue(),
+            Durability::Close => {
+                let is_its_data = |(_, entry): &(_, Entry<OpenInode<C>>)| matches!(entry, Entry::Content { file, .. } if file.inode == inode);
+                queue.changes(inode)
+                    || queue.is_overdue()
+                    || queue.appending().contains_key(&inode)
+                    || queue.entries().iter().any(is_its_data)
+            }
         }
     }
 
@@ -315,9 +324,7 @@ impl<C: Cluster> WriteBack<C> {
             return false;
         };
         let leased = &mut *self.mount.leases.lock();
-        if let Some(other) = leased.queue.rewrite().filter(|file| file.inode != node.inode) {
-            self.add_appends(&mut leased.queue, other.inode);
-        }
+        self.queue_other_rewrite(&mut leased.queue, node.inode);
         let state = &mut *node.state.lock();
         let length = data.len() as u64;
         let Some(tenure) = self.admit(leased, lease, node, state, length, Waiting::Nobody) else {
@@ -332,17 +339,73 @@ impl<C: Cluster> WriteBack<C> {
             .dirty
             .add_to_buffer(node, state, offset, data.clone(), privileges);
         state.defer(tenure, Waiting::Nobody, are_appends);
+        self.note_unentered(leased, node, state, |queue, bytes| {
+            self.is_half_full(queue, bytes) && bytes > APPEND_BYTES_MAX as u64 / 4
+        });
+        true
+    }
+
+    /// Returns the space for writes to the file `inode`.
+    pub(crate) fn space_for(&self, inode: InodeNumber) -> Space {
+        let reports = &self.mount.space;
+        reports
+            .everywhere()
+            .unwrap_or_else(|| match self.own_quota(&self.mount.leases.lock().queue, inode) {
+                Some(None) => Space::Ample,
+                Some(Some(quota)) => reports.of(quota),
+                None => reports.of(inode),
+            })
+    }
+
+    /// Calls `write`, which adds up to `length` bytes to the buffer of `node`, if the allowance of the write leases covers them.
+    /// Returns whether it did. The data is then committed before the leases are returned.
+    pub(crate) fn write_within_allowance(
+        self: &Arc<Self>,
+        node: &OpenInode<C>,
+        length: u64,
+        write: impl FnOnce(&mut InodeState<Put<C>>),
+    ) -> bool {
+        let (Some(lease), Some(terms)) = (self.mount.leases.lease_number(), self.mount.cluster.write_terms())
+        else {
+            return false;
+        };
+        let leased = &mut *self.mount.leases.lock();
+        self.queue_other_rewrite(&mut leased.queue, node.inode);
+        let state = &mut *node.state.lock();
+        let Some(tenure) = self.admit(leased, lease, node, state, length, Waiting::Caller) else {
+            return false;
+        };
+        write(state);
+        state.defer(tenure, Waiting::Caller, false);
+        self.note_unentered(leased, node, state, |_, bytes| bytes > terms.allowance.bytes / 4);
+        true
+    }
+
+    /// Turns the rewrite of any file other than `inode` into an entry, because no deferred data may overtake it.
+    fn queue_other_rewrite(&self, queue: &mut WriteBackQueue<OpenInode<C>>, inode: InodeNumber) {
+        if let Some(other) = queue.rewrite().filter(|file| file.inode != inode) {
+            self.add_appends(queue, other.inode);
+        }
+    }
+
+    /// Counts the deferred bytes of `node` that are no entry yet, or starts their commit if that `is_due`.
+    fn note_unentered(
+        self: &Arc<Self>,
+        leased: &mut Leased<C>,
+        node: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        is_due: impl FnOnce(&WriteBackQueue<OpenInode<C>>, u64) -> bool,
+    ) {
         let (queue, bytes) = (&mut leased.queue, state.pending.unentered_bytes());
         queue.based_on(&leased.view);
         queue.take_appending(node.inode);
-        if self.is_half_full(queue, bytes) && bytes > APPEND_BYTES_MAX as u64 / 4 {
+        if is_due(queue, bytes) {
             self.mount.dirty.seal_locked(node, state);
             add_entry(queue, node, state);
             drop(self.start_commits(queue.last()));
         } else {
             queue.add_appending(node.inode, Arc::clone(node), bytes);
         }
-        true
     }
 
     /// Empties `node` without a commit, if it is open for writing and both the settings and the queue allow it. Returns the file's
@@ -366,7 +429,13 @@ impl<C: Cluster> WriteBack<C> {
         // Later changes are predicted from the cache, which would still show the privileges.
         let is_plain = |file: &Attributes| file.mode == without_privileges(file.mode) && !file.has_capability;
         let committed = state.committed.clone().filter(is_plain)?;
-        self.mount.dirty.truncate(node, state, privileges);
+        // Nobody else can rename a file whose creation is still queued.
+        let name = if leased.queue.creates(node.inode) {
+            None
+        } else {
+            self.recovery.name_of(node.inode)
+        };
+        self.mount.dirty.truncate(node, state, privileges, name);
         state.defer(tenure, Waiting::Nobody, false);
         leased.queue.based_on(&leased.view);
         leased.queue.begin_rewrite(node.inode, Arc::clone(node));
@@ -404,7 +473,13 @@ impl<C: Cluster> WriteBack<C> {
         };
         // Data written under a lock is discarded if the session expires, so the application must wait for the result.
         let is_locked = || state.pending.locked_in().is_some() || self.mount.lock_table.is_locked(node.inode);
-        let is_taken = queue.accepts(view, growth, self.queue_limits(&terms)?)
+        let (mut allowance, entries_max) = self.queue_limits(&terms)?;
+        if more > 0 && waiting == Waiting::Caller {
+            // A plain write promises no commit within a second, so only its close is subject to the drain limit.
+            allowance = terms.allowance;
+        }
+        let is_taken = queue.accepts(view, growth, (allowance, entries_max))
+            && state.base.frozen().is_none()
             && state.pending.may_defer()
             && (waiting == Waiting::Caller || !is_locked())
             && self.own_quota(queue, node.inode).is_some();
@@ -512,12 +587,6 @@ fn is_surely_permitted(scope: quorumfs_proto::scope::Scope, operation: &Operatio
         _ => false,
     };
     scope.permits(operation).is_ok() && !(sets_group_id && scope.owner.is_some())
-}
-
-/// Whether `operation` may remove, replace or truncate something.
-fn may_destroy(operation: &Operation) -> bool {
-    let signature = operation.signature();
-    signature.reshapes() || signature.names().any(|(.., used)| used == NameUse::Removed)
 }
 
 /// Marks a commit that bypasses the queue as pending, including the time in which it waits for earlier entries. However the commit

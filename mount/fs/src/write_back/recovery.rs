@@ -25,6 +25,7 @@ use quorumfs_proto::{
 use crate::mount::Mount;
 use crate::write::buffer::after_truncation;
 use crate::write::send::{ChunkRetries, entry_of};
+use crate::write::validation::unless_rejected;
 use crate::write_back::queue::Change;
 use crate::{Cluster, OpenInode};
 
@@ -52,6 +53,8 @@ pub(super) struct Recovery {
     mirrors: HashMap<InodeNumber, Stored>,
     /// The file that is being copied, and its copy.
     copy: Option<(InodeNumber, Stored)>,
+    /// The last complete copy of each file.
+    copies: HashMap<InodeNumber, InodeNumber>,
 }
 
 /// Saves the files of rejected changes.
@@ -163,12 +166,25 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 return Ok(None);
             };
             let copying = async {
-                let (copy, path) = self.create_copy(seen, (parent, &name), recovery).await?;
+                let (copy, mut path) = self.create_copy(seen, (parent, &name), recovery).await?;
                 let shared_bytes = original
                     .as_ref()
                     .filter(|_| rewritten.is_none())
                     .map_or(0, |original| original.size.min(seen.size));
-                self.share_content(inode, copy, shared_bytes).await?;
+                if shared_bytes == 0 || self.fits_quotas(copy, seen.allocated_bytes).await? {
+                    self.share_content(inode, copy, shared_bytes).await?;
+                } else {
+                    // An earlier attempt may have shared some of the data.
+                    self.change(
+                        copy,
+                        AttributeChanges {
+                            size: Some(0),
+                            ..AttributeChanges::default()
+                        },
+                    )
+                    .await?;
+                    path.push_str(" (only the written ranges, because of a quota)");
+                }
                 for pack in rewritten.unwrap_or(&packs) {
                     let mut write = Command::of(Vec::new());
                     let stored = self
@@ -186,17 +202,48 @@ impl<C: Cluster> RecoveryDirectory<C> {
                     mtime: Some(SetTime::At(seen.mtime)),
                     ..AttributeChanges::default()
                 };
-                let inode = Target::Inode(copy);
-                self.send_alone(Operation::SetAttributes { inode, changes })
-                    .await?;
+                self.change(copy, changes).await?;
                 Ok(path)
             };
             if let Some(path) = after_attempt(copying.await, recovery)? {
-                recovery.copy = None;
+                recovery
+                    .copies
+                    .extend(recovery.copy.take().map(|(original, (copy, _))| (original, copy)));
                 return Ok(Some(path));
             }
         }
         Ok(None)
+    }
+
+    /// Whether `copy` can take `bytes` and leave as much for the service that has taken over, which may share its quotas.
+    async fn fits_quotas(&self, copy: InodeNumber, bytes: u64) -> Result<bool, FsError> {
+        let quotas = self.mount.cluster.ask(Query::quotas(copy)).await?;
+        Ok(quotas.iter().all(|quota| {
+            quota
+                .limits
+                .bytes
+                .is_none_or(|limit| bytes <= limit.saturating_sub(quota.used.bytes) / 2)
+        }))
+    }
+
+    /// Applies `changes` to the saved copy of `original`, if there is one.
+    pub(super) async fn change_copy(
+        &self,
+        original: InodeNumber,
+        changes: AttributeChanges,
+        recovery: &Recovery,
+    ) -> Result<(), FsError> {
+        match recovery.copies.get(&original) {
+            Some(copy) => unless_rejected(self.change(*copy, changes).await).map(drop),
+            None => Ok(()),
+        }
+    }
+
+    async fn change(&self, copy: InodeNumber, changes: AttributeChanges) -> Result<(), FsError> {
+        let inode = Target::Inode(copy);
+        self.send_alone(Operation::SetAttributes { inode, changes })
+            .await
+            .map(drop)
     }
 
     /// Returns the copy that is being filled. If there is none, creates an empty file with the owner and mode of `seen`.
@@ -398,13 +445,5 @@ fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Resu
             *recovery = Recovery::default();
             Ok(None)
         }
-    }
-}
-
-/// Maps a rejection by the cluster to `None`. Errors that leave the outcome unknown are passed on.
-pub(super) fn unless_rejected<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
-    match result {
-        Err(error) if error.is_undecided() => Err(error),
-        result => Ok(result.ok()),
     }
 }

@@ -1,9 +1,10 @@
-//! Handles entries that the cluster rejects. That happens only if the disks are full, if the mount token is revoked, or if this mount
+//! Handles changes that the cluster rejects. That happens only if the disks are full, if the mount token is revoked, or if this mount
 //! was evicted and another mount made a conflicting change.
 //!
 //! Applications were told that the entry succeeded and may have acted on that; `gzip`, for example, has removed its input. Therefore:
 //! - Later entries in the queue do not remove, replace or overwrite anything.
 //! - Data that cannot be stored at its path is saved in the recovery directory. Its entry stays queued until then.
+//! - Later changes to the attributes of such a file go to the saved copy.
 //! - Syncs of the affected files and directories fail, and the log explains what happened.
 
 use std::collections::HashSet;
@@ -13,14 +14,15 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use quorumfs_proto::command::{NameUse, NewKind};
-use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Query};
 
 use super::WriteBack;
-use super::recovery::{Recovery, unless_rejected};
+use super::recovery::Recovery;
 use crate::write::buffer::{Pack, after_truncation};
 use crate::write::failures::ReportedBy;
 use crate::write::pending::Through;
+use crate::write::send::{Requester, Source};
+use crate::write::validation::unless_rejected;
 use crate::write_back::queue::Change;
 use crate::{Cluster, Durability, OpenInode};
 
@@ -31,6 +33,8 @@ pub(super) struct Incident {
     through: u64,
     /// The new inodes that were created in the recovery directory instead of at their paths.
     diverted: HashSet<InodeNumber>,
+    /// The files whose data was rejected.
+    rejected: HashSet<InodeNumber>,
     recovery: Recovery,
 }
 
@@ -59,6 +63,27 @@ impl Incident {
 }
 
 impl<C: Cluster> WriteBack<C> {
+    /// Whether `change` sets the attributes of a file whose data was rejected, or will be.
+    pub(super) fn belongs_to_rejected(&self, change: &Change, incident: &Incident) -> bool {
+        matches!(change.operations[1], Operation::SetAttributes { .. })
+            && (incident.rejected.contains(&change.subject)
+                || self.doomed_file(change.subject, incident).is_some())
+    }
+
+    /// Returns the file `inode` if it has pending data that must not be committed.
+    fn doomed_file(&self, inode: InodeNumber, incident: &Incident) -> Option<OpenInode<C>> {
+        let file = self.mount.open.find(inode)?;
+        let (is_rejected, queued) = {
+            let pending = &file.state.lock().pending;
+            (
+                pending.is_rejected(),
+                pending.buffer().packs_through(pending.queued_up_to(u64::MAX)),
+            )
+        };
+        (is_rejected || (incident.forbids(&file, &queued) && !file.state.lock().pending.has_only_appends()))
+            .then_some(file)
+    }
+
     /// Handles a change that the cluster rejected with `error`, or that was withheld because it is destructive. Fails if its data
     /// cannot be saved yet; the entry then stays queued.
     pub(super) async fn reject_change(
@@ -69,6 +94,20 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         let [_, operation] = &change.operations;
+        if let Operation::SetAttributes { changes, .. } = operation
+            && self.belongs_to_rejected(change, incident)
+        {
+            if let Some(file) = self.doomed_file(change.subject, incident) {
+                let _lock = file.lock_after_append().await?;
+                self.reject_content(&file, error, was_sent, incident).await?;
+                self.mount.open.remove_if_idle(&file);
+            }
+            self.report([change.subject]);
+            return self
+                .recovery
+                .change_copy(change.subject, changes.clone(), &incident.recovery)
+                .await;
+        }
         if self.is_in_effect(change, was_sent).await? {
             self.forget_predictions();
             return Ok(());
@@ -85,6 +124,13 @@ impl<C: Cluster> WriteBack<C> {
         if self.mount.options.durability == Durability::Fsync || is_name_taken {
             self.rejections.fetch_add(1, Relaxed);
         }
+        // An application that syncs the name after a rejected replacement opens the file that has it now.
+        let occupant = match (&place, operation) {
+            (Some((parent, name)), Operation::Rename { .. }) => {
+                unless_rejected(self.mount.cluster.ask(Query::lookup(*parent, name.clone())).await)?
+            }
+            _ => None,
+        };
         let stored_as = match (place, operation) {
             // With `durability=close` the file is not closed yet, and its close fails.
             _ if self.mount.options.durability == Durability::Close => None,
@@ -135,7 +181,8 @@ impl<C: Cluster> WriteBack<C> {
                     .inodes
                     .iter()
                     .copied()
-                    .filter(|inode| Some(*inode) != change.removed),
+                    .filter(|inode| Some(*inode) != change.removed)
+                    .chain(occupant.map(|occupant| occupant.inode)),
             );
         }
         Ok(())
@@ -191,7 +238,53 @@ impl<C: Cluster> WriteBack<C> {
             return Ok(());
         }
         self.open_incident(incident);
-        self.rejections.fetch_add(1, Relaxed);
+        incident.rejected.insert(file.inode);
+        self.save_content(file, error, &mut incident.recovery).await
+    }
+
+    /// Decides the fate of `packs`, or of the held append if there are none, after their commit has failed with `error`. No close has
+    /// returned for them. Returns the error for the caller, who holds the commit lock.
+    pub(crate) async fn settle_failure(
+        &self,
+        file: &OpenInode<C>,
+        packs: &[Arc<Pack>],
+        mut error: FsError,
+    ) -> FsError {
+        let was_refused = file.state.lock().pending.refusal().is_some();
+        if was_refused && error == FsError::Stale {
+            // Another client has changed the file while the data was waiting for space.
+            self.mount.open.fence_writers(file.inode);
+            file.state.lock().pending.reject();
+        }
+        let tenure = self.mount.tenures.current();
+        if file.state.lock().pending.is_rejected() {
+            let (since, recovery) = &mut *self.direct_recovery.lock().await;
+            if std::mem::replace(since, tenure) != tenure {
+                *recovery = Recovery::default();
+            }
+            match Box::pin(self.save_content(file, Some(error), recovery)).await {
+                Ok(()) => return FsError::Io,
+                Err(unsaved) => error = unsaved,
+            }
+        } else if tenure.is_none() || !matches!(error, FsError::NoSpace | FsError::QuotaExceeded) {
+            // Without the leader's reports, nothing would stop further writes. That suits an upload, which fails as a whole.
+            self.mount.discard_failed(file, packs, error);
+            return error;
+        }
+        self.mount.dirty.keep_refused(file, error);
+        error
+    }
+
+    /// Moves all pending data of `file` to the recovery directory, and reports that. The caller holds the commit lock.
+    async fn save_content(
+        &self,
+        file: &OpenInode<C>,
+        error: Option<FsError>,
+        recovery: &mut Recovery,
+    ) -> Result<(), FsError> {
+        if file.state.lock().pending.refusal().is_none() {
+            self.rejections.fetch_add(1, Relaxed);
+        }
         let place = self.recovery.name_of(file.inode);
         // Later writes build on the rejected ones, so they must not reach the file either. After a truncation, that holds for as
         // long as the writers have the file open: they believe it to be empty, and would overwrite its beginning.
@@ -199,11 +292,18 @@ impl<C: Cluster> WriteBack<C> {
         if is_rewrite {
             self.mount.open.fence_writers(file.inode);
         }
-        let mut last = self.mount.dirty.seal_locked(file, &mut file.state.lock());
+        let mut last = self.mount.dirty.seal_for_recovery(file);
+        let was_deferred = {
+            let pending = &file.state.lock().pending;
+            pending
+                .batch(last)
+                .first()
+                .is_some_and(|oldest| pending.is_acknowledged(oldest))
+        };
         let _upload = self.uploads.begin();
         let stored_as = self
             .recovery
-            .store_copy(file.inode, Some(file), place.clone(), &mut incident.recovery)
+            .store_copy(file.inode, Some(file), place.clone(), recovery)
             .await?;
         tracing::warn!(
             inode = %file.inode,
@@ -224,16 +324,28 @@ impl<C: Cluster> WriteBack<C> {
                 last = self.mount.dirty.seal_locked(file, state);
             }
         }
-        // A handle that is opened later has lost nothing, and must be able to write.
+        // A handle that is opened later has lost nothing, and must be able to write. If no call has returned before the commit that
+        // it stands for, only the open handles need the error, and the application can start again at once.
+        let reported_by = if was_deferred {
+            ReportedBy::Close
+        } else {
+            ReportedBy::Sync
+        };
         self.mount
             .open
             .failures
-            .record_as(file.inode, FsError::Io, ReportedBy::Close);
+            .record_as(file.inode, FsError::Io, reported_by);
         self.mount
             .dirty
             .remove_packs_to(file, &mut file.state.lock(), last);
         self.mount.open.page_versions.forget(file.inode);
-        self.report(place.map(|(parent, _)| parent).into_iter().chain([file.inode]));
+        if was_deferred {
+            self.report(place.map(|(parent, _)| parent).into_iter().chain([file.inode]));
+        } else {
+            self.reports
+                .lock()
+                .add_until([self.mount.options.root], Instant::now());
+        }
         Ok(())
     }
 
@@ -271,11 +383,11 @@ impl<C: Cluster> WriteBack<C> {
         let mut parts = Vec::from_iter(packs.iter().flat_map(|pack| pack.parts()));
         parts.sort_by_key(|part| part.offset);
         let data = Bytes::from(Vec::from_iter(parts.iter().flat_map(|part| &part.bytes).copied()));
-        let pieces = Vec::from_iter(
-            data.chunks(CHUNK_BYTES_MAX as usize)
-                .map(|piece| data.slice_ref(piece)),
-        );
-        match self.mount.append_once(file, &pieces, privileges).await {
+        match self
+            .mount
+            .send_unbuffered(file, (0, data), Source::Append(privileges), Requester::Nobody)
+            .await
+        {
             Ok(()) => self
                 .mount
                 .dirty
@@ -333,6 +445,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     fn report(&self, inodes: impl IntoIterator<Item = InodeNumber>) {
+        let inodes = inodes.into_iter().chain([self.mount.options.root]);
         self.reports.lock().add(inodes, Instant::now());
     }
 }

@@ -17,10 +17,12 @@ const INODES_MAX: usize = 6 * QUEUE_ENTRIES_MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    /// The time of the rejection, and whether a sync has reported it.
+    /// The time until which every sync fails, and whether a sync has reported the rejection.
     affected: HashMap<InodeNumber, (Instant, bool)>,
     /// Whether anything was rejected since the last unmount was attempted.
     is_due_at_unmount: bool,
+    /// The same for the last sync of the whole mount.
+    is_due_at_sync_all: bool,
     has_unreported: Mark,
 }
 
@@ -33,6 +35,11 @@ impl Reports {
     }
 
     pub(super) fn add(&mut self, inodes: impl IntoIterator<Item = InodeNumber>, now: Instant) {
+        self.add_until(inodes, now + REPORTING_TIME);
+    }
+
+    /// Like [`Reports::add`], but after `time` only one sync of each inode fails.
+    pub(super) fn add_until(&mut self, inodes: impl IntoIterator<Item = InodeNumber>, time: Instant) {
         if self.affected.len() >= INODES_MAX {
             // The inodes of one rejection share a time, so the inode number breaks ties.
             let mut ages = Vec::from_iter(self.affected.iter().map(|(inode, (at, _))| (*at, *inode)));
@@ -40,8 +47,8 @@ impl Reports {
             self.affected.retain(|inode, (at, _)| (*at, *inode) >= *median);
         }
         self.affected
-            .extend(inodes.into_iter().map(|inode| (inode, (now, false))));
-        self.is_due_at_unmount = true;
+            .extend(inodes.into_iter().map(|inode| (inode, (time, false))));
+        (self.is_due_at_unmount, self.is_due_at_sync_all) = (true, true);
         self.has_unreported.set(true);
     }
 
@@ -49,7 +56,7 @@ impl Reports {
     pub(super) fn sync(&mut self, inode: InodeNumber, now: Instant) -> Result<(), FsError> {
         match self.affected.get_mut(&inode) {
             None => Ok(()),
-            Some((at, true)) if now >= *at + REPORTING_TIME => {
+            Some((at, true)) if now >= *at => {
                 self.affected.remove(&inode);
                 Ok(())
             }
@@ -62,11 +69,23 @@ impl Reports {
         }
     }
 
+    /// Returns the result of a sync of the whole mount. An unmount begins with one, and must fail only once.
+    pub(super) fn sync_all(&mut self, may_unmount: bool) -> Result<(), FsError> {
+        if may_unmount {
+            self.unmount(true)
+        } else if std::mem::take(&mut self.is_due_at_sync_all) {
+            Err(FsError::Io)
+        } else {
+            Ok(())
+        }
+    }
+
     /// Returns the result of an unmount: an error if any change was rejected since the previous attempt. Only a caller who
     /// `may_unmount` counts as an attempt. The reports to syncs stay, because the unmount may fail.
     pub(super) fn unmount(&mut self, may_unmount: bool) -> Result<(), FsError> {
         let is_due = self.is_due_at_unmount;
         self.is_due_at_unmount &= !may_unmount;
+        self.is_due_at_sync_all &= !may_unmount;
         if is_due { Err(FsError::Io) } else { Ok(()) }
     }
 }

@@ -1,0 +1,129 @@
+//! Decides whether a write at an offset is accepted into the buffer, or committed before it returns.
+//!
+//! Invariant: a write is buffered only if space is ample ([`crate::write::space`]), if it needs no quota, or if the allowance of a write
+//! lease covers it. Any other write gets a command of its own, so its failure affects no accepted data and leaves no error behind.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorumfs_proto::FsError;
+use quorumfs_proto::command::Privileges;
+
+use super::Committer;
+use crate::caches::page_tail::PageWrite;
+use crate::handles::{InodeState, OpenFile, WriteKind};
+use crate::kernel::interrupt::interruptible;
+use crate::write::send::{Requester, Source};
+use crate::write::space::Space;
+use crate::{Cluster, OpenInode, Put};
+
+impl<C: Cluster> Committer<C> {
+    /// Writes `data` through `file`. `page_write` is set for a write through the page cache.
+    pub(crate) async fn write(
+        self: &Arc<Self>,
+        file: &OpenFile<Put<C>>,
+        offset: u64,
+        data: Bytes,
+        privileges: Privileges,
+        page_write: Option<PageWrite>,
+    ) -> Result<(), FsError> {
+        let (node, end) = (&file.node, offset + data.len() as u64);
+        // With O_DIRECT, other mounts see the data when the write returns.
+        let may_buffer = !file.flags.direct && self.has_buffer_space(node).await?;
+        self.mount.require_writable(file, WriteKind::Other).await?;
+        let note_pages = |state: &mut InodeState<Put<C>>, size_before| {
+            if let Some(sent) = page_write {
+                state.tail.record_write(size_before, offset, end, sent);
+            }
+        };
+        let add = |state: &mut InodeState<Put<C>>, data| {
+            note_pages(state, state.size());
+            self.mount
+                .dirty
+                .add_to_buffer(node, state, offset, data, privileges);
+        };
+        let fits = match may_buffer.then(|| self.write_back.space_for(node.inode)) {
+            Some(Space::Ample) => true,
+            Some(Space::TightQuota) => {
+                let is_allocated = node.state.lock().is_allocated(offset..end);
+                // An overwrite joins the deferred bytes before it, which it would otherwise have to seal.
+                let wants_allowance = !is_allocated || node.state.lock().pending.has_unsealed_deferrals();
+                if wants_allowance
+                    && self
+                        .write_back
+                        .write_within_allowance(node, end - offset, |state| add(state, data.clone()))
+                {
+                    return Ok(());
+                }
+                is_allocated
+            }
+            Some(Space::TightDisks) | None => false,
+        };
+        if fits {
+            self.buffer(node, |state| add(state, data));
+            return Ok(());
+        }
+        let size_before = node.state.lock().size();
+        Box::pin(self.write_through(file, (offset, data), privileges)).await?;
+        note_pages(&mut node.state.lock(), size_before);
+        Ok(())
+    }
+
+    /// Buffers pages of a shared mapping. The application has stored to them long ago, so they cannot be refused.
+    pub(crate) async fn write_pages(
+        self: &Arc<Self>,
+        file: &OpenFile<Put<C>>,
+        offset: u64,
+        data: Bytes,
+    ) -> Result<(), FsError> {
+        let (node, end) = (&file.node, offset + data.len() as u64);
+        if !self.has_buffer_space(node).await? {
+            return Box::pin(self.write_through(file, (offset, data), Privileges::Keep)).await;
+        }
+        self.mount.require_writable(file, WriteKind::Other).await?;
+        let is_ample = self.write_back.space_for(node.inode) == Space::Ample;
+        self.buffer(node, |state| {
+            if !is_ample && state.pending.is_admitted(u64::MAX) && !state.is_allocated(offset..end) {
+                // The earlier data must not wait for quota with these pages.
+                self.mount.dirty.put_all(node, state);
+                state.pending.end_admission();
+            }
+            self.mount
+                .dirty
+                .add_to_buffer(node, state, offset, data, Privileges::Keep);
+        });
+        Ok(())
+    }
+
+    /// Calls `add`, which writes to the buffer of `node`, and starts a commit if one is due.
+    fn buffer(self: &Arc<Self>, node: &OpenInode<C>, add: impl FnOnce(&mut InodeState<Put<C>>)) {
+        let due = {
+            let state = &mut *node.state.lock();
+            if state.pending.has_unsealed_deferrals() {
+                // The queue has admitted those bytes, but not this write.
+                self.mount.dirty.put_all(node, state);
+            }
+            add(state);
+            state.pending.buffer().due()
+        };
+        if let Some(scope) = due {
+            self.commit_in_background(node, scope);
+        }
+    }
+
+    async fn write_through(
+        self: &Arc<Self>,
+        file: &OpenFile<Put<C>>,
+        write: (u64, Bytes),
+        privileges: Privileges,
+    ) -> Result<(), FsError> {
+        let _guards = self.make_way(&file.node).await?;
+        file.failures.report_to_write()?;
+        let requester = Requester::Handle(file, WriteKind::Other);
+        interruptible(
+            self.mount
+                .send_unbuffered(&file.node, write, Source::Write(privileges), requester),
+        )
+        .await
+    }
+}

@@ -1,0 +1,133 @@
+//! The tenure in which this mount makes its changes, and the absences between tenures.
+//!
+//! Invariant: a command carries only a tenure for which the open files are validated ([`crate::write::validation`]). The lock of the
+//! state is taken before those of the open files, and never held across an await.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::{Attributes, InodeNumber, Timestamp};
+
+/// The tenure in which a call began. A call that names its file by a path has no base version, so this record tells it whether
+/// another client has changed the file while it was waiting.
+#[derive(Debug, Default)]
+pub(crate) struct Period(Mutex<PeriodState>);
+
+#[derive(Debug, Default)]
+struct PeriodState {
+    /// The leader's time at its last response in this tenure.
+    last_contact: Timestamp,
+    has_ended: bool,
+    has_conflict: bool,
+    /// The ctimes that this mount's own commands have set since the end.
+    own_changes: HashMap<InodeNumber, Timestamp>,
+}
+
+impl Period {
+    pub(crate) fn has_ended(&self) -> bool {
+        self.0.lock().has_ended
+    }
+
+    /// Whether a validation since the end has fenced a process or rejected data.
+    pub(crate) fn has_conflict(&self) -> bool {
+        self.0.lock().has_conflict
+    }
+
+    /// Whether another client has created, changed or moved `found` since the last contact.
+    pub(crate) fn is_changed(&self, found: &Attributes) -> bool {
+        let state = self.0.lock();
+        found.ctime > state.last_contact && state.own_changes.get(&found.inode) != Some(&found.ctime)
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// `None` for the gateway, and while the nodes run an older version.
+    current: Option<Tenure>,
+    needs_validation: bool,
+    period: Arc<Period>,
+    /// The earlier periods whose calls are still waiting.
+    ended: Vec<Weak<Period>>,
+}
+
+impl State {
+    fn update_ended(&mut self, update: impl Fn(&mut PeriodState)) {
+        self.ended.retain(|period| {
+            period
+                .upgrade()
+                .map(|period| update(&mut period.0.lock()))
+                .is_some()
+        });
+    }
+}
+
+/// The consecutive tenures of a mount.
+#[derive(Debug, Default)]
+pub(crate) struct Tenures {
+    state: Mutex<State>,
+    /// Held by the task that validates.
+    pub(super) turn: tokio::sync::Mutex<()>,
+    /// Each command holds this for reading until its outcome is recorded. A validation waits for them, or it would take their effect
+    /// for the work of another client.
+    pub(super) commands: tokio::sync::RwLock<()>,
+}
+
+impl Tenures {
+    pub(crate) fn current(&self) -> Option<Tenure> {
+        self.state.lock().current
+    }
+
+    /// Returns the current tenure if it is validated, and otherwise returns it as the error.
+    pub(super) fn validated(&self) -> Result<Option<Tenure>, Tenure> {
+        let state = self.state.lock();
+        match state.current {
+            Some(tenure) if state.needs_validation => Err(tenure),
+            current => Ok(current),
+        }
+    }
+
+    pub(crate) fn period(&self) -> Arc<Period> {
+        Arc::clone(&self.state.lock().period)
+    }
+
+    /// Records that the leader has named `tenure` at the time `at`. Calls `freeze` if that ends the current tenure.
+    pub(super) fn observe(&self, tenure: Tenure, at: Option<Timestamp>, freeze: impl FnOnce()) {
+        let state = &mut *self.state.lock();
+        let current = *state.current.get_or_insert(tenure);
+        if tenure.session == current.session && tenure.evictions < current.evictions {
+            // Responses may overtake each other.
+            return;
+        }
+        if tenure != current {
+            freeze();
+            (state.current, state.needs_validation) = (Some(tenure), true);
+            let ended = std::mem::take(&mut state.period);
+            state.period.0.lock().last_contact = ended.0.lock().last_contact;
+            state.ended.push(Arc::downgrade(&ended));
+            state.update_ended(|period| period.has_ended = true);
+        }
+        if let Some(at) = at {
+            state.period.0.lock().last_contact = at;
+        }
+    }
+
+    /// Completes the validation for `tenure`, unless that has ended meanwhile. `decide` returns whether there is a conflict.
+    pub(super) fn conclude(&self, tenure: Tenure, decide: impl FnOnce() -> bool) {
+        let state = &mut *self.state.lock();
+        if state.current == Some(tenure) {
+            let has_conflict = decide();
+            state.update_ended(|period| period.has_conflict |= has_conflict);
+            state.needs_validation = false;
+        }
+    }
+
+    /// Records the inodes that a command of this mount has used.
+    pub(super) fn note_own(&self, touched: &[Attributes]) {
+        let ctimes = || touched.iter().map(|after| (after.inode, after.ctime));
+        self.state
+            .lock()
+            .update_ended(|period| period.own_changes.extend(ctimes()));
+    }
+}

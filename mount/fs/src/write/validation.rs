@@ -1,0 +1,327 @@
+//! Keeps a mount that returns from an absence from undoing the work of other clients.
+//!
+//! Every command that changes data or removes a name carries the mount's tenure, and the cluster rejects it once that has ended. That
+//! also stops commands which were already on their way. The mount then compares all its open and dirty files with their bases
+//! ([`crate::write::base`]), and only afterwards uses the new tenure.
+//!
+//! A database is consistent only as a whole. If one file of a process has changed, or the process has lost a lock, all write handles
+//! that it had open are *fenced*, and their pending data is *rejected*: its next commit saves it in the recovery directory. A process
+//! without pending data is fenced only when it attempts a change, because it may first lock the file and read it again.
+//!
+//! These are no conflicts: writes under a lock that was never lost, writes to a file that several clients were writing anyway, and
+//! appends through a handle that has neither synced nor locked.
+//!
+//! Invariant: validation takes no commit lock and bypasses the write-back queue, both of which wait for it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use quorumfs_client::{Report, has_time_limit};
+use quorumfs_proto::command::{Condition, NameUse};
+use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query};
+use tokio::sync::RwLockReadGuard;
+
+use crate::handles::{OpenFile, WriteKind};
+use crate::kernel::interrupt::interruptible;
+use crate::mount::Mount;
+use crate::write::tenure::Period;
+use crate::{Cluster, OpenInode, Put};
+
+/// Maximum number of files that are queried concurrently.
+const QUERIES_MAX: usize = 32;
+
+/// The right to send one command. It is held until the outcome is recorded.
+pub(crate) struct Permit<'a> {
+    pub(crate) tenure: Option<Tenure>,
+    _in_flight: RwLockReadGuard<'a, ()>,
+}
+
+impl<C: Cluster> Mount<C> {
+    /// Handles the leader's report, before the response that it came with.
+    pub(crate) fn take_report(&self, report: Report<'_>) {
+        self.space.take(&report);
+        self.tenures.observe(report.tenure, report.at, || self.freeze());
+        if self.tenures.validated().is_ok() {
+            self.open.forget_closed();
+        }
+    }
+
+    fn freeze(&self) {
+        for node in self.open.nodes_with_closed() {
+            let is_locked = self.lock_table.is_locked(node.inode);
+            let state = &mut *node.state.lock();
+            if let Some(known) = &state.committed {
+                state
+                    .base
+                    .freeze(known, is_locked || state.pending.locked_in().is_some());
+            }
+        }
+    }
+
+    /// Like [`crate::write::tenure::Tenures::validated`], but also fails in a new session of which no report has arrived yet.
+    fn validated(&self) -> Result<Option<Tenure>, Tenure> {
+        match self.tenures.validated()? {
+            Some(tenure) if tenure.session != self.cluster.session() => Err(tenure),
+            tenure => Ok(tenure),
+        }
+    }
+
+    /// Waits until the files are validated for the current tenure. The future may be dropped.
+    pub(crate) async fn validate(&self) -> Result<(), FsError> {
+        while self.validated().is_err() {
+            let validating = Box::pin(self.validate_once());
+            match self.options.call_timeout.filter(|_| has_time_limit()) {
+                Some(limit) => tokio::time::timeout(limit, validating)
+                    .await
+                    .or(Err(FsError::TimedOut))??,
+                None => validating.await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn validate_once(&self) -> Result<(), FsError> {
+        let _turn = self.tenures.turn.lock().await;
+        let Err(tenure) = self.validated() else {
+            return Ok(());
+        };
+        let _settled = self.tenures.commands.write().await;
+        // This command waits until a new session has reclaimed its locks, and its response names the current tenure.
+        let confirm = Command::single(Operation::Require(Condition::Tenure(tenure)));
+        let confirmed = self.cluster.mutate(confirm, &[]).await;
+        if self.tenures.current() != Some(tenure) {
+            return Ok(());
+        }
+        confirmed?;
+        let written = BTreeSet::from_iter(self.absent_writers().iter().map(|file| file.node.inode));
+        let mut queries = Vec::new();
+        for node in self.open.nodes_with_closed() {
+            if written.contains(&node.inode) || !node.state.lock().is_clean() {
+                queries.push(self.if_changed(node));
+            }
+        }
+        let changed: Vec<_> = stream::iter(queries).buffered(QUERIES_MAX).try_collect().await?;
+        let changed = BTreeSet::from_iter(changed.into_iter().flatten());
+        self.tenures.conclude(tenure, || self.decide(&changed));
+        Ok(())
+    }
+
+    /// Returns the write handles that have been open, and not fenced, during the absence.
+    fn absent_writers(&self) -> Vec<Arc<OpenFile<Put<C>>>> {
+        let mut files = self.open.files_with_closed();
+        files.retain(|file| file.flags.write && !file.is_fenced() && file.node.is_frozen());
+        files
+    }
+
+    fn has_lost_lock(&self, node: &OpenInode<C>) -> bool {
+        // The lock of a file without a name always ends with the session, and has excluded nobody else.
+        let is_unlinked = node.state.lock().is_unlinked();
+        !is_unlinked
+            && self
+                .lock_table
+                .check_fence(node, || self.cluster.session())
+                .is_err()
+    }
+
+    /// Returns the number of `node` if another client has changed it in a way that its writers do not expect.
+    async fn if_changed(&self, node: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
+        let (base, is_shared) = {
+            let state = node.state.lock();
+            (state.base.frozen(), state.base.is_shared())
+        };
+        let is_exposed =
+            base.is_some_and(|base| base.is_named && (!base.was_locked || self.has_lost_lock(&node)));
+        if !is_exposed || is_shared || self.leases.lock().queue.creates(node.inode) {
+            return Ok(None);
+        }
+        let found = unless_rejected(self.cluster.ask(Query::attributes(node.inode)).await)?;
+        let is_changed = match found.filter(|found| found.links > 0) {
+            Some(found) => {
+                let base = node.state.lock().base.frozen();
+                base.is_some_and(|base| base.content_version != found.content_version)
+            }
+            // This mount may have removed the file itself, and then forgotten a closed one.
+            None => !self.unlinked.holds(node.inode) && self.open.find(node.inode).is_some(),
+        };
+        Ok(is_changed.then_some(node.inode))
+    }
+
+    /// Fences processes and rejects data, given the `changed` files. Returns whether it did either.
+    fn decide(&self, changed: &BTreeSet<InodeNumber>) -> bool {
+        let (writers, nodes) = (self.absent_writers(), self.open.nodes_with_closed());
+        for file in &writers {
+            let mut history = file.history.lock();
+            (history.was_absent, history.is_unchecked) = (true, true);
+            history.is_outdated |= changed.contains(&file.node.inode);
+        }
+        let mut fenced = BTreeSet::new();
+        for (handle, file) in self.open.handles() {
+            if self.lock_table.has_lost(handle, || self.cluster.session()) && self.has_lost_lock(&file.node) {
+                // Taken, so that the same loss does not fence the process again after its next absence.
+                if let Some(locker) = file.history.lock().locker.take() {
+                    fenced.insert(locker);
+                    fenced.extend(file.flags.write.then_some(file.flags.process));
+                }
+            }
+        }
+        let writers_of = |inode| writers.iter().filter(move |file| file.node.inode == inode);
+        let mut undecided = nodes.clone();
+        undecided.retain(|node| {
+            let is_strict = writers_of(node.inode).any(|file| file.history.lock().is_strict);
+            let state = node.state.lock();
+            state.base.frozen().is_some()
+                && !state.is_clean()
+                && (is_strict || !state.pending.has_only_appends())
+        });
+        let mut conflicted = fenced.clone();
+        conflicted.extend(
+            writers
+                .iter()
+                .filter(|file| file.outdates_process())
+                .map(|file| file.flags.process),
+        );
+        let mut has_rejected = false;
+        // The data of a file cannot be told apart by process, so its rejection spreads to the other files of all its writers.
+        while let Some(at) = undecided.iter().position(|node| {
+            changed.contains(&node.inode)
+                || self.has_lost_lock(node)
+                || writers_of(node.inode).any(|file| conflicted.contains(&file.flags.process))
+        }) {
+            let node = undecided.swap_remove(at);
+            node.state.lock().pending.reject();
+            has_rejected = true;
+            fenced.extend(writers_of(node.inode).map(|file| file.flags.process));
+            conflicted.extend(&fenced);
+        }
+        for process in &fenced {
+            self.open.fence_process(*process);
+        }
+        for node in &nodes {
+            node.state.lock().base.thaw();
+        }
+        has_rejected || !conflicted.is_empty()
+    }
+
+    /// Waits until it is known whether `file` may make a change of this `kind`. Fails with [`FsError::Io`] if it is fenced.
+    pub(crate) async fn require_writable(
+        &self,
+        file: &OpenFile<Put<C>>,
+        kind: WriteKind,
+    ) -> Result<(), FsError> {
+        if file.node.is_frozen() {
+            Box::pin(interruptible(self.validate())).await?;
+        }
+        self.open.admit_change(file, kind)
+    }
+
+    /// Fails with [`FsError::Io`] if a call that `began` before an absence would remove, move or truncate another client's work.
+    pub(crate) async fn require_untouched(
+        &self,
+        operations: &[Operation],
+        began: &Period,
+    ) -> Result<(), FsError> {
+        if !began.has_ended() {
+            return Ok(());
+        }
+        for operation in operations.iter().filter(|operation| may_destroy(operation)) {
+            let signature = operation.signature();
+            let mut queries = Vec::from_iter(
+                signature
+                    .content
+                    .and_then(|(file, _)| file.number())
+                    .map(Query::attributes),
+            );
+            queries.extend(
+                signature
+                    .names()
+                    .filter_map(|(parent, name, _)| Some(Query::lookup(parent.number()?, name.clone()))),
+            );
+            for query in queries {
+                let found = unless_rejected(Box::pin(self.cluster.ask(query)).await)?;
+                if found.is_some_and(|found| began.has_conflict() || began.is_changed(&found)) {
+                    tracing::warn!(
+                        change = %Command::single(operation.clone()),
+                        "a call that was waiting while this mount was evicted fails, because another client has changed files meanwhile"
+                    );
+                    return Err(FsError::Io);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until a command may be sent. The caller must hold no other permit.
+    pub(crate) async fn permit(&self) -> Result<Permit<'_>, FsError> {
+        loop {
+            self.validate().await?;
+            // The lock is contended only after a tenure has ended, and the wait for that belongs under the timeout above.
+            if let (Ok(_in_flight), Ok(tenure)) = (self.tenures.commands.try_read(), self.validated()) {
+                return Ok(Permit { tenure, _in_flight });
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Sends `command` in the tenure of `permit`. Returns `None` if it had no effect and that tenure has ended.
+    pub(crate) async fn send_in_tenure(
+        &self,
+        permit: &Permit<'_>,
+        mut command: Command,
+        stored: &[C::Chunk],
+        through: u64,
+    ) -> Result<Option<Outcome>, FsError> {
+        // The condition comes last, because operations refer to each other by index.
+        command
+            .operations
+            .extend(permit.tenure.map(Condition::Tenure).map(Operation::Require));
+        match self.leases.send_command(command, stored, through).await {
+            Ok(mut outcome) => {
+                if permit.tenure.is_some() {
+                    outcome.results.pop();
+                }
+                self.tenures.note_own(&outcome.touched);
+                Ok(Some(outcome))
+            }
+            Err(error) if !error.is_undecided() && self.tenures.current() != permit.tenure => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends a command without buffered data, for a call that `began` in this period.
+    pub(crate) async fn send_change(
+        &self,
+        command: Command,
+        stored: &[C::Chunk],
+        began: &Period,
+    ) -> Result<Outcome, FsError> {
+        if !command.operations.iter().any(may_destroy) {
+            return self.leases.send_command(command, stored, 0).await;
+        }
+        loop {
+            let permit = self.permit().await?;
+            self.require_untouched(&command.operations, began).await?;
+            if let Some(outcome) = self.send_in_tenure(&permit, command.clone(), stored, 0).await? {
+                return Ok(outcome);
+            }
+        }
+    }
+}
+
+/// Whether `operation` may remove, replace or truncate something.
+pub(crate) fn may_destroy(operation: &Operation) -> bool {
+    let signature = operation.signature();
+    signature.reshapes()
+        || signature
+            .names()
+            .any(|(.., used)| !matches!(used, NameUse::New | NameUse::Given))
+}
+
+/// Maps a rejection by the cluster to `None`. Errors that leave the outcome unknown are passed on.
+pub(crate) fn unless_rejected<T>(result: Result<T, FsError>) -> Result<Option<T>, FsError> {
+    match result {
+        Err(error) if error.is_undecided() => Err(error),
+        result => Ok(result.ok()),
+    }
+}
