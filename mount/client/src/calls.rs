@@ -72,7 +72,8 @@ impl Protocol for Calls {
         request.round_trip_us = u32::try_from(cluster.clock().round_trip().as_micros()).unwrap_or(u32::MAX);
         request.takes_leases = lease.holder().is_some();
         request.accepts_partial_listings = request.takes_leases;
-        request.validates_files = request.takes_leases;
+        // Also before the filesystem has started, because an idle mount may make no further call for seconds.
+        request.validates_files = true;
         request.takes_write_leases = lease.queue().is_some();
         request.holds_changes = lease.queue().is_some_and(WriteBackHolder::holds_all_changes);
         request.hello = cluster.hello().filter(|hello| hello.session != *announced);

@@ -101,6 +101,7 @@ pub(super) async fn answer(
         let time = node.parts().and_then(|parts| parts.context.stamps.told());
         response.clock_ns = time.map_or(0, Timestamp::unix_ns);
         if request.validates_files
+            && request.takes_leases
             && let Some(parts) = node.parts()
         {
             response.report = parts.calls.report(session, reply);
