@@ -37,6 +37,7 @@ mod retention;
 mod round_trips;
 mod s3;
 mod scaling;
+mod service;
 mod sessions;
 mod stage;
 mod sweep;

@@ -1,6 +1,8 @@
 //! Injects and heals each kind of fault. Faults overlap, so one may end another early. Once all have ended, every machine is
 //! running.
 
+mod failover;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -286,6 +288,7 @@ impl Faults<'_> {
             }
             Fault::RottenMajority => self.rot_majority().await,
             Fault::Members => self.change_members().await,
+            Fault::ServiceMoves => Box::pin(failover::move_service(self)).await,
             Fault::Shutdown => self.shut_down().await,
         }
     }

@@ -10,18 +10,18 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture, ready};
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
-use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile};
+use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags};
 use quorumfs_proto::command::{AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode};
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::Snapshot;
-use quorumfs_proto::{Attributes, FsError, InodeNumber, Query, Reply};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, Query, Reply, SessionId};
 use quorumfs_runtime::Tasks;
 
 pub use self::open_file::File;
 use crate::calls::call;
 use crate::content;
-use crate::processes::restartable;
+use crate::processes::{self, restartable};
 use crate::risk::{Risk, next_sequence};
 
 const NEW_FILE: NewFile = NewFile {
@@ -132,6 +132,10 @@ impl Mount {
     /// Whether an operation is durable when it returns.
     pub fn is_strict(&self) -> bool {
         self.durability == Durability::Close
+    }
+
+    pub fn session(&self) -> SessionId {
+        self.client.session()
     }
 
     pub async fn unmount(&self) -> Outcome {
@@ -331,6 +335,10 @@ impl Mount {
 
     async fn open_handle(&self, path: &str, flags: i32) -> Outcome<Handle> {
         let creates = flags & libc::O_EXCL != 0;
+        let flags = OpenFlags {
+            process: processes::current_id(),
+            ..flags.into()
+        };
         self.at(
             if creates { "create" } else { "open" },
             path,
@@ -339,7 +347,7 @@ impl Mount {
                     self.require_free(parent, name).await?;
                     return Ok(self
                         .fs
-                        .create_for(0, parent, name, NEW_FILE, flags.into())
+                        .create_for(0, parent, name, NEW_FILE, flags)
                         .await?
                         .1
                         .handle);
@@ -347,7 +355,7 @@ impl Mount {
                 loop {
                     match self
                         .fs
-                        .open(self.fs.lookup(parent, name).await?.inode, flags.into())
+                        .open(self.fs.lookup(parent, name).await?.inode, flags)
                         .await
                     {
                         // The name was replaced long after the lookup.

@@ -1,5 +1,6 @@
 //! The client machines of a run. Each has one mount and runs all workloads concurrently.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use rand::seq::SliceRandom as _;
 use crate::files::{Mount, Outcome};
 use crate::nodes::Nodes;
 use crate::plan::{Fault, Plan, one_of};
+use crate::processes::Process;
 use crate::programs::Program;
 use crate::risk::Risk;
 use crate::time::{block_on, sleep_ms, sleep_up_to, wait_until};
@@ -88,6 +90,13 @@ impl Mounts {
             .expect("the machine has mounted")
     }
 
+    /// Returns the program of the type `P`, if the run has one.
+    pub fn program<P: Program>(&self) -> Option<&'static P> {
+        self.programs
+            .iter()
+            .find_map(|program| (program.as_ref() as &dyn Any).downcast_ref())
+    }
+
     pub fn has_any_crashed(&self) -> bool {
         self.risks
             .lock()
@@ -122,6 +131,7 @@ impl Mounts {
     /// Lets the programs finish their steps, and unmounts.
     pub async fn end(&self) {
         self.is_over.store(true, Relaxed);
+        self.programs.iter().for_each(|program| program.stop());
         wait_until("all calls have returned (P6)", async || {
             match self.machines.iter().find(|machine| machine.has_process()) {
                 Some(machine) => anyhow::bail!("{} waits", machine.name()),
@@ -138,8 +148,9 @@ impl Mounts {
         join_all(self.programs.iter().map(async |program| {
             // Frequently changed inodes are not leased, so both fast and slow workloads are needed.
             let pause_ms_max = one_of(&[300, 1_000, 3_000]);
+            let process = Process::start();
             while !self.is_over.load(Relaxed) {
-                self.require_excuse(mount, program.as_ref(), program.step(mount).await);
+                self.require_excuse(mount, program.as_ref(), process.run(program.step(mount)).await);
                 sleep_up_to(pause_ms_max).await;
                 // Steps cost real time, and show little while a run waits for its last fault to end.
                 if elapsed() > self.busy_until && !crate::bursts::is_awaited() {
@@ -174,6 +185,7 @@ impl Mounts {
             Err(FsError::NoSpace) => self.had_full_disks.load(Relaxed),
             Err(FsError::Io | FsError::Stale) => {
                 (risk.may_be_evicted() && !mount.is_strict() && program.may_be_rejected())
+                    || (risk.may_be_evicted() && program.may_conflict() && outcome == Err(FsError::Io))
                     || (risk.may_have_lost_session() && program.needs_session())
                     || risk.was_away_for_a_day()
             }

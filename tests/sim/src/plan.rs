@@ -78,6 +78,8 @@ pub enum Fault {
     Members,
     /// All nodes get SIGTERM in a random order, and the mounts end without another commit.
     Shutdown,
+    /// The mount of the service is stopped or partitioned until another mount has taken the service over.
+    ServiceMoves,
 }
 
 /// With only one of these faults at a time, the pause limit of P6 applies.
@@ -105,7 +107,7 @@ const ROUGH: [Fault; 12] = [
 ];
 /// A run has at most one of these faults: together they would destroy a majority or hide violations from a checker. The numbers are
 /// weights.
-const GRAVE: [(Fault, u32); 12] = [
+const GRAVE: [(Fault, u32); 13] = [
     (Fault::BlackoutAtElection, 4),
     (Fault::MountEvicted, 12),
     (Fault::MountLongAway, 4),
@@ -118,6 +120,7 @@ const GRAVE: [(Fault, u32); 12] = [
     (Fault::RottenMajority, 4),
     (Fault::Members, 4),
     (Fault::Shutdown, 4),
+    (Fault::ServiceMoves, 10),
 ];
 /// The flush time in a run whose disks are slow throughout.
 const SLOW_FLUSH_TIME: Duration = Duration::from_millis(60);
@@ -224,6 +227,22 @@ impl Plan {
             grave: None,
             length: Duration::from_secs(2),
             ..plan
+        }
+    }
+
+    /// Returns a plan for two mounts on a small cluster, which only `grave` strikes.
+    pub fn plain(durability: Durability, grave: Option<Fault>) -> Plan {
+        Plan {
+            features: Vec::new(),
+            founders: 3,
+            layout: "table",
+            mounts: vec![durability; 2],
+            uplinks_mbit: vec![None; 2],
+            has_slow_disks: false,
+            is_gentle: grave.is_none(),
+            faults: Vec::new(),
+            grave,
+            length: Duration::from_secs(if grave.is_none() { 12 } else { 2 }),
         }
     }
 

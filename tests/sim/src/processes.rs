@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -27,6 +27,30 @@ static IS_ENABLED: AtomicBool = AtomicBool::new(false);
 
 /// The last process that was granted the exclusive lock on each file, until it begins to release it.
 static LOCK_HOLDERS: Mutex<BTreeMap<InodeNumber, (&'static Risk, Handle)>> = Mutex::new(BTreeMap::new());
+
+tokio::task_local! {
+    static PROCESS_ID: u32;
+}
+
+/// One program on one mount. A conflict or a lost lock affects the other handles of its process only.
+#[derive(Clone, Copy)]
+pub struct Process(u32);
+
+impl Process {
+    pub fn start() -> Process {
+        static NEXT: AtomicU32 = AtomicU32::new(100);
+        Process(NEXT.fetch_add(1, Relaxed))
+    }
+
+    pub fn run<F: Future>(self, calls: F) -> impl Future<Output = F::Output> {
+        PROCESS_ID.scope(self.0, calls)
+    }
+}
+
+/// Returns the ID of the calling process. All calls outside a [`Process`] share one.
+pub fn current_id() -> u32 {
+    PROCESS_ID.try_with(|id| *id).unwrap_or(1)
+}
 
 pub fn enable() {
     IS_ENABLED.store(true, Relaxed);

@@ -20,8 +20,10 @@ use crate::mounts::Mounts;
 use crate::nodes::{Nodes, SLOTS};
 use crate::plan::{Fault, Plan, one_of};
 use crate::programs::Program;
+use crate::programs::service::Service;
+pub use crate::programs::service::{Action, Script};
 use crate::risk::EVICTION_TIME;
-use crate::time::{sleep_ms, sleep_up_to};
+use crate::time::{block_on, sleep_ms, sleep_up_to};
 use crate::trace::tell_fault;
 use crate::truth::site::{Equipment, Site};
 use crate::truth::{self, oracle, user};
@@ -49,6 +51,17 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
         return;
     }
     tell_fault(told);
+    execute(plan, programs).await;
+}
+
+/// Executes a run with only a service, for a scenario. Its only fault is the move of the service, if it `moves`.
+pub fn run_service(script: Script, durability: Durability, moves: bool) {
+    let plan = Box::new(Plan::plain(durability, moves.then_some(Fault::ServiceMoves)));
+    let service: Box<dyn Program> = Box::new(Service::new(script, true));
+    block_on(execute(Box::leak(plan), vec![service].leak()));
+}
+
+async fn execute(plan: &'static Plan, programs: &'static [Box<dyn Program>]) {
     processes::enable();
     plan.set_limits();
     let nodes = Nodes::prepare(SLOTS, plan.founders, 1, || plan.some_hardware());
@@ -164,11 +177,18 @@ async fn inject_faults(plan: &Plan, faults: &Faults<'_>, features: &Features<'_>
     let again_and_again = async || {
         while elapsed() < end {
             sleep_up_to(3_000).await;
-            faults.strike(one_of(&plan.faults)).await;
+            if !plan.faults.is_empty() {
+                faults.strike(one_of(&plan.faults)).await;
+            }
         }
     };
-    // These faults leave no node to spare.
-    let comes_last = |grave: &Fault| matches!(grave, Fault::RottenMajority | Fault::Shutdown);
+    // These faults leave no node to spare, or must not be ended early by another.
+    let comes_last = |grave: &Fault| {
+        matches!(
+            grave,
+            Fault::RottenMajority | Fault::Shutdown | Fault::ServiceMoves
+        )
+    };
     let once = async {
         if let Some(grave) = plan.grave.filter(|grave| !comes_last(grave)) {
             tokio::time::sleep(plan.length.mul_f64(rand::random())).await;

@@ -80,6 +80,12 @@ impl Risk {
         self.state.lock().has_crashed = true;
     }
 
+    /// Records that an administrator is about to end the session, which has the consequences of its expiry.
+    pub fn note_end_of_session(&self) {
+        let mut state = self.state.lock();
+        state.silence_max = state.silence_max.max(SESSION_TIMEOUT);
+    }
+
     pub fn note_day_away(&self) {
         self.state.lock().was_away_for_a_day = true;
     }

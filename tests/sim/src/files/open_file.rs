@@ -86,6 +86,13 @@ impl<'a> File<'a> {
             .await
     }
 
+    /// Writes back pages of a shared mapping.
+    pub async fn write_pages(&self, offset: usize, bytes: Bytes) -> Outcome {
+        let writing = self.fs.write_pages(self.handle, offset as u64, bytes);
+        self.call(&format!("write pages at {offset} to"), writing.map_ok(drop))
+            .await
+    }
+
     pub async fn append(&self, value: u32, length: usize) -> Outcome {
         let offset = self.fs.known_attributes(self.handle)?.size;
         self.send(
@@ -154,13 +161,21 @@ impl<'a> File<'a> {
 
     /// Truncates the file to zero. The kernel passes a handle for ftruncate(2), but not for O_TRUNC.
     pub async fn empty(&self, handle: Option<Handle>) -> Outcome {
+        self.set_size(handle, 0).await
+    }
+
+    pub async fn truncate(&self, size: u64) -> Outcome {
+        self.set_size(Some(self.handle), size).await
+    }
+
+    async fn set_size(&self, handle: Option<Handle>, size: u64) -> Outcome {
         let changes = AttributeChanges {
-            size: Some(0),
+            size: Some(size),
             ..AttributeChanges::default()
         };
         self.allow_truncation();
         self.call(
-            "truncate",
+            &format!("truncate to {size}"),
             self.fs.set_attributes(self.inode, handle, changes).map_ok(drop),
         )
         .await
@@ -178,6 +193,17 @@ impl<'a> File<'a> {
             extends: true,
         };
         self.fs.allocate(self.handle, range, how, Privileges::Keep).await
+    }
+
+    pub async fn punch_hole(&self, offset: u64, length: u64) -> Outcome {
+        let how = quorumfs_fs::Allocation {
+            clears: true,
+            extends: false,
+        };
+        let punching = self
+            .fs
+            .allocate(self.handle, FileRange { offset, length }, how, Privileges::Keep);
+        self.call(&format!("punch a hole at {offset} in"), punching).await
     }
 
     pub fn fsync(&self) -> LocalBoxFuture<'_, Outcome> {
@@ -201,7 +227,7 @@ impl<'a> File<'a> {
             owner: LockOwner::Flock(self.handle),
             range: LockRange::WHOLE,
             mode: LockMode::Exclusive,
-            process: 1,
+            process: processes::current_id(),
         };
         let lock = || self.fs.locks().lock(self.handle, wanted, true).boxed_local();
         blocking_call(&format!("lock {}", self.path), processes::restartable(&lock)).await?;

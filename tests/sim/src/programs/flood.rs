@@ -62,6 +62,10 @@ impl Program for Flood {
         PATH
     }
 
+    fn may_conflict(&self) -> bool {
+        true
+    }
+
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(for_all_files(async |path| {
             self.noted(&path, 0, mount.create(&path, 0, LENGTH_BYTES)).await

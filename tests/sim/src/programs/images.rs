@@ -50,6 +50,10 @@ impl Program for Images {
         PATH
     }
 
+    fn may_conflict(&self) -> bool {
+        true
+    }
+
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             mount.mkdir(PATH).await?;

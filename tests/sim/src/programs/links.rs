@@ -58,6 +58,10 @@ impl Program for Links {
         true
     }
 
+    fn may_conflict(&self) -> bool {
+        true
+    }
+
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(mount.mkdir(PATH))
     }

@@ -15,6 +15,7 @@ use crate::bursts;
 use crate::content::{some_length, unique};
 use crate::files::{Mount, Outcome};
 use crate::plan::one_of;
+use crate::processes::Process;
 use crate::risk::Receipt;
 
 pub const PATH: &str = "/moves";
@@ -386,7 +387,7 @@ impl Program for Moves {
         // Run the rivals concurrently, because each may block until the owner is evicted, and the owner returns soon after that.
         let rivals = jobs
             .into_iter()
-            .map(|(job, burst)| self.be_rival(mount, job, burst));
+            .map(|(job, burst)| Process::start().run(self.be_rival(mount, job, burst)));
         Box::pin(async { join_all(rivals).await.into_iter().collect() })
     }
 

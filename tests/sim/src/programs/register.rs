@@ -212,6 +212,10 @@ impl Program for Register {
         self.held == Storage::ByName
     }
 
+    fn may_conflict(&self) -> bool {
+        self.held != Storage::AsOwner
+    }
+
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         self.calls.lock().begin_write(mount.number, 0);
         Box::pin(self.checked(mount, async {

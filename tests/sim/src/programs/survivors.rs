@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use quorumfs_proto::{FileKind, FsError};
 
 use super::images::{self, Images};
+use super::service;
 use crate::files::{Mount, Outcome};
 use crate::risk::Receipt;
 
@@ -32,6 +33,7 @@ pub async fn values_in_trees(mount: &Mount, mut pending: Vec<String>) -> Outcome
             }
             // An image has no values. Its rejected writes are completed from the current version, so it must equal the original.
             Ok(_) if path.contains(images::PATH) => Images::new().check(mount, &path).await?,
+            Ok(_) if service::has_file(&path) => {}
             Ok(_) => values.extend(mount.read(&path).await?),
             Err(FsError::NotFound) if path == RECOVERED => {}
             Err(error) => return Err(error),
