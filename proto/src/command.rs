@@ -11,7 +11,7 @@ use crate::error::FsError;
 use crate::ids::{InodeNumber, SessionId};
 use crate::lease::Tenure;
 use crate::limits;
-use crate::lock::{Lock, LockAction};
+use crate::lock::{Lock, LockAction, LockMode, LockOwner};
 use crate::name::{Name, XattrName};
 use crate::object::ObjectChange;
 use crate::path_lock::PathLockAction;
@@ -82,7 +82,10 @@ impl Command {
 
         for operation in &self.operations {
             operation.validate()?;
-            if operation.locks().iter().any(|lock| lock.session != session) {
+            if operation
+                .locks()
+                .any(|lock| lock.session != session || lock.owner == LockOwner::Mark)
+            {
                 return Err(FsError::InvalidArgument);
             }
         }
@@ -472,6 +475,14 @@ pub enum Operation {
         /// The new setting.
         is_public: bool,
     },
+    /// Like [`Operation::ReclaimLocks`], for files on which the sender holds only shared locks, through read-only handles. It tolerates
+    /// shared locks that other sessions have taken since, and files that the sender has already reclaimed. Returns `Done`.
+    ReclaimSharedLocks {
+        /// The sender's previous session.
+        from: SessionId,
+        /// At most [`limits::RECLAIMED_FILES_MAX`] files, each with all locks that the sender holds on it.
+        files: Vec<(InodeNumber, Vec<Lock>)>,
+    },
 }
 
 impl Operation {
@@ -499,8 +510,12 @@ impl Operation {
     }
 
     /// Returns the locks that the operation requests or reports.
-    fn locks(&self) -> &[Lock] {
-        match self {
+    fn locks(&self) -> impl Iterator<Item = &Lock> {
+        let reclaimed = match self {
+            Operation::ReclaimSharedLocks { files, .. } => &files[..],
+            _ => &[],
+        };
+        let of_one_file: &[Lock] = match self {
             Operation::Locks { action, .. } => match action {
                 LockAction::Take { lock, .. } | LockAction::StopWaiting { lock } => {
                     std::slice::from_ref(lock)
@@ -509,7 +524,8 @@ impl Operation {
                 LockAction::Release { .. } => &[],
             },
             _ => &[],
-        }
+        };
+        reclaimed.iter().flat_map(|(_, locks)| locks).chain(of_one_file)
     }
 
     fn validate(&self) -> Result<(), FsError> {
@@ -557,7 +573,30 @@ impl Operation {
                 eviction_s: Some(seconds),
                 ..
             } if !WriteBackSettings::EVICTION_S.contains(seconds) => Err(FsError::InvalidArgument),
-            Operation::Locks { .. } if self.locks().len() > 2 * limits::FILE_LOCKS_MAX => {
+            Operation::ReclaimSharedLocks { files, .. }
+                if files.len() > limits::RECLAIMED_FILES_MAX
+                    || files
+                        .iter()
+                        .any(|(_, locks)| locks.len() > 2 * limits::FILE_LOCKS_MAX)
+                    || self.locks().count() > limits::RECLAIMED_LOCKS_MAX =>
+            {
+                Err(FsError::NoLocks)
+            }
+            Operation::ReclaimSharedLocks { .. }
+                if self.locks().any(|lock| lock.mode != LockMode::Shared) =>
+            {
+                Err(FsError::InvalidArgument)
+            }
+            // Older nodes could not decode this entry.
+            Operation::Locks {
+                action:
+                    LockAction::Release {
+                        owner: LockOwner::Mark,
+                        ..
+                    },
+                ..
+            } => Err(FsError::InvalidArgument),
+            Operation::Locks { .. } if self.locks().count() > 2 * limits::FILE_LOCKS_MAX => {
                 Err(FsError::NoLocks)
             }
             _ => Ok(()),

@@ -87,6 +87,7 @@ pub const PUBLIC_BUCKETS: u32 = 25;
 pub const REPLACED_TICKETS: u32 = 26;
 /// Services that move between machines.
 /// `Condition::Tenure` and `Condition::Version`. A silent mount is evicted even if it holds no write lease.
+/// A shared lock marks dormant locks instead of deleting them (`LockOwner::Mark`, `Operation::ReclaimSharedLocks`).
 pub const FAILOVER: u32 = 27;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = FAILOVER;

@@ -70,6 +70,8 @@ pub const LANES_MAX: u16 = 64;
 pub const FILE_LOCKS_MAX: usize = 1024;
 /// Maximum number of files whose locks a mount reclaims after its session has expired.
 pub const RECLAIMED_FILES_MAX: usize = 4096;
+/// Maximum number of shared locks that one operation reclaims.
+pub const RECLAIMED_LOCKS_MAX: usize = 4 * RECLAIMED_FILES_MAX;
 
 /// Maximum size of the owner description of a path lock.
 pub const LOCK_OWNER_BYTES_MAX: usize = 4 << 10;

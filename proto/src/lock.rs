@@ -15,12 +15,16 @@ pub enum LockOwner {
     OpenFile(u64),
     /// An open file, with flock(2). Conflicts only with locks of its kind.
     Flock(u64),
+    /// Stands for the dormant locks of a session after another session has taken a shared lock on the file. Conflicts with nothing.
+    /// Only nodes create it, and mounts never see it.
+    Mark,
 }
 
 impl LockOwner {
     /// Whether locks of both owners can conflict.
     fn meets(self, other: LockOwner) -> bool {
         matches!(self, LockOwner::Flock(_)) == matches!(other, LockOwner::Flock(_))
+            && ![self, other].contains(&LockOwner::Mark)
     }
 }
 
@@ -117,6 +121,17 @@ pub struct Lock {
 }
 
 impl Lock {
+    /// Returns the [`LockOwner::Mark`] of a session.
+    pub fn mark(session: SessionId) -> Lock {
+        Lock {
+            session,
+            owner: LockOwner::Mark,
+            range: LockRange::WHOLE,
+            mode: LockMode::Shared,
+            process: 0,
+        }
+    }
+
     /// Whether both locks have the same owner.
     pub fn has_owner_of(&self, other: &Lock) -> bool {
         (self.session, self.owner) == (other.session, other.owner)

@@ -76,7 +76,9 @@ impl Scope {
     /// [`FsError::ReadOnly`] for a change in a read-only scope, and otherwise [`FsError::NotPermitted`].
     pub fn permits(&self, operation: &Operation) -> Result<(), FsError> {
         let is_permitted = match operation {
-            Operation::ReleaseUnlinked { .. } | Operation::ReclaimLocks { .. } => return Ok(()),
+            Operation::ReleaseUnlinked { .. }
+            | Operation::ReclaimLocks { .. }
+            | Operation::ReclaimSharedLocks { .. } => return Ok(()),
             Operation::Locks { action, .. } if !is_exclusive(action) => return Ok(()),
             Operation::Require(Condition::Tenure(_)) => return Ok(()),
             // The nodes trust their own gateway to keep trees without a name free of cycles. No system call needs such a tree.

@@ -187,7 +187,7 @@ fn untouched_locks_survive_expiry() {
 }
 
 #[test]
-fn touched_file_ends_all_dormant_locks() {
+fn touched_file_ends_locks_of_its_process() {
     let sandbox = stage("lost-locks");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));

@@ -20,6 +20,7 @@ mod incarnations;
 mod lan;
 mod leadership;
 mod links;
+mod locks;
 mod logs;
 mod membership;
 mod metrics;

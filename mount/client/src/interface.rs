@@ -10,6 +10,7 @@ use quorumfs_flow::Activity;
 
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::lease::{ChangedInode, Tenure, WriteLease, WriteTerms};
+use quorumfs_proto::lock::Lock;
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
@@ -106,10 +107,19 @@ pub trait WriteBackHolder: Send + Sync + 'static {
 /// refused. Must not block.
 pub type LockHandler = Box<dyn Fn(&[InodeNumber]) + Send + Sync>;
 
-/// The file locks of a client, which its next session reclaims if nobody else has touched their files. Its methods must not block.
+/// Locks that are reclaimed together or not at all.
+#[derive(Debug, Default)]
+pub struct LockClaim {
+    /// Files that nobody else may have locked or written. No other claim has them.
+    pub files: Vec<InodeNumber>,
+    /// Files on which others may have taken shared locks, each with all of this client's locks. Other claims may have them too.
+    pub shared: Vec<(InodeNumber, Vec<Lock>)>,
+}
+
+/// The file locks of a client, which its next session reclaims unless there was a conflict. Its methods must not block.
 pub trait LockHolder: Send + Sync + 'static {
-    /// Returns the files on which applications rely on locks of `session`, without duplicates.
-    fn locked_files(&self, session: SessionId) -> Vec<InodeNumber>;
+    /// Returns the locks of `session` on which applications rely.
+    fn claims(&self, session: SessionId) -> Vec<LockClaim>;
     /// Records that the session `to` has taken over the locks of `from` on `files`. It is not the current session yet.
     fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId);
 }

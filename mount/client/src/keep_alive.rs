@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_api::statistics::ClientStatistics;
-use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS, RECLAIMED_FILES_MAX};
+use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS};
 use quorumfs_proto::{ClientRequest, ClientResponse, Command, InodeNumber, Operation, Refusal};
 use quorumfs_wire::UnlinkedQuestion;
 use tokio::task::JoinHandle;
@@ -18,7 +18,7 @@ use crate::cluster::Cluster;
 use crate::connector::Backoff;
 use crate::interface::{LockHolder, UnlinkedHandler};
 use crate::mutation::Mutator;
-use crate::session::Epoch;
+use crate::reclaim::reclaim_locks;
 
 /// Returns the statistics of this client since it started.
 type StatisticsSource = dyn Fn() -> ClientStatistics + Send + Sync;
@@ -161,7 +161,10 @@ impl KeepAlive {
         loop {
             match self.mutator.sessions.open_next(&self.mutator.calls).await {
                 Ok(next) => {
-                    let reclaimed = self.reclaim_locks(&next).await;
+                    let reclaimed = match self.locks.get() {
+                        Some(holder) => reclaim_locks(&self.mutator, &**holder, &next).await,
+                        None => Vec::new(),
+                    };
                     self.mutator.sessions.begin(next);
                     // Lock commands that were in flight may or may not have taken effect, so the locks are reported again.
                     self.cluster().lease().locks_changed(&reclaimed);
@@ -174,34 +177,6 @@ impl KeepAlive {
                 }
             }
         }
-    }
-
-    /// Moves the dormant locks of the lost session to `next`: all of them, or none. Returns their files.
-    async fn reclaim_locks(&self, next: &Arc<Epoch>) -> Vec<InodeNumber> {
-        let Some(holder) = self.locks.get() else {
-            return Vec::new();
-        };
-        let from = self.mutator.sessions.current().session;
-        let inodes = holder.locked_files(from);
-        let files = inodes.len();
-        if files == 0 {
-            return inodes;
-        }
-        let reclaim = Command::single(Operation::ReclaimLocks {
-            from,
-            inodes: inodes.clone(),
-        });
-        if files > RECLAIMED_FILES_MAX || !self.mutator.mutate_first(next, reclaim).await {
-            tracing::warn!(
-                files,
-                "cannot reclaim the file locks of the lost session, usually because another client has used one of the files; \
-                 their handles return EIO until they are closed"
-            );
-            return Vec::new();
-        }
-        tracing::info!(files, "reclaimed the file locks of the lost session");
-        holder.reclaimed(&inodes, from, next.session);
-        inodes
     }
 
     fn release_unlinked(&self, inodes: Vec<InodeNumber>, has_more: bool) -> JoinHandle<()> {

@@ -20,7 +20,7 @@
 //!
 //! - `client`: implements the `Cluster` trait of `interface` for a real cluster, with timeouts.
 //! - `time_limit`: exempts work from the timeouts. `reserve`: gives the answers to recalls a lane and a query of their own.
-//! - `keep_alive`: keep-alives, replacement of a lost session, release of unlinked inodes.
+//! - `keep_alive`: keep-alives, replacement of a lost session, release of unlinked inodes. `reclaim` recovers the locks.
 //! - `mutation`: runs one mutation exactly once.
 //! - `session`, `lanes`, `chunk`: the state of one session.
 //! - `calls`, `chunk_writer`, `chunk_reader`: the three streams. `sources` ranks the nodes to read from. `chunk_file` reads from
@@ -60,6 +60,7 @@ mod mutation;
 mod node_addresses;
 mod options;
 mod questions;
+mod reclaim;
 mod remembered;
 mod renewal;
 mod reserve;
@@ -76,8 +77,8 @@ pub use chunk::FreshChunk;
 pub use client::Client;
 pub use disk_cache::DiskCache;
 pub use interface::{
-    ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockHandler, LockHolder, Report, UnlinkedHandler,
-    WriteBackHolder, take_reply,
+    ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockClaim, LockHandler, LockHolder, Report,
+    UnlinkedHandler, WriteBackHolder, take_reply,
 };
 pub use options::{ClientOptions, ConnectError};
 pub use quorumfs_flow::Activity;

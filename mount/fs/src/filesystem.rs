@@ -8,7 +8,6 @@ mod namespace;
 mod open;
 mod unnamed;
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,9 +15,9 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, OptionFuture, join};
 use futures::stream::{self, StreamExt as _};
 use quorumfs_api::statistics::{CacheStatistics, RequestStatistics};
-use quorumfs_client::{LeaseHolder, LockHolder, Report, without_time_limit};
+use quorumfs_client::{LeaseHolder, Report, without_time_limit};
 use quorumfs_proto::lease::ChangedInode;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, SessionId};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber};
 use quorumfs_runtime::Step;
 use quorumfs_runtime::Tasks;
 use tokio::sync::Notify;
@@ -29,6 +28,7 @@ pub use self::open::{NewFile, Opened};
 pub use self::unnamed::{Destination, Stored};
 use crate::kernel::pages::KernelPages;
 use crate::locks::FileLocks;
+use crate::locks::claims::Claimant;
 use crate::metadata::Metadata;
 use crate::metadata::directory::Directories;
 use crate::metadata::leased::Leases;
@@ -81,7 +81,7 @@ impl<C: Cluster> Filesystem<C> {
         let filesystem = Filesystem::start(cluster, options, tasks, true);
         let cluster = &filesystem.mount.cluster;
         cluster.take_leases(Box::new(Recalls(Arc::downgrade(&filesystem))));
-        cluster.keep_locks(Box::new(Recalls(Arc::downgrade(&filesystem))));
+        cluster.keep_locks(Box::new(Claimant(Arc::downgrade(&filesystem.mount))));
         if filesystem.mount.options.synchronous == Synchronous::Nothing {
             let write_back = Arc::downgrade(&filesystem.write_back);
             cluster.take_writes(Box::new(Holder(write_back, filesystem.mount.options.durability)));
@@ -412,33 +412,5 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
         });
         filesystem.mount.recent_lookups.trust(&used);
         used
-    }
-}
-
-impl<C: Cluster> LockHolder for Recalls<C> {
-    fn locked_files(&self, session: SessionId) -> Vec<InodeNumber> {
-        let Some(filesystem) = self.0.upgrade() else {
-            return Vec::new();
-        };
-        let table = &filesystem.mount.lock_table;
-        let mut files = BTreeSet::from_iter(table.locked_files(session));
-        for node in filesystem.mount.dirty.nodes() {
-            let locked_in = node.state.lock().pending.locked_in();
-            if locked_in.is_some_and(|locked_in| table.survives(node.inode, locked_in, session)) {
-                files.insert(node.inode);
-            }
-        }
-        // A file without a name is freed with the session, which must not cost the locks on all others.
-        let has_name = |inode: &InodeNumber| {
-            let node = filesystem.mount.open.find(*inode);
-            node.is_some_and(|node| !node.state.lock().is_unlinked())
-        };
-        files.into_iter().filter(has_name).collect()
-    }
-
-    fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId) {
-        if let Some(filesystem) = self.0.upgrade() {
-            filesystem.mount.lock_table.reclaimed(files, from, to);
-        }
     }
 }

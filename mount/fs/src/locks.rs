@@ -10,7 +10,7 @@
 //! - The data of a file is committed before another mount can lock it.
 //! - This mount records a lock only when it tells the application so. A cancelled request is undone by reporting the recorded locks
 //!   (see below), which cannot affect a lock that its owner has taken before or since.
-//! - After the session has expired, the next one reclaims its locks if nobody else has touched their files. Otherwise their handles
+//! - After the session has expired, the next one reclaims its locks unless there was a conflict ([`claims`]). Otherwise their handles
 //!   return EIO, and uncommitted data is discarded even if its lock was released, because another mount may have locked the file since.
 //!
 //! # Reporting
@@ -20,6 +20,7 @@
 //! There is one way to do so: the mount reports all its locks on a file, and the report replaces the record. That ends a delegation,
 //! undoes grants that nobody has accepted, and settles commands whose outcome is unknown.
 
+pub(crate) mod claims;
 pub(crate) mod table;
 
 use std::sync::Arc;
@@ -160,8 +161,10 @@ impl<C: Cluster> FileLocks<C> {
     ) -> Result<(), FsError> {
         let converts = matches!(wanted.owner, LockOwner::Flock(_)) && {
             let state = self.state_of(file).await;
-            let mut held = state.held.iter();
-            held.any(|held| held.owner == wanted.owner && held.mode != wanted.mode)
+            state
+                .held()
+                .iter()
+                .any(|held| held.owner == wanted.owner && held.mode != wanted.mode)
         };
         if converts {
             self.release_lock(file, wanted.owner, LockRange::WHOLE).await?;
@@ -195,7 +198,7 @@ impl<C: Cluster> FileLocks<C> {
             let state = self.certain_state(&file).await?;
             let lock = lock_of(&state, wanted);
             if state.decider == Decider::Mount {
-                return Ok(state.held.first_conflict(&lock));
+                return Ok(state.held().first_conflict(&lock));
             }
             let known = self.metadata.ask(Query::locks(inode)).await.map_err(for_locks)?;
             drop(state);
@@ -257,9 +260,9 @@ impl<C: Cluster> FileLocks<C> {
         let lock = lock_of(&state, wanted);
         if state.decider == Decider::Mount {
             self.drop_closed(file.inode, &mut state);
-            let is_free = state.held.conflicts(&lock).next().is_none();
-            if is_free && state.held.len() < limits::FILE_LOCKS_MAX {
-                state.held.take(lock);
+            let is_free = state.held().conflicts(&lock).next().is_none();
+            if is_free && state.held().len() < limits::FILE_LOCKS_MAX {
+                state.grant(lock);
                 self.mount.lock_table.taken(handle, file.inode, state.session);
                 return Ok((lock, Progress::Taken));
             }
@@ -269,7 +272,7 @@ impl<C: Cluster> FileLocks<C> {
             // Wait in the cluster, which can detect deadlocks across mounts.
             self.report_locks(file, &mut state).await?;
         }
-        if !state.held.downgrades(&lock).is_empty() {
+        if !state.held().downgrades(&lock).is_empty() {
             // Other mounts can share the lock afterwards, and must then see what was written under it.
             self.commit_for_others(file.inode).await?;
         }
@@ -331,7 +334,8 @@ impl<C: Cluster> FileLocks<C> {
     ) -> Result<Progress, FsError> {
         keep_downgrades(state, &lock);
         let refreshed = self.refresh_content(handle).await;
-        if self.mount.cluster.session() != lock.session {
+        // A reclaim that is under way would not include this lock.
+        if self.mount.cluster.is_between_sessions() || self.mount.cluster.session() != lock.session {
             return Ok(Progress::Open);
         }
         if let Err(error) = refreshed.and(self.require_caller(handle)) {
@@ -339,7 +343,7 @@ impl<C: Cluster> FileLocks<C> {
             self.report_locks_eventually(file, state).await;
             return Err(error);
         }
-        state.held.take(lock);
+        state.grant(lock);
         self.mount.lock_table.taken(handle, file.inode, state.session);
         Ok(Progress::Taken)
     }
@@ -358,11 +362,11 @@ impl<C: Cluster> FileLocks<C> {
     ) -> Result<(), FsError> {
         let mut state = self.state_of(file).await;
         let session = state.session;
-        if !state.held.holds_in(session, owner, &range) {
+        if !state.held().holds_in(session, owner, &range) {
             return Ok(());
         }
-        state.held.release(session, owner, range);
-        if state.held.is_empty() {
+        state.held().release(session, owner, range);
+        if state.held().is_empty() {
             self.all_released(file.inode, session);
         }
         let told = match state.decider {
@@ -388,14 +392,14 @@ impl<C: Cluster> FileLocks<C> {
             LockOwner::OpenFile(handle) | LockOwner::Flock(handle) => {
                 *handle != NO_HANDLE && self.mount.open.get(*handle).is_err()
             }
-            LockOwner::Process(_) => false,
+            LockOwner::Process(_) | LockOwner::Mark => false,
         };
-        let closed = Vec::from_iter(state.held.iter().map(|held| held.owner).filter(is_closed));
+        let closed = Vec::from_iter(state.held().iter().map(|held| held.owner).filter(is_closed));
         let session = state.session;
         for owner in &closed {
-            state.held.release(session, *owner, LockRange::WHOLE);
+            state.held().release(session, *owner, LockRange::WHOLE);
         }
-        if !closed.is_empty() && state.held.is_empty() {
+        if !closed.is_empty() && state.held().is_empty() {
             self.all_released(inode, session);
         }
     }
@@ -558,7 +562,7 @@ impl<C: Cluster> FileLocks<C> {
             self.commit_for_others(file.inode).await?;
             state.decider = Decider::Unknown;
             self.drop_closed(file.inode, state);
-            let locks = state.held.iter().copied().collect();
+            let locks = state.held().iter().copied().collect();
             let sent = self.send_locks(file.inode, LockAction::State { locks }).await;
             if !self.follow_session(file, state) {
                 sent?;
@@ -623,7 +627,8 @@ fn lock_of(state: &LockState, wanted: WantedLock) -> Lock {
 /// Records the part of a granted or possibly granted `lock` that cannot be undone: other mounts may already share what it has
 /// downgraded. Like an interrupted unlock, an interrupted downgrade may thus take effect.
 fn keep_downgrades(state: &mut LockState, lock: &Lock) {
-    for part in state.held.downgrades(lock) {
-        state.held.take(part);
+    let mut held = state.held();
+    for part in held.downgrades(lock) {
+        held.take(part);
     }
 }

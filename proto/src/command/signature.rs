@@ -92,6 +92,7 @@ impl Operation {
             Operation::ReleaseUnlinked { .. } => it,
             Operation::Locks { .. } => it.since(level::LOCKS),
             Operation::ReclaimLocks { .. } => it.since(level::ABSENCES),
+            Operation::ReclaimSharedLocks { .. } => it.since(level::FAILOVER),
             Operation::Accessed { .. } => it.since(level::RANGES),
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
             Operation::RebindScopes(_) | Operation::EndScope(_) => it.since(level::IDENTITIES),

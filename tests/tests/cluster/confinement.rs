@@ -571,6 +571,8 @@ impl Clients {
         });
         let (from, inodes) = (self.trusted.id, vec![b.file]);
         outside.push(Command::single(Operation::ReclaimLocks { from, inodes }));
+        let files = vec![(b.file, Vec::new())];
+        outside.push(Command::single(Operation::ReclaimSharedLocks { from, files }));
         let (ignored, forbidden) = (calls::ignored(b), calls::forbidden(a, self.snapshot));
         let tried = outside
             .iter()

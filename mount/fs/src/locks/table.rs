@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-use quorumfs_proto::lock::Locks;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use quorumfs_proto::lock::{Lock, Locks};
 use quorumfs_proto::{FsError, InodeNumber, SessionId};
 use tokio::sync::{Notify, OwnedMutexGuard};
 
@@ -22,16 +22,24 @@ pub struct LockedFile {
     pub news: Notify,
     // Held during a command about these locks, so that `LockState` is what the cluster knows.
     state: Arc<tokio::sync::Mutex<LockState>>,
+    // Shared with `state`. A reclaim cannot wait for that, because a command that holds it may be waiting for the new session.
+    holdings: Arc<Mutex<Holdings>>,
+}
+
+#[derive(Debug, Default)]
+struct Holdings {
+    locks: Locks,
+    /// The process that took the latest lock. Its data may still be uncommitted after the unlock.
+    last_process: u32,
 }
 
 /// This mount's locks on a file.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct LockState {
     /// The session that has the locks.
     pub session: SessionId,
     pub decider: Decider,
-    /// The locks that this mount's applications were told they hold. The cluster may have granted more to queued requests.
-    pub held: Locks,
+    holdings: Arc<Mutex<Holdings>>,
 }
 
 /// The party that grants the locks on a file.
@@ -47,10 +55,17 @@ pub enum Decider {
 
 impl LockedFile {
     fn new(inode: InodeNumber) -> LockedFile {
+        let holdings = Arc::default();
+        let state = LockState {
+            session: SessionId(0),
+            decider: Decider::Cluster,
+            holdings: Arc::clone(&holdings),
+        };
         LockedFile {
             inode,
             news: Notify::new(),
-            state: Arc::new(tokio::sync::Mutex::new(LockState::of(SessionId(0)))),
+            state: Arc::new(tokio::sync::Mutex::new(state)),
+            holdings,
         }
     }
 
@@ -59,20 +74,31 @@ impl LockedFile {
         Arc::clone(&self.state).lock_owned().await
     }
 
+    /// Returns the locks that applications hold and the process that took the latest one, without waiting for a command.
+    pub fn holders(&self) -> (Vec<Lock>, u32) {
+        let holdings = self.holdings.lock();
+        (holdings.locks.iter().copied().collect(), holdings.last_process)
+    }
+
     /// Returns the state if no task is using it and no application holds a lock on the file.
     fn idle(&self) -> Option<OwnedMutexGuard<LockState>> {
         let state = Arc::clone(&self.state).try_lock_owned().ok()?;
-        state.held.is_empty().then_some(state)
+        let is_idle = state.held().is_empty();
+        is_idle.then_some(state)
     }
 }
 
 impl LockState {
-    fn of(session: SessionId) -> LockState {
-        LockState {
-            session,
-            decider: Decider::Cluster,
-            held: Locks::default(),
-        }
+    /// Returns the locks that this mount's applications were told they hold. The cluster may have granted more to queued requests.
+    pub fn held(&self) -> MappedMutexGuard<'_, Locks> {
+        MutexGuard::map(self.holdings.lock(), |holdings| &mut holdings.locks)
+    }
+
+    /// Records a lock that its owner is about to be told of.
+    pub fn grant(&mut self, lock: Lock) {
+        let mut holdings = self.holdings.lock();
+        holdings.locks.take(lock);
+        holdings.last_process = lock.process;
     }
 }
 
@@ -155,13 +181,13 @@ impl LockTable {
         taken_in == session || self.successions.lock().get(&inode).is_some_and(has_both)
     }
 
-    /// Returns the files on which handles hold locks in `session`. A file may be listed several times.
-    pub fn locked_files(&self, session: SessionId) -> Vec<InodeNumber> {
+    /// Returns the handles that hold locks in `session`, each with its file.
+    pub fn locking_handles(&self, session: SessionId) -> Vec<(Handle, InodeNumber)> {
         let handles = self.handles.lock();
         let held = handles
-            .values()
-            .filter(|(inode, taken_in)| self.survives(*inode, *taken_in, session));
-        held.map(|(inode, _)| *inode).collect()
+            .iter()
+            .filter(|(_, (inode, taken_in))| self.survives(*inode, *taken_in, session));
+        held.map(|(handle, (inode, _))| (*handle, *inode)).collect()
     }
 
     /// Records that the session `to` has taken over the locks of `from` on `files`, and on no others.
@@ -184,10 +210,11 @@ impl LockTable {
             return false;
         }
         if self.survives(inode, before, session) {
-            state.held.transfer(before, session);
+            state.held().transfer(before, session);
             (state.session, state.decider) = (session, Decider::Unknown);
         } else {
-            *state = LockState::of(session);
+            *state.held() = Locks::default();
+            (state.session, state.decider) = (session, Decider::Cluster);
         }
         true
     }
@@ -226,7 +253,7 @@ impl LockTable {
 
 #[cfg(test)]
 mod tests {
-    use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
+    use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 
     use super::*;
 
@@ -244,7 +271,7 @@ mod tests {
                 state.decider = Decider::Mount;
             }
             if number == 0 {
-                state.held.take(Lock {
+                state.grant(Lock {
                     session: SESSION,
                     owner: LockOwner::Process(1),
                     range: LockRange::WHOLE,

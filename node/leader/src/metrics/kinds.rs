@@ -134,9 +134,10 @@ impl OperationKind {
             Operation::SetXattr { .. } | Operation::SetObject { .. } => OperationKind::SetXattr,
             Operation::RemoveXattr { .. } => OperationKind::RemoveXattr,
             Operation::ReleaseUnlinked { .. } => OperationKind::Release,
-            Operation::Locks { .. } | Operation::ReclaimLocks { .. } | Operation::LockPath { .. } => {
-                OperationKind::Lock
-            }
+            Operation::Locks { .. }
+            | Operation::ReclaimLocks { .. }
+            | Operation::ReclaimSharedLocks { .. }
+            | Operation::LockPath { .. } => OperationKind::Lock,
             Operation::Allocate { .. } => OperationKind::Allocate,
             Operation::CopyRange { .. } => OperationKind::CopyRange,
             Operation::Accessed { .. } => OperationKind::Accessed,

@@ -10,7 +10,7 @@ use super::writer::RowWriter;
 use crate::content::apply::{allocate, append, copy_range, replace_content, write};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
-use crate::locks::files::{change_locks, reclaim_locks};
+use crate::locks::files::{change_locks, reclaim_locks, reclaim_shared_locks};
 use crate::locks::paths::change_path_locks;
 use crate::namespace::apply::attributes::{note_accesses, remove_xattr, set_xattr};
 use crate::namespace::apply::conditions::require;
@@ -119,6 +119,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         Operation::ReleaseUnlinked { inodes } => release_unlinked(transaction, inodes),
         Operation::Locks { inode, action } => change_locks(transaction, *inode, action),
         Operation::ReclaimLocks { from, inodes } => reclaim_locks(transaction, *from, inodes),
+        Operation::ReclaimSharedLocks { from, files } => reclaim_shared_locks(transaction, *from, files),
         Operation::Deferred { at, inode, other } => begin_deferred(transaction, *at, *inode, *other),
         Operation::DeferredWriteV1 {
             inode,

@@ -15,11 +15,15 @@
 //! A *dormant* lock is a lock or delegation in `Locks` whose session has ended. It blocks nobody, and queries do not show it. It only
 //! proves that no other session has locked or written the file since, so either of those deletes it. The rest are deleted when the
 //! session is forgotten.
+//!
+//! From [`level::FAILOVER`] on, a shared lock instead replaces each session's dormant locks with a *mark* ([`Lock::mark`]), which proves
+//! that nobody has written the file or locked it exclusively. A marked file is therefore not delegated. Only the mount knows what it
+//! held under a delegation, so [`reclaim_locks`] refuses a mark, and [`reclaim_shared_locks`] takes the mount's own list.
 
 use std::collections::BTreeSet;
 
 use quorumfs_proto::limits::FILE_LOCKS_MAX;
-use quorumfs_proto::lock::{FileLocks, Lock, LockAction, LockOwner, LockResult, QueuedLock};
+use quorumfs_proto::lock::{FileLocks, Lock, LockAction, LockMode, LockOwner, LockResult, QueuedLock};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, level};
 
@@ -74,7 +78,11 @@ impl RowWriter {
         }
         let result = match action {
             LockAction::Take { lock, waits } => {
-                self.remove_dormant(&mut file);
+                if self.only_marks(lock) {
+                    self.mark_dormant(&mut file);
+                } else {
+                    self.remove_dormant(&mut file);
+                }
                 let may_decide = scope.is_none_or(|scope| !scope.is_read_only);
                 self.take_lock(inode, &mut file, lock, *waits, may_decide)?
             }
@@ -280,8 +288,8 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Leaves the locks of a session that has just expired dormant, except on files with a waiter. If they are too many for one
-    /// step, it drops them instead, and returns the result of [`RowWriter::drop_locks`]. Otherwise it returns 0.
+    /// Leaves the locks of a session that has just expired dormant, as if the waiters had come afterwards. If they are too many for
+    /// one step, it drops them instead, and returns the result of [`RowWriter::drop_locks`]. Otherwise it returns 0.
     pub(crate) fn make_locks_dormant(&mut self, session: SessionId) -> Result<u32, StorageFault> {
         let max = COMMAND_FREED_EXTENTS_MAX;
         let files = KeyRange::prefix(&session);
@@ -295,11 +303,32 @@ impl RowWriter {
             file.queue.retain(|queued| queued.lock.session != session);
             if file.queue.is_empty() {
                 self.put_locks(inode, &before, &file);
+            } else if file.queue.iter().all(|queued| self.only_marks(&queued.lock)) {
+                self.mark_dormant(&mut file);
+                self.grant_queued(inode, &mut file)?;
+                self.put_locks(inode, &before, &file);
             } else {
                 self.drop_session_locks(session, inode)?;
             }
         }
         Ok(0)
+    }
+
+    /// Whether a request for `lock` marks dormant locks instead of deleting them.
+    fn only_marks(&self, lock: &Lock) -> bool {
+        self.summary.feature_level >= level::FAILOVER && lock.mode == LockMode::Shared
+    }
+
+    /// Replaces the dormant locks in `file` with marks, as far as those leave room for the locks of living sessions.
+    fn mark_dormant(&self, file: &mut FileLocks) {
+        let mut dormant = sessions(file);
+        dormant.retain(|session| !self.summary.living.contains_key(session));
+        self.remove_dormant(file);
+        // A new lock may also split an old one.
+        let room = FILE_LOCKS_MAX.saturating_sub(file.held.len() + file.queue.len() + 2);
+        for session in dormant.into_iter().take(room) {
+            file.held.take(Lock::mark(session));
+        }
     }
 
     /// Removes the dormant locks from `file`.
@@ -353,19 +382,15 @@ pub(crate) fn reclaim_locks(
     from: SessionId,
     inodes: &[InodeNumber],
 ) -> Result<OperationResult, Failure> {
-    let (session, summary) = (transaction.session()?, &transaction.writer.summary);
-    // With another token, the sender might get an exclusive lock that it could not have taken.
-    if summary.living.contains_key(&from)
-        || summary.scopes.sessions.get(&from) != summary.scopes.sessions.get(&session)
-        || transaction.writer.contains::<Departed>(&from)?
-    {
-        return Err(FsError::Stale.into());
-    }
+    let session = successor_of(transaction, from)?;
     for &inode in inodes {
         if is_outside(transaction, inode)? || !transaction.writer.contains::<LockSessions>(&(from, inode))? {
             return Err(FsError::Stale.into());
         }
         let before = transaction.writer.get::<Locks>(&inode)?.unwrap_or_default();
+        if before.held.covers(&Lock::mark(from)) {
+            return Err(FsError::Stale.into());
+        }
         let mut file = before.clone();
         file.held.transfer(from, session);
         if file.decider == Some(from) {
@@ -374,4 +399,35 @@ pub(crate) fn reclaim_locks(
         transaction.writer.put_locks(inode, &before, &file);
     }
     Ok(OperationResult::Done)
+}
+
+/// Applies [`quorumfs_proto::Operation::ReclaimSharedLocks`].
+pub(crate) fn reclaim_shared_locks(
+    transaction: &mut Transaction,
+    from: SessionId,
+    files: &[(InodeNumber, Vec<Lock>)],
+) -> Result<OperationResult, Failure> {
+    let session = successor_of(transaction, from)?;
+    for (inode, locks) in files {
+        let has_locks = |session| transaction.writer.contains::<LockSessions>(&(session, *inode));
+        if !(has_locks(from)? || has_locks(session)?) || is_outside(transaction, *inode)? {
+            return Err(FsError::Stale.into());
+        }
+        transaction.writer.drop_session_locks(from, *inode)?;
+        change_locks(transaction, *inode, &LockAction::State { locks: locks.clone() })?;
+    }
+    Ok(OperationResult::Done)
+}
+
+/// Returns the sending session, if it may reclaim the locks of `from`.
+fn successor_of(transaction: &Transaction, from: SessionId) -> Result<SessionId, Failure> {
+    let (session, summary) = (transaction.session()?, &transaction.writer.summary);
+    // With another token, the sender might get an exclusive lock that it could not have taken.
+    if summary.living.contains_key(&from)
+        || summary.scopes.sessions.get(&from) != summary.scopes.sessions.get(&session)
+        || transaction.writer.contains::<Departed>(&from)?
+    {
+        return Err(FsError::Stale.into());
+    }
+    Ok(session)
 }

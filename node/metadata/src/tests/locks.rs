@@ -8,7 +8,7 @@ use quorumfs_proto::lock::{
 };
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId, Timestamp, limits};
 
-use super::support::{Node, at, create};
+use super::support::{Node, at, create, truncate};
 use crate::store::overlay::KeyRange;
 use crate::tables::{LockSessions, LockWaits, Locks};
 use crate::{LogBody, LogCommand};
@@ -282,4 +282,77 @@ fn expiry_grants_the_waiter() {
     });
     files.check();
     assert!(files.holds(files.one, &lock(2, 1, 0)));
+}
+
+fn shared(session: u64) -> Lock {
+    Lock {
+        mode: LockMode::Shared,
+        ..lock(session, 1, 0)
+    }
+}
+
+impl Files {
+    /// Lets session 2 reclaim `lock` on the first file.
+    fn reclaim_shared(&mut self, lock: Lock) -> Result<(), FsError> {
+        let (from, files) = (SessionId(1), vec![(self.one, vec![lock])]);
+        let command = Command::single(Operation::ReclaimSharedLocks { from, files });
+        command.validate(SessionId(2))?;
+        let reclaimed = self.node.call(2, command);
+        self.check();
+        reclaimed.0.map(drop)
+    }
+}
+
+#[test]
+fn marked_locks_return_only_as_shared() {
+    let mut files = Files::with_dormant_locks();
+    assert_eq!(
+        files.take(files.one, shared(3), false),
+        Ok(LockResult::Taken { decides: None })
+    );
+    assert_eq!(files.node.view().locks(files.one).unwrap().held.len(), 1);
+    files.release(files.one, shared(3));
+    assert_eq!(files.reclaim(1), Err(FsError::Stale), "an older mount");
+    for invalid in [lock(2, 1, 0), shared(3), Lock::mark(SessionId(2))] {
+        assert_eq!(files.reclaim_shared(invalid), Err(FsError::InvalidArgument));
+    }
+    for _process in 0..2 {
+        files.reclaim_shared(shared(2)).unwrap();
+    }
+    assert_eq!(
+        files.take(files.one, lock(3, 1, 0), false),
+        Err(FsError::WouldBlock)
+    );
+}
+
+#[test]
+fn conflicts_delete_marks() {
+    for writes in [false, true] {
+        let mut files = Files::with_dormant_locks();
+        files.take(files.one, shared(3), false).unwrap();
+        if writes {
+            files
+                .node
+                .call(3, Command::single(truncate(files.one, 5)))
+                .0
+                .unwrap();
+        } else {
+            files.take(files.one, lock(3, 1, 0), false).unwrap();
+        }
+        files.state(3, files.one, &[]);
+        assert_eq!(files.reclaim_shared(shared(2)), Err(FsError::Stale));
+    }
+}
+
+#[test]
+fn shared_waiter_marks_at_expiry() {
+    let mut files = Files::new();
+    files.take(files.one, shared(1), false).unwrap();
+    assert_eq!(files.take(files.one, shared(3), false), Ok(LockResult::Queued));
+    files.node.apply(LogBody::ExpireSession {
+        session: SessionId(1),
+    });
+    assert!(files.holds(files.one, &shared(3)));
+    files.reclaim_shared(shared(2)).unwrap();
+    assert!(files.holds(files.one, &shared(2)));
 }

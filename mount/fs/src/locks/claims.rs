@@ -1,0 +1,108 @@
+//! Decides which locks of an expired session are reclaimed together. This module sends nothing.
+//!
+//! A process may lock one file to protect another, so its files form one claim. Processes that lock the same file share its
+//! uncommitted data, and therefore their claim. The exception is a file with only shared locks, all taken through read-only handles.
+//! The mode alone proves nothing: QEMU takes only shared locks, even on an image that it writes.
+//!
+//! Processes outside the mount's PID namespace all have the ID 0, and so count as one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Weak;
+
+use quorumfs_client::{LockClaim, LockHolder};
+use quorumfs_proto::lock::{Lock, LockMode};
+use quorumfs_proto::{InodeNumber, SessionId};
+
+use crate::Cluster;
+use crate::mount::Mount;
+
+/// Tells the client which locks to reclaim.
+pub(crate) struct Claimant<C: Cluster>(pub Weak<Mount<C>>);
+
+/// How applications rely on the locks of one file.
+#[derive(Default)]
+struct Reliance {
+    processes: BTreeSet<u32>,
+    locks: Vec<Lock>,
+    may_write: bool,
+}
+
+impl Reliance {
+    fn is_shared(&self) -> bool {
+        !self.may_write && self.locks.iter().all(|lock| lock.mode == LockMode::Shared)
+    }
+}
+
+impl<C: Cluster> LockHolder for Claimant<C> {
+    fn claims(&self, session: SessionId) -> Vec<LockClaim> {
+        let mount = self.0.upgrade();
+        mount.map_or_else(Vec::new, |mount| group(&locked_files(&mount, session)))
+    }
+
+    fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId) {
+        if let Some(mount) = self.0.upgrade() {
+            mount.lock_table.reclaimed(files, from, to);
+        }
+    }
+}
+
+/// Returns the files that have locks of `session`, or uncommitted data that was written under them.
+fn locked_files<C: Cluster>(mount: &Mount<C>, session: SessionId) -> BTreeMap<InodeNumber, Reliance> {
+    let table = &mount.lock_table;
+    let mut files = BTreeMap::<_, Reliance>::new();
+    for (handle, inode) in table.locking_handles(session) {
+        let is_read_only = mount.open.get(handle).is_ok_and(|open| !open.flags.write);
+        files.entry(inode).or_default().may_write |= !is_read_only;
+    }
+    for node in mount.dirty.nodes() {
+        let locked_in = node.state.lock().pending.locked_in();
+        if locked_in.is_some_and(|locked_in| table.survives(node.inode, locked_in, session)) {
+            files.entry(node.inode).or_default().may_write = true;
+        }
+    }
+    // A file without a name is freed with the session, which must not cost the locks on all others.
+    files.retain(|inode, _| {
+        let node = mount.open.find(*inode);
+        node.is_some_and(|node| !node.state.lock().is_unlinked())
+    });
+    for (inode, file) in &mut files {
+        let (locks, last_process) = table.find(*inode).map(|file| file.holders()).unwrap_or_default();
+        file.processes.extend(locks.iter().map(|lock| lock.process));
+        if file.may_write || locks.is_empty() {
+            file.processes.insert(last_process);
+        }
+        file.locks = locks;
+    }
+    files
+}
+
+fn group(files: &BTreeMap<InodeNumber, Reliance>) -> Vec<LockClaim> {
+    let mut files_of = BTreeMap::<u32, Vec<InodeNumber>>::new();
+    for (inode, file) in files {
+        for process in &file.processes {
+            files_of.entry(*process).or_default().push(*inode);
+        }
+    }
+    let mut claims = Vec::new();
+    while let Some((_, mut pending)) = files_of.pop_first() {
+        let (mut claim, mut seen) = (LockClaim::default(), BTreeSet::new());
+        while let Some(inode) = pending.pop() {
+            if !seen.insert(inode) {
+                continue;
+            }
+            let file = &files[&inode];
+            if file.is_shared() {
+                claim.shared.push((inode, file.locks.clone()));
+            } else {
+                claim.files.push(inode);
+                let partners = file
+                    .processes
+                    .iter()
+                    .filter_map(|process| files_of.remove(process));
+                pending.extend(partners.flatten());
+            }
+        }
+        claims.push(claim);
+    }
+    claims
+}
