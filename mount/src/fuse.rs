@@ -330,10 +330,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     ) {
         let flags = flags.0;
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
-        let place = writes.then(|| self.view.dentries.latest_name(inode)).flatten();
-        let place = place.and_then(|(parent, name)| {
-            Some((self.cluster_inode(parent).ok()?, Name::new(name.into_vec()).ok()?))
-        });
+        let place = writes.then(|| self.place_of(inode)).flatten();
         let effective = self.effective_flags(request, flags);
         let (caller, inode) = (request.pid(), self.cluster_inode(inode));
         self.serve_yielding(
@@ -488,7 +485,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn getlk(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
         first: u64,
@@ -498,13 +495,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyLock,
     ) {
         let lock = LockArguments::new(handle, Some(owner), (first, last), kind, process);
-        self.get_lock(request, lock, reply);
+        self.get_lock(request, inode, lock, reply);
     }
 
     fn setlk(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
         first: u64,
@@ -515,13 +512,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyEmpty,
     ) {
         let lock = LockArguments::new(handle, Some(owner), (first, last), kind, process);
-        self.set_lock(request, lock, waits, reply);
+        self.set_lock(request, inode, lock, waits, reply);
     }
 
     fn flock(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         _owner: LockOwner,
         kind: i32,
@@ -531,6 +528,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     ) {
         self.set_lock(
             request,
+            inode,
             LockArguments::new(handle, None, (0, u64::MAX), kind, process),
             waits,
             reply,

@@ -72,6 +72,11 @@ impl LockRange {
         (first <= last).then_some(LockRange { first, last })
     }
 
+    /// Returns the range of one byte.
+    pub const fn byte(at: u64) -> LockRange {
+        LockRange { first: at, last: at }
+    }
+
     /// Returns the offset of the first byte.
     pub fn first(&self) -> u64 {
         self.first
@@ -82,7 +87,8 @@ impl LockRange {
         self.last
     }
 
-    fn overlaps(&self, other: &LockRange) -> bool {
+    /// Whether the ranges have a byte in common.
+    pub fn overlaps(&self, other: &LockRange) -> bool {
         self.first <= other.last && other.first <= self.last
     }
 

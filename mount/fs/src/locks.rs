@@ -21,6 +21,7 @@
 //! undoes grants that nobody has accepted, and settles commands whose outcome is unknown.
 
 pub(crate) mod claims;
+mod sqlite;
 pub(crate) mod table;
 
 use std::sync::Arc;
@@ -50,7 +51,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// the file, and close(2) returns before such locks are released.
 const CLOSE_TIME: Duration = Duration::from_millis(10);
 
-/// The handle of a probe lock, which is taken only to make another mount report its locks.
+/// The handle of a probe lock, which is taken only to make another mount report its locks, and of a host lock ([`sqlite`]).
 const NO_HANDLE: Handle = Handle::MAX;
 
 /// A lock request.
@@ -208,7 +209,7 @@ impl<C: Cluster> FileLocks<C> {
             // Only the mount with the delegation knows its locks. A probe lock makes it report them.
             let any = WantedLock {
                 owner: LockOwner::OpenFile(NO_HANDLE),
-                range: LockRange::new(u64::MAX, u64::MAX).unwrap_or(LockRange::WHOLE),
+                range: LockRange::byte(u64::MAX),
                 mode: LockMode::Shared,
                 process: 0,
             };
@@ -259,7 +260,7 @@ impl<C: Cluster> FileLocks<C> {
         self.require_caller(handle)?;
         let lock = lock_of(&state, wanted);
         if state.decider == Decider::Mount {
-            self.drop_closed(file.inode, &mut state);
+            self.drop_closed(file, &mut state);
             let is_free = state.held().conflicts(&lock).next().is_none();
             if is_free && state.held().len() < limits::FILE_LOCKS_MAX {
                 state.grant(lock);
@@ -366,9 +367,7 @@ impl<C: Cluster> FileLocks<C> {
             return Ok(());
         }
         state.held().release(session, owner, range);
-        if state.held().is_empty() {
-            self.all_released(file.inode, session);
-        }
+        self.finish_release(file, &mut state);
         let told = match state.decider {
             Decider::Mount => Ok(()),
             Decider::Cluster => match self.commit_for_others(file.inode).await {
@@ -387,7 +386,7 @@ impl<C: Cluster> FileLocks<C> {
     }
 
     /// Drops the locks of closed handles whose release is pending. The caller holds the delegation, or is about to report its locks.
-    fn drop_closed(&self, inode: InodeNumber, state: &mut LockState) {
+    fn drop_closed(&self, file: &LockedFile, state: &mut LockState) {
         let is_closed = |owner: &LockOwner| match owner {
             LockOwner::OpenFile(handle) | LockOwner::Flock(handle) => {
                 *handle != NO_HANDLE && self.mount.open.get(*handle).is_err()
@@ -399,8 +398,16 @@ impl<C: Cluster> FileLocks<C> {
         for owner in &closed {
             state.held().release(session, *owner, LockRange::WHOLE);
         }
-        if !closed.is_empty() && state.held().is_empty() {
-            self.all_released(inode, session);
+        if !closed.is_empty() {
+            self.finish_release(file, state);
+        }
+    }
+
+    /// Ends what depended on the locks that were just removed from `state`.
+    fn finish_release(&self, file: &LockedFile, state: &mut LockState) {
+        sqlite::drop_unused_host_lock(file, state);
+        if state.held().is_empty() {
+            self.all_released(file.inode, state.session);
         }
     }
 
@@ -561,7 +568,8 @@ impl<C: Cluster> FileLocks<C> {
         loop {
             self.commit_for_others(file.inode).await?;
             state.decider = Decider::Unknown;
-            self.drop_closed(file.inode, state);
+            self.drop_closed(file, state);
+            Box::pin(self.commit_for_next_host(file)).await?;
             let locks = state.held().iter().copied().collect();
             let sent = self.send_locks(file.inode, LockAction::State { locks }).await;
             if !self.follow_session(file, state) {

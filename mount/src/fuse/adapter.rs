@@ -215,6 +215,12 @@ impl<C: Cluster> FuseAdapter<C> {
         in_snapshot.unwrap_or_else(|| self.view.inodes.to_cluster(inode))
     }
 
+    /// Returns the directory and name under which the kernel last found `inode`.
+    pub(super) fn place_of(&self, inode: INodeNo) -> Option<(InodeNumber, Name)> {
+        let (parent, name) = self.view.dentries.latest_name(inode)?;
+        Some((self.cluster_inode(parent).ok()?, Name::new(name.into_vec()).ok()?))
+    }
+
     /// Runs `work` and gives its result to `respond`, or its error to the kernel.
     pub(super) fn serve<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,

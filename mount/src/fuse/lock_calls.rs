@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fuser::{FileHandle, LockOwner as KernelOwner, ReplyEmpty, ReplyLock, Request};
+use fuser::{FileHandle, INodeNo, LockOwner as KernelOwner, ReplyEmpty, ReplyLock, Request};
 use quorumfs_fs::{Cluster, WantedLock};
 use quorumfs_proto::FsError;
 use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
@@ -12,7 +12,7 @@ use super::lock_owners::LockOwners;
 use super::replies::reply_ok;
 use crate::statistics::Verb;
 
-/// The last byte of a lock that extends to the end of the file (the kernel's `OFFSET_MAX`).
+/// The last byte of a lock that extends to the end of the file (the kernel's `OFFSET_MAX`). Later bytes are for the mount's own locks.
 const FILE_END: u64 = i64::MAX as u64;
 
 /// The arguments of a lock request.
@@ -47,8 +47,7 @@ impl LockArguments {
 
     fn range(&self) -> Result<LockRange, FsError> {
         let (first, last) = self.range;
-        let last = if last >= FILE_END { u64::MAX } else { last };
-        LockRange::new(first, last).ok_or(FsError::InvalidArgument)
+        LockRange::new(first, last.min(FILE_END)).ok_or(FsError::InvalidArgument)
     }
 
     /// Returns the requested lock, or `None` for an unlock.
@@ -76,14 +75,22 @@ impl LockArguments {
 }
 
 impl<C: Cluster> FuseAdapter<C> {
-    pub(super) fn set_lock(&self, request: &Request, lock: LockArguments, waits: bool, reply: ReplyEmpty) {
+    pub(super) fn set_lock(
+        &self,
+        request: &Request,
+        inode: INodeNo,
+        lock: LockArguments,
+        waits: bool,
+        reply: ReplyEmpty,
+    ) {
         let (thread, owners) = (request.pid(), Arc::clone(&self.lock_owners));
+        let place = self.place_of(inode);
         self.serve(
             (Verb::SetLock, request, reply),
             move |fs| async move {
                 let owner = lock.owner(&owners, thread).await;
                 match lock.wanted(owner)? {
-                    Some(wanted) => fs.locks().lock(lock.handle.0, wanted, waits).await,
+                    Some(wanted) => fs.locks().lock_named(lock.handle.0, place, wanted, waits).await,
                     None => fs.locks().unlock(lock.handle.0, owner, lock.range()?).await,
                 }
             },
@@ -91,15 +98,16 @@ impl<C: Cluster> FuseAdapter<C> {
         );
     }
 
-    pub(super) fn get_lock(&self, request: &Request, lock: LockArguments, reply: ReplyLock) {
+    pub(super) fn get_lock(&self, request: &Request, inode: INodeNo, lock: LockArguments, reply: ReplyLock) {
         let (thread, owners) = (request.pid(), Arc::clone(&self.lock_owners));
         let (session, asked) = (self.filesystem.cluster().session(), lock.range);
+        let name = self.place_of(inode).map(|(_, name)| name);
         self.serve(
             (Verb::GetLock, request, reply),
             move |fs| async move {
                 let wanted = lock.wanted(lock.owner(&owners, thread).await)?;
                 let wanted = wanted.ok_or(FsError::InvalidArgument)?;
-                fs.locks().find_lock(lock.handle.0, wanted).await
+                fs.locks().find_lock_named(lock.handle.0, name, wanted).await
             },
             move |reply, found: Option<Lock>| match found {
                 Some(found) => {

@@ -12,6 +12,7 @@ mod privileges;
 mod programs;
 mod sizes;
 mod snapshots;
+mod sqlite;
 mod two_mounts;
 
 use std::collections::BTreeSet;

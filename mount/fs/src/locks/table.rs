@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::time::Instant;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use quorumfs_proto::lock::{Lock, Locks};
@@ -20,10 +22,22 @@ pub struct LockedFile {
     pub inode: InodeNumber,
     /// Notified when the cluster says that the locks have changed.
     pub news: Notify,
+    pub hosting: Hosting,
     // Held during a command about these locks, so that `LockState` is what the cluster knows.
     state: Arc<tokio::sync::Mutex<LockState>>,
     // Shared with `state`. A reclaim cannot wait for that, because a command that holds it may be waiting for the new session.
     holdings: Arc<Mutex<Holdings>>,
+}
+
+/// What [`super::sqlite`] records about a file.
+#[derive(Debug, Default)]
+pub struct Hosting {
+    /// The number of requests in progress that need the host lock.
+    pub entering: AtomicU32,
+    /// Whether the host lock was dropped since the locks were last reported.
+    pub has_left: AtomicBool,
+    /// When a refusal was last logged.
+    pub warned_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -64,6 +78,7 @@ impl LockedFile {
         LockedFile {
             inode,
             news: Notify::new(),
+            hosting: Hosting::default(),
             state: Arc::new(tokio::sync::Mutex::new(state)),
             holdings,
         }
