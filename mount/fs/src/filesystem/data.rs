@@ -179,7 +179,10 @@ impl<C: Cluster> Filesystem<C> {
     async fn prepare_reply(&self, file: &OpenFile<Put<C>>, position: WritePosition, end: u64, order: Order) {
         if file.flags.append {
             // The write bypassed the page cache, so the kernel holds no page lock until the reply.
-            return self.pages.prepare_size(&file.node, end).await;
+            return match position {
+                WritePosition::At(_) => self.pages.prepare_size(&file.node, end).await,
+                WritePosition::End { .. } => self.pages.prepare_append_reply(&file.node, end).await,
+            };
         }
         match position {
             WritePosition::At(_) => Box::pin(self.pages.prepare_write_reply(&file.node, end)).await,

@@ -10,6 +10,8 @@
 //!   application on this mount can write through the page cache, because the byte could overwrite a newer one.
 //! - When a reply's attributes increase the size, the kernel zeroes the part of the page beyond the new end. By then, another
 //!   append may have happened. Storing the last byte has no such effect, so it is done before the reply.
+//! - The reply to an append has no offset, so the kernel adds its length to the size that it knew. If another mount has appended too,
+//!   that sum may lie within a record, and readers would stop there. The append's last byte is therefore stored before the reply.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -159,6 +161,33 @@ impl<C: Cluster> KernelPages<C> {
     pub(crate) async fn prepare_size(&self, node: &OpenInode<C>, size: u64) {
         if !node.state.lock().tail.try_report(size) {
             Box::pin(self.drop_and_report(node, size, PageTail::try_report)).await;
+        }
+    }
+
+    /// Like [`KernelPages::prepare_size`], for the reply to an append that the kernel believes to end at `end`. The kernel holds the
+    /// inode's lock until that reply, so the stored byte cannot undo a later write or truncation on this mount.
+    pub(crate) async fn prepare_append_reply(&self, node: &OpenInode<C>, end: u64) {
+        let last = {
+            let state = node.state.lock();
+            // A held or deferred append has no offset yet.
+            state
+                .last_appended
+                .filter(|last| state.is_clean() && (end..state.size()).contains(&last.at))
+        };
+        self.prepare_size(node, last.map_or(end, |last| last.at + 1))
+            .await;
+        if let Some(last) = last
+            && let Some(page_cache) = self.page_cache.get().cloned()
+        {
+            let node = Arc::clone(node);
+            let stored = quorumfs_runtime::blocking(move || {
+                page_cache.store_last_byte(node.inode, last.at, last.byte);
+                // Another mount may have overwritten the byte since.
+                if node.state.lock().committed_version() != Some(last.version) {
+                    page_cache.drop_page_at(node.inode, last.at);
+                }
+            });
+            let _ = stored.await;
         }
     }
 

@@ -215,3 +215,36 @@ fn an_append_that_fails_after_its_answer_is_reported() {
     drop(log);
     mount.unmount();
 }
+
+/// Returns what splice(2) reads. It stops at the size that the kernel has, like a read(2) whose query of the size a write overtakes.
+fn read_without_query(file: &File) -> String {
+    let (reader, writer) = io::pipe().unwrap();
+    let (from, to, mut offset) = (file.as_raw_fd(), writer.as_raw_fd(), 0);
+    let length = unsafe { libc::splice(from, &raw mut offset, to, std::ptr::null_mut(), 4096, 0) };
+    io::read_to_string(reader.take(length.try_into().unwrap())).unwrap()
+}
+
+#[test]
+fn shared_log_ends_between_records() {
+    let cluster = MemoryCluster::new();
+    let mounts = [mount(&cluster, 1), mount(&cluster, 2)];
+    for (name, may_write) in [("read-only", false), ("read-write", true)] {
+        let open = |mount: &TestMount| File::options().create(true).append(true).open(mount.path(name));
+        let [mut local, mut remote] = mounts.each_ref().map(|mount| open(mount).unwrap());
+        let reader = File::options()
+            .read(true)
+            .write(may_write)
+            .open(mounts[0].path(name))
+            .unwrap();
+        for round in 1..=3 {
+            remote.write_all(b"a longer record\n").unwrap();
+            local.write_all(b"short\n").unwrap();
+            assert_eq!(
+                read_without_query(&reader),
+                "a longer record\nshort\n".repeat(round),
+                "{name}"
+            );
+        }
+    }
+    mounts.into_iter().for_each(TestMount::unmount);
+}
