@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use quorumfs_client::{MountToken, TokenFile};
-use quorumfs_proto::Sha256;
+use quorumfs_proto::{MountId, Sha256};
 use quorumfs_runtime::mount_table;
 use quorumfs_runtime::tls::Certificates;
 
@@ -23,6 +23,7 @@ const SINGLE_USE_TOKENS: &str = "/run/quorumfs-volumes";
 /// How a mount reaches its cluster and authenticates.
 #[derive(Debug)]
 pub struct Contact {
+    pub(crate) identity: MountId,
     pub(crate) addresses: Vec<String>,
     pub(crate) tls: Option<Arc<Certificates>>,
     pub(crate) token: Option<MountToken>,
@@ -36,7 +37,9 @@ pub struct Contact {
 impl Contact {
     /// Reads the files that `request` names.
     pub fn read(request: &MountRequest) -> anyhow::Result<Contact> {
+        let identity_file = request.options.identity_file.as_deref();
         let mut contact = Contact {
+            identity: crate::identity::choose(identity_file.filter(|_| !request.dry_run))?,
             addresses: request.spec.addresses.clone(),
             tls: request.tls.as_ref().map(Certificates::read).transpose()?,
             token: None,

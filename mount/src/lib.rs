@@ -35,6 +35,7 @@ pub mod errno;
 pub mod fuse;
 mod fusermount;
 pub mod guard;
+mod identity;
 pub mod mountpoint;
 pub mod options;
 pub mod quota_text;

@@ -88,6 +88,7 @@ pub const REPLACED_TICKETS: u32 = 26;
 /// Services that move between machines.
 /// `Condition::Tenure` and `Condition::Version`. A silent mount is evicted even if it holds no write lease.
 /// A shared lock marks dormant locks instead of deleting them (`LockOwner::Mark`, `Operation::ReclaimSharedLocks`).
+/// Mounts can be fenced (`LogBody::FenceMount`, `LogBody::CloseSession` and the `absent_mount` rows of `meta`).
 pub const FAILOVER: u32 = 27;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = FAILOVER;

@@ -32,7 +32,7 @@ use crate::interface::{
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::LeaderLink;
 use crate::mutation::Mutator;
-use crate::options::{ClientOptions, ConnectError};
+use crate::options::{ClientOptions, ConnectError, FENCED};
 use crate::renewal::renew_leases;
 use crate::reserve::has_reserve;
 use crate::session::{Epoch, Sessions};
@@ -51,8 +51,8 @@ const LEASED_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 const HURRIED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client of a cluster: one session, its calls and its chunks. Clones share it. It ends with [`Client::close`], or
-/// when the last clone is dropped; the session then expires in the cluster. Once its mount token is revoked or has expired, all calls
-/// fail with [`FsError::AccessDenied`].
+/// when the last clone is dropped; the session then expires in the cluster. Once it is fenced, or its mount token is revoked or has
+/// expired, all calls fail with [`FsError::AccessDenied`].
 #[derive(Clone, quorumfs_macros::ThreadSafe)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -146,6 +146,7 @@ impl Client {
                 .await
         };
         let refused = |reason: Option<String>| match cluster.denial() {
+            Some(FENCED) => ConnectError::Fenced,
             Some(denial) => ConnectError::Denied(denial.to_owned()),
             None => ConnectError::Refused {
                 reason: reason.unwrap_or_else(|| String::from("the client was closed")),

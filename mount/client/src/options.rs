@@ -19,6 +19,10 @@ const CONNECT_TIMEOUT_MS: u64 = 30_000;
 /// of memory use.
 const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 
+/// The cause and remedy that a fenced mount reports.
+pub(crate) const FENCED: &str = "an administrator has fenced this mount, so its services may now run on another machine; \
+    stop them here, then unmount and mount again";
+
 /// How a client connects to its cluster.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
@@ -98,6 +102,9 @@ pub enum ConnectError {
     /// The cluster does not accept the client's token, or requires one.
     #[error("{0}")]
     Denied(String),
+    /// The identity in the client's description is fenced.
+    #[error("{FENCED}")]
+    Fenced,
     /// No leader was found in time.
     #[error("found no leader within {} s ({problems})", .waited.as_secs())]
     NoLeader {

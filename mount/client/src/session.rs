@@ -8,13 +8,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorumfs_proto::{ClientRequest, ClientResponse, Refusal, SessionId, SessionSecret};
+use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, SessionId, SessionSecret};
 use tokio::sync::{SetOnce, watch};
 
 use crate::calls::{Calls, describe_reply, is_unknown_call};
 use crate::chunk::SessionChunks;
 use crate::lanes::Lanes;
 use crate::leader_link::LeaderLink;
+use crate::options::FENCED;
 
 /// One session of the client, from its opening to its end.
 #[derive(Debug)]
@@ -144,6 +145,10 @@ async fn open_new(
                     chunks: SessionChunks::new(session),
                     lost: SetOnce::new(),
                 }))
+            }
+            ClientResponse::Outcome(Err(FsError::AccessDenied)) => {
+                calls.cluster().deny(FENCED);
+                Err(None)
             }
             // An earlier attempt opened the session, and it expired while this machine was unreachable.
             ClientResponse::Refused(Refusal::UnknownSession) => continue,

@@ -80,6 +80,8 @@ pub struct MountOptions {
     pub uid: Option<u32>,
     /// `gid=N`: the same for the group.
     pub gid: Option<u32>,
+    /// `identity-file=FILE`: keeps the identity, and thus a fence, for later mounts.
+    pub identity_file: Option<PathBuf>,
     /// `log-file=FILE`
     pub log_file: Option<PathBuf>,
     /// `cache_ms=N`: minimum time that the kernel caches names and attributes. Changes by other mounts may appear that much
@@ -120,6 +122,7 @@ impl Default for MountOptions {
             token_file: None,
             uid: None,
             gid: None,
+            identity_file: None,
             log_file: None,
             kernel_cache: Duration::ZERO,
             cache_directory: None,
@@ -281,6 +284,7 @@ impl MountOptions {
             "token-file" | "token_file" => self.token_file = path()?,
             "uid" => self.uid = id()?,
             "gid" => self.gid = id()?,
+            "identity-file" | "identity_file" => self.identity_file = path()?,
             "log-file" | "log_file" => self.log_file = path()?,
             // The kernel always checks permissions, and the type is always fuse.quorumfs.
             "default_permissions" => plain()?,

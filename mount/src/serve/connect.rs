@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
-use quorumfs_client::{Client, ClientOptions, DiskCache};
+use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
 use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Synchronous};
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, MountId, Name, Query};
+use quorumfs_runtime::Tasks;
 
 use crate::fuse::FuseAdapter;
 use crate::mountpoint::MountPoint;
@@ -41,7 +42,28 @@ pub(super) async fn connect(
     if let Some(tls) = &options.tls {
         tls.follow_files(&tasks);
     }
-    let client = Client::connect(options).await.context("cannot mount")?;
+    let client = match (Client::connect(options).await, &request.options.identity_file) {
+        (Err(ConnectError::Fenced), Some(file)) => bail!(
+            "an administrator has fenced this mount, so its services may now run on another machine; make sure that they \
+             do not start here, then delete {} and mount again",
+            file.display()
+        ),
+        (connected, _) => connected.context("cannot mount")?,
+    };
+    let built = build(request, client.clone(), tasks, at_risk).await;
+    if built.is_err() {
+        // Otherwise the cluster would list this attempt as a mount that may return.
+        client.close().await;
+    }
+    built
+}
+
+async fn build(
+    request: &MountRequest,
+    client: Client,
+    tasks: Arc<Tasks>,
+    at_risk: &'static AtRisk,
+) -> anyhow::Result<Connected> {
     let scope = client.scope();
     let top = scope.map_or(InodeNumber::ROOT, |scope| scope.root);
     // A deleted directory remains without links until every mount has released it.
@@ -125,15 +147,11 @@ pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsErr
 }
 
 /// Returns the description of this mount that administrators see in the list of sessions.
-pub(super) fn description(mount_point: &MountPoint) -> String {
+pub(super) fn description(mount_point: &MountPoint, identity: MountId) -> String {
     let host = nix::sys::utsname::uname().map(|names| names.nodename().to_string_lossy().into_owned());
     let host = host.unwrap_or_else(|_| "unknown host".to_owned());
-    let process = std::process::id();
-    format!(
-        "mount on {host}:{} (version {}, process {process})",
-        mount_point.path().display(),
-        env!("CARGO_PKG_VERSION")
-    )
+    let location = format!("{host}:{}", mount_point.path().display());
+    identity.describe(&location, env!("CARGO_PKG_VERSION"), std::process::id())
 }
 
 /// Returns the directory `top` as it is in the snapshot `name`.

@@ -130,7 +130,7 @@ impl Startup<'_> {
         let options = ClientOptions {
             addresses: contact.addresses,
             address_file,
-            description: description(mount_point),
+            description: description(mount_point, contact.identity),
             call_timeout: request.options.call_timeout,
             connect_timeout: request.mount_timeout,
             waits: Some(waits),

@@ -128,8 +128,10 @@ pub enum Command {
     },
     /// Show or set the default durability mode of mounts and the write-back settings.
     Durability(DurabilityArgs),
-    /// List the mounts, or evict one.
+    /// List the mounts, or evict or fence one.
     Mounts {
+        #[command(flatten)]
+        selection: MountSelection,
         #[command(subcommand)]
         action: Option<MountsAction>,
     },
@@ -641,16 +643,32 @@ pub enum DiskAction {
     },
 }
 
+#[derive(Debug, clap::Args)]
+pub struct MountSelection {
+    /// Also list mounts that have lost their session and may return, and those fenced within the last day.
+    #[arg(long)]
+    pub all: bool,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum MountsAction {
     /// List the mounts with their version, scope, traffic and locked files (the default).
-    List,
+    List(MountSelection),
     /// End the session of a mount, which releases its locks.
     ///
     /// Its applications get I/O errors on the files that they had locked. A mount that is still running continues with a new
-    /// session; to keep it out, revoke its token.
+    /// session; to keep it out, use `quorumfs mounts fence`.
     Evict {
         /// The session, as shown by `quorumfs mounts`.
+        #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        session: String,
+    },
+    /// Shut a mount out, before you start its services on another machine.
+    ///
+    /// Once this succeeds, the mount changes nothing and holds no locks until somebody mounts it again. Changes that it does not
+    /// commit within four seconds are lost. The mount need not be reachable.
+    Fence {
+        /// The session, as shown by `quorumfs mounts --all`.
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
         session: String,
     },

@@ -128,7 +128,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Quota { action } => quota::run(&node()?, action, json)?,
         Command::Public { action } => public::run(&node()?, action.as_ref(), json)?,
         Command::Durability(change) => durability::run(&node()?, change, json)?,
-        Command::Mounts { action } => mounts::run(&node()?, action.as_ref(), json)?,
+        Command::Mounts { selection, action } => mounts::run(&node()?, selection.all, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,
         Command::Tls(options) => tls::run(arguments, options)?,
         Command::Verify { path } => return verify::run(&node()?, path, json),

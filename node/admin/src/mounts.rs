@@ -1,8 +1,9 @@
-//! `quorumfs mounts`: lists the mounts of the cluster, and evicts one.
+//! `quorumfs mounts`: lists the mounts of the cluster, and evicts or fences one.
 //!
 //! Mounts describe themselves, so no text of theirs is printed with its control characters.
 
-use quorumfs_api::access::MountView;
+use quorumfs_api::access::{MountState, MountView};
+use reqwest::Method;
 
 use crate::arguments::MountsAction;
 use crate::node::{Node, encoded};
@@ -14,18 +15,39 @@ use crate::token;
 /// A mount that has been silent for this long has missed a keep-alive.
 const SILENT_S_MIN: u64 = 10;
 
-pub fn run(node: &Node, action: Option<&MountsAction>, json: bool) -> anyhow::Result<()> {
-    match action {
-        None | Some(MountsAction::List) if json => say!("{}", node.json("/mounts")?),
-        None | Some(MountsAction::List) => print(&listing(&node.get::<Vec<MountView>>("/mounts")?)),
+pub fn run(node: &Node, all: bool, action: Option<&MountsAction>, json: bool) -> anyhow::Result<()> {
+    let done = match action {
+        None => return list(node, all, json),
+        Some(MountsAction::List(selection)) => return list(node, all || selection.all, json),
         Some(MountsAction::Evict { session }) => {
             node.delete(&format!("/mounts/{}", encoded(session)))?;
-            if !json {
-                say!(
-                    "The session has ended, and its locks are released. A running mount reconnects unless its token is revoked."
-                );
-            }
+            "The session has ended, and its locks are released. A running mount reconnects; `quorumfs mounts fence` keeps it out."
         }
+        Some(MountsAction::Fence { session }) => {
+            node.send(&Method::POST, &format!("/mounts/{}/fence", encoded(session)))?;
+            "The mount is fenced: it changes nothing and holds no locks. Stop its applications before you mount it again."
+        }
+    };
+    if !json {
+        say!("{done}");
+    }
+    Ok(())
+}
+
+fn list(node: &Node, all: bool, json: bool) -> anyhow::Result<()> {
+    const ALL: &str = "/mounts?all=true";
+    if json {
+        say!("{}", node.json(if all { ALL } else { "/mounts" })?);
+        return Ok(());
+    }
+    let mut mounts: Vec<MountView> = node.get(ALL)?;
+    let hidden = mounts.extract_if(.., |mount| !all && mount.state != MountState::Active);
+    let absent = hidden.filter(|mount| mount.state == MountState::Absent).count();
+    if absent == 0 || !mounts.is_empty() {
+        print(&listing(&mounts));
+    }
+    if absent > 0 {
+        say!("Absent mounts that may return: {absent}. `quorumfs mounts --all` lists them.");
     }
     Ok(())
 }
@@ -57,8 +79,13 @@ fn listing(mounts: &[MountView]) -> String {
     ];
     let mut text = table(2, headings.map(|heading| Fit(heading, 0)), mounts.iter().map(row));
     for mount in mounts {
-        let silence = (mount.silent_s >= SILENT_S_MIN).then(|| format!("silent for {} s", mount.silent_s));
-        for note in silence.iter().chain(&mount.warning) {
+        let seconds = mount.silent_s;
+        let state = match mount.state {
+            MountState::Fenced => Some("fenced".to_string()),
+            MountState::Absent => Some(format!("absent for {seconds} s, and may return")),
+            _ => (seconds >= SILENT_S_MIN).then(|| format!("silent for {seconds} s")),
+        };
+        for note in state.iter().chain(&mount.warning) {
             text += &printable(&format!("{} ({}): {note}", mount.location, mount.session));
             text.push('\n');
         }

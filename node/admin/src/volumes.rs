@@ -323,7 +323,7 @@ impl Plugin {
         let version = self.known.lock().version();
         self.catalog(QUORUM_TIMEOUT)?.remove(name)?;
         self.forget(version, name);
-        Ok(())
+        self.host.forget(name)
     }
 
     fn mount(&self, request: &Request) -> anyhow::Result<()> {

@@ -1,10 +1,10 @@
-//! Executes an administrator's requests about mounts on the leader: creating and revoking mount tokens, evicting a mount, and
-//! having the mounts commit before a node stops.
+//! Executes an administrator's requests about mounts on the leader: creating and revoking mount tokens, evicting or fencing a
+//! mount, and having the mounts commit before a node stops.
 //!
 //! Invariants:
 //! - Each request may be repeated, also on the next leader.
 //! - A token's directory becomes a boundary only while no mount has deferred changes that might cross it.
-//! - A mount can delay its eviction, the revocation of its token and the stop of a node only briefly.
+//! - A mount can delay its eviction or fence, the revocation of its token and the stop of a node only briefly.
 //!
 //! The caller has checked the feature level, and has initialized the lease table for this term.
 
@@ -21,7 +21,7 @@ use super::footprint::is_confined_elsewhere;
 use super::leases::Admission;
 use crate::call_stream::Occasion;
 
-/// The time in which a mount may commit its buffered data before it is evicted or its token is revoked.
+/// The time in which a mount may commit its buffered data before it is evicted or fenced, or its token is revoked.
 const EVICTION_GRACE: Duration = Duration::from_secs(4);
 
 /// The time in which the mounts may commit before a node stops, and the time for repeating that request. Docker kills a
@@ -89,6 +89,32 @@ pub async fn evict(leader: &LeaderCalls, session: SessionId) -> Decision {
     leader.sessions.request_keep_alive(session);
     warn!(%session, "an administrator evicted a mount");
     Ok(result)
+}
+
+/// Fences the mount that has or had `session`. Returns the sessions that this has ended.
+pub async fn fence(
+    leader: &LeaderCalls,
+    session: SessionId,
+) -> Result<Result<Vec<SessionId>, FsError>, Refusal> {
+    leader.read_path.barrier().await?;
+    let view = leader.context.view();
+    let living = match view.mount_of(session).and_then(|id| view.sessions_of(id)) {
+        Ok(living) => living,
+        Err(Failure::Rejected(error)) => return Ok(Err(error)),
+        Err(Failure::Fault(fault)) => return Err(Refusal::unavailable(fault)),
+    };
+    drop(view);
+    if !living.is_empty() {
+        let_mounts_commit(leader, Occasion::Commit, EVICTION_GRACE).await;
+    }
+    let result = commit(leader, LogBody::FenceMount { session }).await?;
+    Ok(result.map(|()| {
+        for ended in &living {
+            leader.sessions.request_keep_alive(*ended);
+        }
+        warn!(%session, "an administrator fenced a mount");
+        living
+    }))
 }
 
 /// Has the mounts commit, and defer nothing for a few seconds, because a node is about to stop.

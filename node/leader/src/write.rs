@@ -330,7 +330,7 @@ impl WritePath {
         key: Option<SessionKey>,
         token: Option<TokenId>,
     ) -> ClientResponse {
-        // Limit the length: the description is only informational, and must be stored even on a full disk.
+        // Limit the length: the description must be stored even on a full disk.
         description.truncate(description.floor_char_boundary(SESSION_DESCRIPTION_BYTES_MAX));
         let has_keys = self.context.feature_level() >= level::BOUNDED_WORK;
         let body = match (key, token) {
@@ -388,6 +388,14 @@ impl WritePath {
     /// Ends a session.
     pub async fn end_session(&self, session: SessionId) -> ClientResponse {
         self.propose(LogBody::EndSession { session }).await
+    }
+
+    /// Ends the session of a client that is exiting.
+    pub async fn close_session(&self, session: SessionId) -> ClientResponse {
+        if self.context.feature_level() < level::FAILOVER {
+            return self.end_session(session).await;
+        }
+        self.propose(LogBody::CloseSession { session }).await
     }
 
     async fn propose(&self, body: LogBody) -> ClientResponse {

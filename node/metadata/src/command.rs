@@ -38,6 +38,8 @@ impl LogCommand {
             LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }
             | LogBody::ExpireSession { .. }
+            | LogBody::CloseSession { .. }
+            | LogBody::FenceMount { .. }
             | LogBody::WriteLeases { .. }
             | LogBody::ForgetSession { .. }
             | LogBody::ReclaimUnlinked { .. }
@@ -316,6 +318,20 @@ pub enum LogBody {
     /// Replaces the identities. Fails with [`FsError::Stale`] unless their epoch is the next one.
     #[display("change the identities")]
     ChangeIdentities(Box<Identities>),
+    /// Like `EndSession`, for a mount that was unmounted, and so does not count as absent. From
+    /// [`level::FAILOVER`](crate::level::FAILOVER) on.
+    #[display("close session {session}")]
+    CloseSession {
+        /// The session.
+        session: SessionId,
+    },
+    /// Ends all sessions of a mount, and drops their dormant locks. Opening another then fails with [`FsError::AccessDenied`]. Fails
+    /// like [`View::mount_of`](crate::View::mount_of). From [`level::FAILOVER`](crate::level::FAILOVER) on.
+    #[display("fence the mount of session {session}")]
+    FenceMount {
+        /// A present or earlier session of the mount.
+        session: SessionId,
+    },
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.

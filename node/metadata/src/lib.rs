@@ -65,6 +65,7 @@ pub use fault::{Failure, StorageFault};
 pub use limits::{COMMAND_FREED_EXTENTS_MAX, level};
 pub use namespace::names::{ChunkFiles, NamedFile};
 pub use namespace::usage::{CountedTrees, Usage};
+pub use sessions::mounts::AbsentMount;
 pub use sessions::write_leases::RecordedLeases;
 pub use snapshots::pruning::Garbage;
 pub use snapshots::retained::{Retained, RetainingDirectory, SnapshotSpace};

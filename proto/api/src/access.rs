@@ -1,7 +1,7 @@
 //! Who has access: tokens, S3 keys, share links and mounts.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
 use crate::fields::yes;
 
@@ -95,11 +95,40 @@ pub struct NewToken {
     pub view: TokenView,
 }
 
+/// The parameters of `GET /mounts`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct MountsQuery {
+    /// Also list the absent mounts, and those that were fenced within the last day.
+    #[serde(default)]
+    pub all: bool,
+}
+
+/// Whether a mount has access.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum MountState {
+    /// It has a session, although it may be silent.
+    #[default]
+    Active,
+    /// Its session has ended without an unmount, so it may return.
+    Absent,
+    /// It cannot open another session.
+    Fenced,
+    /// A state of a later release.
+    #[serde(other)]
+    Unknown,
+}
+
 /// A mount. It reports its own location, version and traffic; the nodes determine the other fields.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct MountView {
-    /// The mount's session, in hexadecimal.
+    /// The mount's latest session, in hexadecimal.
     pub session: String,
+    /// Whether it has access.
+    #[serde(default)]
+    #[schema(required)]
+    pub state: MountState,
     /// `HOST:MOUNTPOINT`, or the description of a client that does not follow this form.
     pub location: String,
     /// The version of the mount; null if it reports none.
@@ -110,7 +139,7 @@ pub struct MountView {
     pub token: Option<TokenView>,
     /// When the session was opened (RFC 3339).
     pub opened: String,
-    /// Seconds since it last called the leader. An idle mount calls every five seconds.
+    /// Seconds since it last called the leader or, unless it is active, since its session ended. An idle mount calls every five seconds.
     pub silent_s: u64,
     /// Bytes that applications have read since it was mounted, except from the page cache; null without a recent report.
     pub read_bytes: Option<u64>,

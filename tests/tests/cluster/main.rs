@@ -24,6 +24,7 @@ mod descriptors;
 mod disks;
 mod documents;
 mod false_successes;
+mod fences;
 mod formats;
 mod full_relay;
 mod future;

@@ -65,6 +65,13 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.wait_text("Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node.");
     browser.wait_item(&format!("Node {victim} is reachable again"));
 
+    browser.click("Fence");
+    browser.click("Shut it out");
+    browser.wait_text("Fenced");
+    wait_for("the mount is shut out", HANG, || {
+        mount.log().contains("has fenced this mount")
+    });
+
     browser.be_a_phone();
     browser.prefer_dark();
     browser.wait_fits();

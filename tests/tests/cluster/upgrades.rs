@@ -17,7 +17,7 @@ use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, posix, shell};
 use serde_json::{Value, json};
 
-use crate::s3_multipart;
+use crate::{fences, s3_multipart};
 
 /// `scripts/test.sh` names the same commit.
 const PREVIOUS: &str = "458bb50";
@@ -161,6 +161,10 @@ fn upgrade(name: &str, replace: fn(&Cluster<'_>, &Mount)) {
     assert_eq!(s3.head("/bucket/key").header("x-amz-meta-colour"), Some("red"));
     assert!(fs::read(old.path("bucket/key")).expect("read") == [&data[..], b"end"].concat());
 
+    wait_for("the cluster supports fences", HANG, || {
+        cluster.http(1).post("/mounts/1f/fence", "").status == 404
+    });
+    fences::fence(&cluster, &fences::listed(&cluster, &old)[0], 409);
     change_and_look([old.directory(), new.directory()]);
     assert_same_metadata(&cluster);
     assert_eq!(incarnations(&cluster), before);
@@ -193,6 +197,9 @@ fn rolling_upgrade_keeps_everything() {
                 assert!(cluster.terminate(slot).success());
                 cluster.start_node(slot);
                 cluster.wait_status(slot, "the cluster can lose 1 node");
+                if slot == 1 {
+                    cluster.http(slot).post("/mounts/1f/fence", "").expect(&[501]);
+                }
                 let goal = rounds.load(Ordering::Relaxed) + 6;
                 wait_for("the mount works", HANG, || rounds.load(Ordering::Relaxed) >= goal);
             }

@@ -174,6 +174,25 @@ fn volumes_exist_during_an_outage() {
 }
 
 #[test]
+fn restarted_container_stays_fenced() {
+    let sandbox = Sandbox::light("volumes-fenced");
+    let program = binary("quorumfs");
+    let [a] = &machines(&sandbox, program.parent().expect("a directory"), ["a"]);
+    start_node(&sandbox, a);
+    a.run_checked(ISOLATE);
+    start_plugin(&sandbox, a);
+    run(
+        a,
+        "call Create data; call Mount data one
+        quorumfs mounts fence $(quorumfs mounts | awk '/volume on a/ {print $1}')
+        while stat -f $data; do sleep 0.1; done
+        call Unmount data one; fails 'has fenced' call Mount data two
+        rm /var/lib/quorumfs-volumes/.identities/data
+        call Mount data two; touch $data/file; call Unmount data two",
+    );
+}
+
+#[test]
 fn missed_volume_is_reported() {
     let sandbox = Sandbox::light("volumes-missed");
     let program = binary("quorumfs");

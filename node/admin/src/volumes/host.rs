@@ -3,6 +3,9 @@
 //! `STATE/NAME` contains the mount point, the token and the list of users. The list counts only while the volume is mounted. The
 //! mount point is removed with the mount, so that a container cannot write to the empty directory beneath. Nothing here removes
 //! a directory recursively, because that could reach into a volume. The caller serializes the calls for each volume.
+//!
+//! An engine that restarts a container has its volume mounted again, which must not end a fence. So each volume keeps its identity
+//! in a file that outlasts its mounts and reboots.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -28,6 +31,8 @@ const PROGRAM: &str = "quorumfs-mount";
 const MOUNT_POINT: &str = "mount";
 const TOKEN: &str = "token";
 const USERS: &str = "users";
+/// The directory of the identity files. No volume can have this name.
+const IDENTITIES: &str = ".identities";
 
 /// The arguments of `systemd-run` that move a mount out of the plugin's service, whose processes end with it. At shutdown, the
 /// mount stops after the engines, and while it can still reach the cluster.
@@ -143,6 +148,20 @@ impl Host {
         self.clean_up(name).or_cannot("remove", &self.path(name, ""))
     }
 
+    /// Removes the identity of a volume that no longer exists.
+    pub fn forget(&self, name: &VolumeName) -> anyhow::Result<()> {
+        let file = self.identity_file(name);
+        if_exists(fs::remove_file(&file))
+            .map(drop)
+            .or_cannot("remove", &file)
+    }
+
+    fn identity_file(&self, name: &VolumeName) -> PathBuf {
+        durable_location(&self.state)
+            .join(IDENTITIES)
+            .join(name.to_string())
+    }
+
     fn mount(&self, name: &VolumeName, token: &str) -> anyhow::Result<()> {
         let (path, token_file) = (self.path(name, MOUNT_POINT), self.path(name, TOKEN));
         fs::create_dir_all(&path)
@@ -157,7 +176,12 @@ impl Host {
                 .arg(&self.program);
         }
         let further = self.mount_options.as_deref().unwrap_or("defaults");
-        let options = format!("nosuid,nodev,{further},token-file={}", token_file.display());
+        let mut options = format!("nosuid,nodev,{further},token-file={}", token_file.display());
+        // The program comes in another package, and may be older. The cluster then refuses to fence its mounts.
+        let help = Command::new(&self.program).arg("--help").env_clear().output();
+        if String::from_utf8_lossy(&help.or_cannot("run", &self.program)?.stdout).contains("identity-file=") {
+            options += &format!(",identity-file={}", self.identity_file(name).display());
+        }
         run(command.arg(name.to_string()).arg(path).args(["-o", &options]))
     }
 

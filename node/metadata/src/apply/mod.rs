@@ -76,6 +76,13 @@ impl RowWriter {
                 });
             }
             LogBody::Refuse { request, verdict } => return self.decide(request, |_, _| Ok(Err(*verdict))),
+            LogBody::OpenSession { description, .. }
+            | LogBody::OpenSessionWithKey { description, .. }
+            | LogBody::OpenScopedSession { description, .. }
+                if self.is_fenced(description)? =>
+            {
+                return Err(FsError::AccessDenied.into());
+            }
             LogBody::OpenSession { session, .. } | LogBody::OpenSessionWithKey { session, .. }
                 if self.summary.scopes.sessions.contains_key(session) =>
             {
@@ -100,6 +107,7 @@ impl RowWriter {
             } => return self.open_scoped_session(entry.stamp, *session, description, key, *token),
             LogBody::EndSession { session } => return self.end_session(*session, false),
             LogBody::ExpireSession { session } => return self.end_session(*session, true),
+            LogBody::CloseSession { session } => return self.close_session(*session),
             LogBody::WriteLeases { session, change } => return self.change_write_leases(*session, change),
             LogBody::Rewrite {
                 inode,
@@ -123,6 +131,7 @@ impl RowWriter {
                 })));
             }
             // The remaining entries have nothing to return.
+            LogBody::FenceMount { session } => self.fence_mount(*session)?,
             LogBody::ForgetSession { session } => self.forget_session(*session)?,
             LogBody::ReclaimUnlinked { inode, extents_max } => reclaim_step(self, *inode, *extents_max)?,
             LogBody::SetReplicas { replicas } => {

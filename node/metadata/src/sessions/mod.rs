@@ -2,4 +2,5 @@
 
 pub(crate) mod apply;
 pub(crate) mod marks;
+pub(crate) mod mounts;
 pub(crate) mod write_leases;

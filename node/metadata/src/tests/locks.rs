@@ -20,7 +20,7 @@ struct Files {
     other: InodeNumber,
 }
 
-fn lock(session: u64, owner: u64, first: u64) -> Lock {
+pub(super) fn lock(session: u64, owner: u64, first: u64) -> Lock {
     Lock {
         session: SessionId(session),
         owner: LockOwner::Process(owner),

@@ -10,6 +10,7 @@ mod damage;
 mod deferred;
 mod ended;
 mod events;
+mod fences;
 mod freeing;
 mod full_disk;
 mod history;

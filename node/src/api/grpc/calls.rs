@@ -286,7 +286,7 @@ impl Execution<'_> {
             }
             ClientRequest::CloseSession { .. } => {
                 self.check_session().await?;
-                let ended = parts.write_path.end_session(session).await;
+                let ended = parts.write_path.close_session(session).await;
                 parts.leases.close(session);
                 Ok(ended)
             }

@@ -761,6 +761,11 @@ async fn administer(
             node.metrics().mounts.closed(SessionId(session));
             result
         }
+        Some(Action::FenceMount(session)) => mounts::fence(leader, SessionId(session)).await?.map(|ended| {
+            for session in ended {
+                node.metrics().mounts.closed(session);
+            }
+        }),
         Some(Action::ChangeIdentities(next)) => {
             let next =
                 codec::decode(&next).map_err(|error| invalid(format!("not the identities: {error}")))?;

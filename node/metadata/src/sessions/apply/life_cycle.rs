@@ -82,6 +82,7 @@ impl RowWriter {
             record.ended = Some(self.now);
             self.put::<Sessions>(&session, &record);
             self.summary.living.remove(&session);
+            self.note_absence(session)?;
             self.forget_silence(session);
             if self.summary.marks.of(session).is_some() {
                 self.remove::<Marks>(&session);
@@ -130,6 +131,7 @@ impl RowWriter {
             self.remove::<Lanes>(&lane);
         }
         self.unbind_session(session);
+        self.limit_absences(session)?;
         self.remove::<Sessions>(&session);
         Ok(())
     }

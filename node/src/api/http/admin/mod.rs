@@ -98,6 +98,7 @@ fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
         .routes(routes!(metrics::tradeoffs))
         .routes(routes!(mounts::list))
         .routes(routes!(mounts::evict))
+        .routes(routes!(mounts::fence))
         .routes(routes!(openapi::openapi))
         .routes(routes!(healing::recovery_status))
         .routes(routes!(healing::sync))

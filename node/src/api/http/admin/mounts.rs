@@ -1,4 +1,4 @@
-//! `/mounts`: lists the mounts of the cluster, and evicts one.
+//! `/mounts`: lists the mounts of the cluster, and evicts or fences one.
 //!
 //! The replicated metadata decides which mounts exist, so that a silent mount is listed for as long as it holds anything. The leader
 //! adds what it has heard from each.
@@ -6,18 +6,19 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::leader::{administer_mounts, confirmed_view, require_support};
+use super::leader::{administer_mounts, confirmed_view, require_support, unsupported};
 use crate::node::Node;
 use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
-use quorumfs_api::access::MountView;
+use quorumfs_api::access::{MountState, MountView, MountsQuery};
 use quorumfs_api::errors;
 use quorumfs_api::metrics::Origin;
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::{Failure, View, level};
+use quorumfs_metadata::{AbsentMount, Failure, View, level};
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_proto::SessionId;
+use quorumfs_proto::{FsError, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
 use quorumfs_wire::administer_mounts_request::Action;
 
@@ -26,28 +27,43 @@ use super::{parts, refusal};
 
 /// The locked files of a mount are counted up to this number, to bound the cost of a listing.
 const LOCKED_FILES_MAX: usize = 10_000;
+/// A fenced mount is listed for this many seconds. The fence itself stays.
+const FENCE_LISTED_S: i64 = 24 * 3600;
 
-/// Returns all mounts.
+/// Returns the mounts that have a session.
 #[utoipa::path(
     get,
     path = "/mounts",
     tag = "mounts",
+    params(MountsQuery),
     responses(
         (status = 200, description = "The mounts, ordered by location", body = Vec<MountView>),
+        (status = 400, description = "A parameter is invalid"),
         errors::NoLeader,
     )
 )]
-pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<MountView>>, ApiError> {
+pub(super) async fn list(
+    State(node): State<Arc<Node>>,
+    query: Result<Query<MountsQuery>, QueryRejection>,
+) -> Result<Json<Vec<MountView>>, ApiError> {
+    let Query(query) =
+        query.map_err(|error| ApiError::bad_request("invalid_parameter", error.body_text()))?;
     let view = confirmed_view(parts(&node)?).await?;
     let mut contacts = HashMap::new();
     if view.feature_level() >= level::MOUNT_TOKENS {
         let heard = administer_mounts(&node, Action::List(true)).await??;
         contacts.extend(heard.into_iter().map(|contact| (contact.session, contact)));
     }
+    let now = parts(&node)?.context.stamps.now();
     let describing = quorumfs_runtime::blocking(move || {
         let mut mounts = Vec::new();
         for session in view.living_sessions() {
             mounts.extend(describe(&view, session, contacts.remove(&session.0))?);
+        }
+        if query.all {
+            for mount in view.absent_mounts()? {
+                mounts.extend(describe_absent(&view, &mount, now)?);
+            }
         }
         mounts.sort_by(|one: &MountView, other| {
             (&one.location, &one.opened).cmp(&(&other.location, &other.opened))
@@ -93,6 +109,7 @@ fn describe(
     let trust = contact.trust.unwrap_or_default();
     Ok(Some(MountView {
         session: session.to_string(),
+        state: MountState::Active,
         location: location.to_string(),
         version: version.map(str::to_string),
         address: contact.address,
@@ -108,6 +125,37 @@ fn describe(
     }))
 }
 
+/// Returns `None` for a mount that needs no more attention, because its token was revoked or it was fenced long ago.
+fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<Option<MountView>, Failure> {
+    let state = match mount.fenced {
+        Some(fenced) if now.seconds - fenced.seconds > FENCE_LISTED_S => return Ok(None),
+        Some(_) => MountState::Fenced,
+        None => MountState::Absent,
+    };
+    let token = match mount.token.map(|id| mount_token_view(view, id)).transpose()? {
+        Some(None) => return Ok(None),
+        token => token.flatten(),
+    };
+    let (location, version) = location_and_version(&mount.record.description);
+    let ended = mount.record.ended.unwrap_or(now).min(now);
+    Ok(Some(MountView {
+        session: mount.session.to_string(),
+        state,
+        location: location.to_string(),
+        version: version.map(str::to_string),
+        address: None,
+        token,
+        opened: rfc3339(mount.record.opened),
+        silent_s: now.seconds.abs_diff(ended.seconds),
+        read_bytes: None,
+        written_bytes: None,
+        locked_files: 0,
+        authorities: Vec::new(),
+        certificate_authority: None,
+        warning: None,
+    }))
+}
+
 /// Splits `mount on HOST:PATH (version VERSION, process ID)`, which is how released mounts describe themselves.
 fn location_and_version(description: &str) -> (&str, Option<&str>) {
     let rest = description.strip_prefix("mount on ").unwrap_or(description);
@@ -119,7 +167,7 @@ fn location_and_version(description: &str) -> (&str, Option<&str>) {
 
 /// Evicts a mount: ends its session, and so releases its locks and write leases.
 ///
-/// A mount that is still running opens a new session. To keep it out, revoke its token.
+/// A mount that is still running opens a new session. To keep it out, fence it.
 #[utoipa::path(
     delete,
     path = "/mounts/{session}",
@@ -150,6 +198,46 @@ pub(super) async fn evict(
     }
     administer_mounts(&node, Action::EvictSession(session)).await??;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Fences a mount: it changes nothing more, and holds no locks or leases, until somebody mounts it again.
+///
+/// This also works on an absent mount, and may be repeated. Changes that the mount does not commit within four seconds are lost.
+#[utoipa::path(
+    post,
+    path = "/mounts/{session}/fence",
+    tag = "mounts",
+    params(("session" = String, Path, description = "A present or recent session of the mount, in hexadecimal")),
+    responses(
+        (status = 204, description = "The mount is fenced"),
+        (status = 404, description = "No mount has had this session"),
+        (status = 409, description = "The mount's version cannot be fenced"),
+        (status = 501, description = "Not all nodes are upgraded"),
+        errors::NoLeader,
+    )
+)]
+pub(super) async fn fence(
+    State(node): State<Arc<Node>>,
+    Path(text): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let unknown = || {
+        ApiError::not_found("no_such_mount", format!("no mount has the session '{text}'"))
+            .hint("`quorumfs mounts --all` shows the sessions")
+    };
+    let session = u64::from_str_radix(&text, 16).map_err(|_| unknown())?;
+    if confirmed_view(parts(&node)?).await?.feature_level() < level::FAILOVER {
+        return Err(unsupported("fencing a mount"));
+    }
+    match administer_mounts(&node, Action::FenceMount(session)).await? {
+        Ok(_) => Ok(StatusCode::NO_CONTENT),
+        Err(FsError::NotFound) => Err(unknown()),
+        Err(FsError::NotSupported) => Err(ApiError::conflict(
+            "mount_too_old",
+            "the mount was not fenced, because its version is too old",
+        )
+        .hint("power its machine off, or revoke its token or certificate; upgrade it before mounting again")),
+        Err(error) => Err(error.into()),
+    }
 }
 
 #[cfg(test)]

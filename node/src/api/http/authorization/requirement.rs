@@ -148,6 +148,7 @@ mod tests {
         assert_eq!(of(Method::GET, "/tokens"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::GET, "/mounts"), Requirement::Cluster(Read));
         assert_eq!(of(Method::DELETE, "/mounts/1f"), Requirement::Cluster(Admin));
+        assert_eq!(of(Method::POST, "/mounts/1f/fence"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::POST, "/what/is/new"), Requirement::Cluster(Admin));
     }
 

@@ -1,0 +1,95 @@
+//! The records of mounts that have lost a session without being unmounted, and may therefore return unless they are fenced.
+//!
+//! A record outlives the mount's sessions, so that a machine can be fenced after any absence. There are none below
+//! [`level::FAILOVER`](crate::level::FAILOVER), and none for mounts that predate [`MountId`].
+
+use quorumfs_proto::{FsError, MountId, SessionId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::fault::{Failure, StorageFault};
+use crate::store::overlay::KeyRange;
+use crate::tables::{Rows as _, SessionRecord, Sessions, rows_of_meta};
+use crate::tokens::TokenId;
+use crate::view::View;
+
+rows_of_meta! {
+    /// A row stays when its mount returns, because the earlier sessions still name that mount.
+    AbsentMounts(b"absent_mount", MountId, AbsentMount),
+}
+
+/// What is known of a mount after the end of a session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbsentMount {
+    /// The session that ended last.
+    pub session: SessionId,
+    /// The record of that session.
+    pub record: SessionRecord,
+    /// The mount token of that session.
+    pub token: Option<TokenId>,
+    /// The last few sessions before it, newest first.
+    pub(crate) earlier: Vec<SessionId>,
+    /// When the mount was fenced.
+    pub fenced: Option<Timestamp>,
+}
+
+impl AbsentMount {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> + '_ {
+        std::iter::once(self.session).chain(self.earlier.iter().copied())
+    }
+}
+
+impl View {
+    /// Returns the mounts that have no live session, including fenced ones.
+    pub fn absent_mounts(&self) -> Result<Vec<AbsentMount>, Failure> {
+        let mut mounts = std::collections::BTreeMap::from_iter(self.mount_records()?);
+        for session in self.living_sessions() {
+            if let Some(id) = self.identity_of(session)? {
+                mounts.remove(&id);
+            }
+        }
+        Ok(mounts.into_values().collect())
+    }
+
+    /// Returns the mount that has or had `session`.
+    ///
+    /// # Errors
+    /// [`FsError::NotSupported`] if the session has no identity, and [`FsError::NotFound`] if it is unknown.
+    pub fn mount_of(&self, session: SessionId) -> Result<MountId, Failure> {
+        if self.contains::<Sessions>(&session)? {
+            return Ok(self.identity_of(session)?.ok_or(FsError::NotSupported)?);
+        }
+        let mut mounts = self.mount_records()?.into_iter();
+        let found = mounts.find(|(_, mount)| mount.sessions().any(|own| own == session));
+        Ok(found.ok_or(FsError::NotFound)?.0)
+    }
+
+    /// Returns the live sessions of a mount. It has several after a restart, until the older ones expire.
+    pub fn sessions_of(&self, id: MountId) -> Result<Vec<SessionId>, Failure> {
+        let mut sessions = Vec::new();
+        for session in self.living_sessions() {
+            if self.identity_of(session)? == Some(id) {
+                sessions.push(session);
+            }
+        }
+        Ok(sessions)
+    }
+
+    /// Whether a session with this `description` belongs to a fenced mount.
+    pub(crate) fn is_fenced(&self, description: &str) -> Result<bool, StorageFault> {
+        let Some(id) = MountId::of_description(description) else {
+            return Ok(false);
+        };
+        Ok(self
+            .get::<AbsentMounts>(&id)?
+            .is_some_and(|mount| mount.fenced.is_some()))
+    }
+
+    pub(crate) fn identity_of(&self, session: SessionId) -> Result<Option<MountId>, StorageFault> {
+        let record = self.get::<Sessions>(&session)?;
+        Ok(record.and_then(|record| MountId::of_description(&record.description)))
+    }
+
+    pub(crate) fn mount_records(&self) -> Result<Vec<(MountId, AbsentMount)>, StorageFault> {
+        self.collect::<AbsentMounts>(KeyRange::prefix(AbsentMounts::PREFIX), usize::MAX)
+    }
+}

@@ -1,0 +1,123 @@
+//! Tests of fences, and of the records of absent mounts.
+
+use quorumfs_proto::command::*;
+use quorumfs_proto::lock::*;
+use quorumfs_proto::*;
+
+use super::support::*;
+use crate::*;
+
+const DONE: ApplyResult = ApplyResult::Done;
+const FENCED: ApplyResult = ApplyResult::Outcome(Err(FsError::AccessDenied));
+
+fn open(node: &mut Node, mount: u64, session: u64) -> ApplyResult {
+    let (session, description) = (SessionId(session), MountId(mount).describe("a:/mnt", "1", 7));
+    let key = key(session);
+    node.apply(LogBody::OpenSessionWithKey {
+        session,
+        description,
+        key,
+    })
+    .result
+}
+
+fn fence(node: &mut Node, session: u64) -> ApplyResult {
+    let session = SessionId(session);
+    node.apply(LogBody::FenceMount { session }).result
+}
+
+fn forget(node: &mut Node, session: u64) {
+    let session = SessionId(session);
+    node.apply(LogBody::ExpireSession { session });
+    node.apply(LogBody::ForgetSession { session });
+    assert_eq!(node.view().session(session).unwrap(), None);
+}
+
+fn absent(node: &Node) -> Vec<u64> {
+    let mounts = node.view().absent_mounts().unwrap();
+    mounts.iter().map(|mount| mount.session.0).collect()
+}
+
+#[test]
+fn fence_ends_all_sessions_and_dormant_locks() {
+    let (mut node, session) = (Node::at_newest_level(0), SessionId(1));
+    for (mount, session) in [(7, 1), (7, 2), (7, 3), (8, 4)] {
+        open(&mut node, mount, session);
+    }
+    let inode = node.entry(create(InodeNumber::ROOT, "file", NewKind::File));
+    let (lock, waits) = (super::locks::lock(1, 1, 0), false);
+    let action = LockAction::Take { lock, waits };
+    node.operate(Operation::Locks { inode, action }).unwrap();
+    node.apply(LogBody::ExpireSession { session });
+    let is_locked = |node: &Node| node.view().contains::<tables::Locks>(&inode).unwrap();
+    assert!(is_locked(&node) && absent(&node).is_empty());
+    for _ in 0..2 {
+        assert_eq!(fence(&mut node, 2), DONE);
+        assert!(!is_locked(&node));
+        assert!(node.view().living_sessions().eq([SessionId(4)]));
+        assert_eq!(open(&mut node, 7, 5), FENCED);
+    }
+    node.apply(LogBody::CloseSession { session });
+    assert_eq!(open(&mut node, 7, 5), FENCED);
+    assert_eq!(open(&mut node, 8, 5), DONE);
+}
+
+#[test]
+fn fence_outlives_sessions_and_reaches_a_new_node() {
+    let mut node = Node::at_newest_level(0);
+    for session in [1, 2] {
+        open(&mut node, 7, session);
+        forget(&mut node, session);
+    }
+    assert_eq!(absent(&node), [2]);
+    assert_eq!(fence(&mut node, 1), DONE);
+    node.store.freeze();
+    node.store.flush().unwrap();
+    let rows: Vec<Row> = node.store.snapshot().rows().map(Result::unwrap).collect();
+    let mut other = Node::new();
+    let mut installation = other.store.begin_install().unwrap();
+    installation.add(&rows).unwrap();
+    other.store.install(installation.finish().unwrap()).unwrap();
+    other.index = node.index;
+    assert_eq!(open(&mut other, 7, 3), FENCED);
+}
+
+#[test]
+fn fence_needs_the_level_and_an_identity() {
+    let mut node = Node::with_sessions(1);
+    let level = level::FAILOVER;
+    node.apply(LogBody::RaiseFeatureLevel { level: level - 1 });
+    open(&mut node, 7, 2);
+    open(&mut node, 8, 3);
+    node.apply(LogBody::ExpireSession {
+        session: SessionId(3),
+    });
+    let failed = |error| ApplyResult::Outcome(Err(error));
+    assert_eq!(fence(&mut node, 2), failed(FsError::NotSupported));
+    assert!(absent(&node).is_empty());
+    node.apply(LogBody::RaiseFeatureLevel { level });
+    assert_eq!(fence(&mut node, 1), failed(FsError::NotSupported));
+    assert_eq!(fence(&mut node, 9), failed(FsError::NotFound));
+    for (mount, session) in [(7, 2), (8, 3)] {
+        assert_eq!(fence(&mut node, session), DONE);
+        assert_eq!(open(&mut node, mount, 9), FENCED);
+    }
+}
+
+#[test]
+fn records_are_bounded() {
+    let mut node = Node::at_newest_level(0);
+    for number in 1..=10 {
+        open(&mut node, number, number);
+        if number <= 4 {
+            fence(&mut node, number);
+        } else if number == 10 {
+            node.apply(LogBody::CloseSession {
+                session: SessionId(10),
+            });
+        }
+        forget(&mut node, number);
+    }
+    assert_eq!(absent(&node), [2, 3, 4, 7, 8, 9]);
+    assert_eq!(open(&mut node, 2, 11), FENCED);
+}
