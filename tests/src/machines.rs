@@ -83,6 +83,7 @@ impl Machine {
                 "--net",
                 "--mount",
                 "--uts",
+                "--ipc",
                 "--pid",
                 "--fork",
                 "--kill-child",
@@ -126,7 +127,7 @@ impl Machine {
         let mut command = Command::new("nsenter");
         command
             .arg(format!("--target={}", self.id))
-            .args(["--net", "--mount", "--uts", "--pid"])
+            .args(["--net", "--mount", "--uts", "--ipc", "--pid"])
             .args([
                 "timeout",
                 "-k",

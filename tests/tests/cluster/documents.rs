@@ -14,6 +14,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const README: &str = "README.md";
 const BACKUP: &str = "node/docs/backup.md";
 const CLUSTER: &str = "node/docs/cluster.md";
+const DATABASE: &str = "node/docs/database.md";
 const HARDWARE: &str = "node/docs/hardware.md";
 const HTTP: &str = "node/docs/http.md";
 const INSTALL: &str = "node/docs/install.md";
@@ -71,6 +72,20 @@ fn block(document: &str, part: &str) -> String {
 /// Returns the example that creates a container volume.
 pub fn volume_example() -> String {
     block(RECIPES, "podman volume create")
+}
+
+/// Returns the steps of the recipe for databases, as shell functions. `fence` takes a session.
+pub fn database_recipe() -> String {
+    let steps = [
+        ("set_up_postgresql", block(DATABASE, "initdb --data-checksums")),
+        ("start_from_snapshot", block(DATABASE, "--to pg-then")),
+        ("fence", block(DATABASE, "mounts fence").replace("SESSION", "$1")),
+        ("start_postgresql", block(DATABASE, "pg/postmaster.pid")),
+        ("mount_again", block(DATABASE, "shared.identity")),
+    ];
+    steps
+        .map(|(name, commands)| format!("{name}() {{\n{commands}}}\n"))
+        .concat()
 }
 
 /// Returns the README's commands that set up a cluster, and checks that the manual has the same ones.

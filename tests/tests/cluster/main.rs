@@ -14,6 +14,7 @@ mod confined_mounts;
 mod confinement;
 mod conformance;
 mod costs;
+mod databases;
 mod deferred;
 mod deferred_failover;
 mod deferred_leases;
