@@ -171,6 +171,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let (caller, inode) = (self.caller(request), self.cluster_inode(inode));
         let (view, owners) = (self.view.clone(), self.view.owners);
         let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
+        let thread = request.pid();
         self.serve(
             (Verb::SetAttributes, request, reply),
             move |fs| async move {
@@ -183,6 +184,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                         .and_then(|gid| owners.groups.changed(current.gid, gid));
                 }
                 fs.require_unfenced(inode, || caller.process())?;
+                if changes.size.is_some() && handle.is_none() {
+                    fs.require_truncatable(thread, inode).await?;
+                }
                 let changed = fs.set_attributes(inode, handle, changes).await?;
                 if !may_clear_setgid {
                     return Ok(changed);
@@ -249,9 +253,14 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
+        let (thread, caller) = (request.pid(), self.caller(request));
         self.serve(
             (Verb::Unlink, request, reply),
-            move |fs| async move { fs.unlink(parent?, &name).await },
+            move |fs| async move {
+                fs.require_removable(thread, || caller.process(), parent?, &name)
+                    .await?;
+                fs.unlink(parent?, &name).await
+            },
             reply_ok,
         );
     }
@@ -290,10 +299,15 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         self.view.caches.may_move(from_parent, &from_name);
         self.view.caches.may_move(to_parent, &to_name);
         let (from_parent, to_parent) = (self.cluster_inode(from_parent), self.cluster_inode(to_parent));
+        let (thread, caller) = (request.pid(), self.caller(request));
         self.serve(
             (Verb::Rename, request, reply),
             move |fs| async move {
                 let mode = convert::rename_mode(flags)?;
+                for (parent, name) in [(from_parent?, &from_name), (to_parent?, &to_name)] {
+                    fs.require_removable(thread, || caller.process(), parent, name)
+                        .await?;
+                }
                 fs.rename(from_parent?, &from_name, to_parent?, &to_name, mode)
                     .await
             },

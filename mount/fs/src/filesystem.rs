@@ -3,6 +3,7 @@
 //! The submodules implement the POSIX calls on top of the components. No component refers back to [`Filesystem`].
 
 mod attributes;
+mod callers;
 mod data;
 mod namespace;
 mod open;
@@ -22,6 +23,7 @@ use quorumfs_runtime::Step;
 use quorumfs_runtime::Tasks;
 use tokio::sync::Notify;
 
+pub use self::callers::PathStep;
 pub use self::data::{Allocation, WritePosition};
 pub use self::namespace::{Detached, MovedDirectories};
 pub use self::open::{NewFile, Opened};

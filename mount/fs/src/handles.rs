@@ -316,6 +316,8 @@ struct Tables<Put> {
     closed: Vec<Arc<OpenFile<Put>>>,
     /// The number of fenced handles in `files`.
     fenced: usize,
+    /// The open handles whose exclusive locks were lost, with the locking process and the file.
+    lost_locks: Vec<(Handle, u32, InodeNumber)>,
     last_handle: Handle,
     /// The number of handles that allow a writable shared mapping.
     mappable: usize,
@@ -339,6 +341,7 @@ impl<Put> OpenFiles<Put> {
                 files: HashMap::new(),
                 closed: Vec::new(),
                 fenced: 0,
+                lost_locks: Vec::new(),
                 last_handle: 0,
                 mappable: 0,
             }),
@@ -430,6 +433,9 @@ impl<Put> OpenFiles<Put> {
     /// Creates a handle for an acquired inode.
     pub fn add(&self, node: Arc<SharedInode<Put>>, flags: OpenFlags, drop_id: Option<DropId>) -> Handle {
         node.state.lock().page_writers += u32::from(flags.writes_pages());
+        if flags.write {
+            node.state.lock().base.writer_opened();
+        }
         let failures = self.failures.for_handle(node.inode);
         let mut tables = self.tables.lock();
         tables.mappable += usize::from(flags.read && flags.write);
@@ -464,11 +470,15 @@ impl<Put> OpenFiles<Put> {
     pub fn remove(&self, handle: Handle) -> Result<Arc<OpenFile<Put>>, FsError> {
         let mut tables = self.tables.lock();
         let file = tables.files.remove(&handle).ok_or(FsError::Stale)?;
+        tables.lost_locks.retain(|(lost, ..)| *lost != handle);
         tables.fenced -= usize::from(file.is_fenced());
         tables.mappable -= usize::from(file.flags.read && file.flags.write);
         self.has_mappable.set(tables.mappable > 0);
         drop(tables);
         file.node.state.lock().page_writers -= u32::from(file.flags.writes_pages());
+        if file.flags.write {
+            file.node.state.lock().base.writer_closed();
+        }
         Ok(file)
     }
 

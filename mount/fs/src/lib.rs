@@ -77,7 +77,8 @@ pub use self::at_risk::AtRisk;
 pub use self::caches::page_tail::{Order, Reader};
 pub use self::call_time::spawn_commit;
 pub use self::filesystem::{
-    Allocation, Destination, Detached, Filesystem, MovedDirectories, NewFile, Opened, Stored, WritePosition,
+    Allocation, Destination, Detached, Filesystem, MovedDirectories, NewFile, Opened, PathStep, Stored,
+    WritePosition,
 };
 pub use self::handles::Handle;
 pub use self::kernel::interrupt;

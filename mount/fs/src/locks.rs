@@ -148,7 +148,7 @@ impl<C: Cluster> FileLocks<C> {
                 progress = polled.inspect_err(|_| self.withdraw(&file, lock))?;
             }
             if let Progress::Taken = progress {
-                self.mount.open.note_lock(handle, wanted.process);
+                self.mount.open.note_lock(handle, wanted.process, wanted.mode);
                 return Ok(());
             }
         }
@@ -558,7 +558,15 @@ impl<C: Cluster> FileLocks<C> {
     /// Commits the dirty data of a file before another mount can lock it.
     async fn commit_for_others(&self, inode: InodeNumber) -> Result<(), FsError> {
         match self.mount.open.find(inode) {
-            Some(node) => uninterruptible(self.committer.commit_before_change(&node)).await,
+            Some(node) => {
+                let committed = uninterruptible(self.committer.commit_before_change(&node)).await;
+                // Refused data must not keep a lock until somebody frees space. It is rejected if the next holder writes first.
+                if node.state.lock().pending.refusal().is_some() {
+                    Ok(())
+                } else {
+                    committed
+                }
+            }
             None => Ok(()),
         }
     }

@@ -240,17 +240,26 @@ impl<C: Cluster> FuseAdapter<C> {
         respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
         let began = Instant::now();
+        let resolves_path = matches!(
+            verb,
+            Verb::Lookup | Verb::GetAttributes | Verb::GetXattr | Verb::ReadLink | Verb::Open
+        );
+        let (thread, step) = (
+            request.pid(),
+            resolves_path.then(|| self.filesystem.begin_path_step()),
+        );
         let running = work(Arc::clone(&self.filesystem));
         let (filesystem, callers) = (Arc::clone(&self.filesystem), Arc::clone(&self.callers));
         let statistics = Arc::clone(&self.statistics);
         let caller = Caller {
             request: request.request_id().0,
-            thread: request.pid(),
+            thread,
             interrupted_by: interrupted_by(verb),
         };
         run(&self.runtime, async move {
             let mut running = std::pin::pin!(running);
             let done = callers.serve(caller, began, running.as_mut()).await;
+            filesystem.end_request(thread, step, began);
             let ending = done.as_ref().map_or(Ending::Failed, Ending::of);
             let bytes = match (&done, &yields) {
                 (Some(Ok(value)), Yield::Data(bytes_of)) => bytes_of(value),

@@ -97,12 +97,6 @@ impl<C: Cluster> Filesystem<C> {
         Ok(attributes)
     }
 
-    /// Fails with [`FsError::Io`] if `process` has only fenced write handles of `inode`. FUSE does not say through which handle a mode or
-    /// time is set, and those that were meant for rejected data must not be given to another client's.
-    pub fn require_unfenced(&self, inode: InodeNumber, process: impl FnOnce() -> u32) -> Result<(), FsError> {
-        self.mount.open.require_unfenced(inode, process)
-    }
-
     /// Clears the setgid bit after a change by a user outside the inode's group. `is_in` tests the user's membership of a group.
     pub async fn changed_by(
         &self,

@@ -309,7 +309,10 @@ impl<C: Cluster> Filesystem<C> {
             Durability::Close => INLINE_BYTES_MAX,
             Durability::Fsync => CHUNK_BYTES_MAX,
         };
-        if left.min(range.length) <= u64::from(written_bytes_max) {
+        // Refused data can be read, but has no chunks to share.
+        if left.min(range.length) <= u64::from(written_bytes_max)
+            || source.node.state.lock().pending.refusal().is_some()
+        {
             return Err(FsError::NotSupported);
         }
         self.committer.commit(&source.node, Scope::Everything).await?;

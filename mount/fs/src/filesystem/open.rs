@@ -167,7 +167,7 @@ impl<C: Cluster> Filesystem<C> {
             node.state.lock().update_attributes(&attributes);
         }
         if flags.write {
-            self.clear_absence(node).await?;
+            self.clear_absence(node, flags.process).await?;
         }
         let committed = node.state.lock().committed.clone().ok_or(FsError::Io)?;
         match committed.kind {
@@ -199,14 +199,18 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Keeps a new write handle from sharing the fate of older ones, and from committing what they have left in the buffer or in the
     /// kernel's pages.
-    async fn clear_absence(&self, node: &OpenInode<C>) -> Result<(), FsError> {
+    async fn clear_absence(&self, node: &OpenInode<C>, process: u32) -> Result<(), FsError> {
         if node.is_frozen() {
             Box::pin(interruptible(self.mount.validate())).await?;
+        }
+        if let Some((parent, _)) = self.recovery().name_of(node.inode) {
+            self.require_locks_in(parent, Some(node.inode), || process)
+                .await?;
         }
         if node.state.lock().pending.is_rejected() {
             Box::pin(self.committer.commit_before_change(node)).await?;
         }
-        if self.mount.open.has_fenced(node.inode) {
+        if self.mount.open.has_stale_mapper(node.inode) {
             // The kernel writes dirty pages back before it drops them, which fails through a fenced handle.
             self.pages.drop_pages(node, 0).await;
         }
@@ -268,6 +272,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(Attributes, Opened), FsError> {
         self.mount.recent_lookups.forget_existing(caller);
         let entry_name = Name::new(name.to_vec())?;
+        self.require_locks_in(parent, None, || flags.process).await?;
         let stays_in_place = self.write_back.diverted().watch(parent);
         let mut inode = new.inode(NewKind::File);
         let lists = self
@@ -304,6 +309,8 @@ impl<C: Cluster> Filesystem<C> {
             }
         };
         stays_in_place()?;
+        // The creation itself may have waited out the absence.
+        self.require_locks_in(parent, None, || flags.process).await?;
         let attributes = entry_of(&made?)?;
         // The kernel may cache the name and later open the file without a lookup.
         self.mount.recent_lookups.add(attributes.inode);

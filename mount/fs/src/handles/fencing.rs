@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::{FsError, InodeNumber};
 
 use super::{Handle, OpenFile, OpenFiles, SharedInode};
@@ -96,7 +97,35 @@ impl<Put> OpenFiles<Put> {
         tables.fenced - before
     }
 
-    pub(crate) fn has_fenced(&self, inode: InodeNumber) -> bool {
+    /// Whether the kernel may have pages of `inode` that a fenced or outdated process has modified.
+    pub(crate) fn has_stale_mapper(&self, inode: InodeNumber) -> bool {
+        let is_stale = |file: &Arc<OpenFile<Put>>| {
+            file.node.inode == inode && file.flags.read && (file.is_fenced() || file.outdates_process())
+        };
+        self.use_count(inode) > 1 && self.tables.lock().files.values().any(is_stale)
+    }
+
+    /// Records that `process` has lost the exclusive lock on `inode` that it took through `handle`.
+    pub(crate) fn note_lost_lock(&self, handle: Handle, process: u32, inode: InodeNumber) {
+        let tables = &mut *self.tables.lock();
+        // Unknown processes would block each other's restarts.
+        if process != 0 && tables.files.contains_key(&handle) {
+            tables.lost_locks.push((handle, process, inode));
+        }
+    }
+
+    /// Returns the files on which `process` has lost an exclusive lock, and which it has not closed since.
+    pub(crate) fn lost_locks_of(&self, process: impl FnOnce() -> u32) -> Vec<InodeNumber> {
+        let lost = self.tables.lock().lost_locks.clone();
+        let process = (!lost.is_empty()).then(process);
+        Vec::from_iter(
+            lost.into_iter()
+                .filter(|(_, locker, _)| Some(*locker) == process)
+                .map(|(.., inode)| inode),
+        )
+    }
+
+    fn has_fenced(&self, inode: InodeNumber) -> bool {
         let tables = self.tables.lock();
         tables.fenced > 0
             && tables
@@ -127,11 +156,12 @@ impl<Put> OpenFiles<Put> {
     }
 
     /// Records that `process` has taken a lock through `handle`. It reads the file again, so earlier changes are no conflict.
-    pub(crate) fn note_lock(&self, handle: Handle, process: u32) {
+    pub(crate) fn note_lock(&self, handle: Handle, process: u32, mode: LockMode) {
         let Ok(locked) = self.get(handle) else { return };
         {
             let mut history = locked.history.lock();
             (history.is_strict, history.locker, history.is_outdated) = (true, Some(process), false);
+            history.has_excluded |= mode == LockMode::Exclusive;
         }
         {
             let state = &mut *locked.node.state.lock();

@@ -261,6 +261,18 @@ async fn lost_lock_fences_other_files() {
     write(&one, table, 0, b"c").await;
     cluster.end_session(1);
     one.cluster().renew(3);
+    let removable = async |process: u32| one.require_removable(1, || process, ROOT, b"table").await;
+    assert_eq!([removable(SERVICE).await, removable(1).await], [FENCED, Ok(())]);
+    let flags = OpenFlags {
+        process: SERVICE,
+        ..libc::O_RDWR.into()
+    };
+    assert_eq!(
+        one.open(inode(&one, "table").await, flags).await.map(drop),
+        FENCED
+    );
+    one.release(guard).await.unwrap();
+    assert_eq!(removable(SERVICE).await, Ok(()));
     assert_eq!(one.fsync(table).await, FENCED);
     assert_eq!(contents(&other, "table").await, b"old");
     assert_eq!(saved_text(&other, "table").await, "cld");
@@ -277,4 +289,65 @@ async fn large_file_is_saved_as_ranges() {
     save(&other, "table", b"new").await;
     assert_eq!(one.fsync(table).await, FENCED);
     assert_eq!(saved_text(&other, "table").await, "\0\0late");
+}
+
+#[tokio::test]
+async fn moving_back_does_not_share_a_file() {
+    let (cluster, one, other) = with_files().await;
+    open(&one, "log", libc::O_RDONLY, 2).await;
+    for mount in [&one, &other, &one] {
+        save(mount, "log", b"old").await;
+    }
+    let log = open(&one, "log", libc::O_RDWR, SERVICE).await;
+    write(&one, log, 0, b"x").await;
+    cluster.evict(1).await;
+    save(&other, "log", b"new").await;
+    assert_eq!(one.fsync(log).await, FENCED);
+}
+
+#[tokio::test]
+async fn write_before_absence_is_no_conflict() {
+    let (cluster, one, other) = with_files().await;
+    let log = open(&one, "log", libc::O_RDWR, SERVICE).await;
+    save(&other, "log", b"new").await;
+    save(&one, "table", b"in contact").await;
+    cluster.evict(1).await;
+    inode(&one, "table").await;
+    write(&one, log, 0, b"f").await;
+    assert_eq!(one.fsync(log).await, Ok(()));
+}
+
+#[tokio::test]
+async fn old_mapping_cannot_use_new_handle() {
+    let (cluster, one, other) = with_files().await;
+    let old = open(&one, "log", libc::O_RDWR, SERVICE).await;
+    cluster.evict(1).await;
+    save(&other, "log", b"new").await;
+    let new = open(&one, "log", libc::O_RDWR, 2).await;
+    assert_eq!(one.write_pages(new, 0, "x".into()).await, Err(FsError::Io));
+    one.release(old).await.unwrap();
+    assert_eq!(one.write_pages(new, 0, "x".into()).await, Ok(1));
+}
+
+#[tokio::test]
+async fn removal_may_wait_in_its_lookup() {
+    let (cluster, one, other) = with_files().await;
+    let (step, began) = (one.begin_path_step(), std::time::Instant::now());
+    cluster.evict(1).await;
+    // The start of the wait is derived from two clocks, which are not read at the same moment.
+    let began = began - std::time::Duration::from_secs(1);
+    save(&other, "log", b"new").await;
+    let log = inode(&one, "log").await;
+    one.end_request(1, Some(step), began);
+    assert_eq!(one.require_removable(1, || 1, ROOT, b"log").await, FENCED);
+    assert_eq!(one.require_removable(1, || 1, ROOT, b"table").await, Ok(()));
+    assert_eq!(
+        [
+            one.require_truncatable(1, log).await,
+            one.require_truncatable(2, log).await
+        ],
+        [FENCED, Ok(())]
+    );
+    one.end_request(1, None, began);
+    assert_eq!(one.require_truncatable(1, log).await, Ok(()));
 }

@@ -3,7 +3,7 @@
 //! While the mount is in contact, the base is the newest version that it knows. The base freezes when a tenure ends, before any later
 //! attributes arrive, and stays frozen until [`crate::write::validation`] has compared it. This module does no I/O.
 
-use quorumfs_proto::Attributes;
+use quorumfs_proto::{Attributes, Timestamp};
 
 /// A file as the mount knew it at the end of a tenure.
 #[derive(Clone, Copy, Debug)]
@@ -12,6 +12,8 @@ pub struct Frozen {
     pub is_named: bool,
     /// Whether its writers were covered by a lock.
     pub was_locked: bool,
+    /// The leader's time at its last response in the tenure.
+    pub last_contact: Timestamp,
 }
 
 /// The base of an open or dirty file.
@@ -21,6 +23,9 @@ pub struct Base {
     /// The version after this mount's last commit in the current tenure.
     last_own: Option<u64>,
     is_shared: bool,
+    /// Whether a command is in flight, or was abandoned and may have taken effect.
+    is_undecided: bool,
+    writers: u32,
 }
 
 impl Base {
@@ -33,12 +38,37 @@ impl Base {
         self.is_shared
     }
 
+    /// Counts a write handle. Writes of other clients before the first one are those of a service that has moved here.
+    pub fn writer_opened(&mut self) {
+        if self.writers == 0 {
+            (self.last_own, self.is_shared) = (None, false);
+        }
+        self.writers += 1;
+    }
+
+    pub fn writer_closed(&mut self) {
+        self.writers -= 1;
+    }
+
+    /// Records that a command is sent. If the previous one had no result, the next gap between versions may be its work.
+    pub fn begin_command(&mut self) {
+        if std::mem::replace(&mut self.is_undecided, true) {
+            self.last_own = None;
+        }
+    }
+
+    /// Records that the command is known to have failed or succeeded.
+    pub fn command_decided(&mut self) {
+        self.is_undecided = false;
+    }
+
     /// Freezes the base at `known`, unless it is still frozen from an earlier tenure.
-    pub fn freeze(&mut self, known: &Attributes, was_locked: bool) {
+    pub fn freeze(&mut self, known: &Attributes, was_locked: bool, last_contact: Timestamp) {
         self.frozen.get_or_insert(Frozen {
             content_version: known.content_version,
             is_named: known.links > 0,
             was_locked,
+            last_contact,
         });
     }
 
@@ -78,6 +108,8 @@ pub struct HandleHistory {
     pub is_strict: bool,
     /// The last process that took a lock through the handle.
     pub locker: Option<u32>,
+    /// Whether one of those locks was exclusive.
+    pub has_excluded: bool,
     /// Whether the handle was open for writing during an absence.
     pub was_absent: bool,
     /// Whether it has made no change since then.

@@ -263,12 +263,20 @@ impl<C: Cluster> Committer<C> {
             match state.pending.refusal() {
                 // The operation was meant for the rejected data.
                 _ if state.pending.rejections() != rejections => return Err(FsError::Io),
+                Some(_) if matches!(&operation, Operation::SetAttributes { changes, .. } if changes.size.is_none()) => {
+                    false
+                }
                 Some(refusal) if !cuts_off_pending(&operation, &state) => return Err(refusal.error),
                 refusal => refusal.is_some(),
             }
         };
         let sent = interruptible(self.mount.send(Part::buffered(node, &[]), &add, requester)).await;
         let state = &mut *node.state.lock();
+        if let (Operation::SetAttributes { changes, .. }, Some(_), Ok(_)) =
+            (&operation, state.pending.refusal(), &sent)
+        {
+            state.pending.attributes_set(changes);
+        }
         if drops_refused && sent.is_ok() {
             self.mount.dirty.change(node, state, |pending| {
                 pending.settle_append();

@@ -216,9 +216,16 @@ impl<C: Cluster> Mount<C> {
                 self.dirty.attributes_of_write(privileges)
             }
         }));
+        for part in parts {
+            part.node.state.lock().base.begin_command();
+        }
         let sent = Box::pin(self.send_writes(parts, chunks, &attributes, before, add, requester)).await;
         for part in parts {
-            part.node.state.lock().pending.end_command(sent.is_err());
+            let mut state = part.node.state.lock();
+            state.pending.end_command(sent.is_err());
+            if !sent.as_ref().is_err_and(|error| error.is_undecided()) {
+                state.base.command_decided();
+            }
         }
         sent
     }
@@ -369,9 +376,7 @@ impl<C: Cluster> Mount<C> {
                         });
                 }
             }
-            if let Some(Refusal { content_version, .. }) = pending.refusal()
-                && !state.base.is_shared()
-            {
+            if let Some(Refusal { content_version, .. }) = pending.refusal() {
                 version = Some(Condition::Version {
                     inode,
                     content_version,

@@ -4,11 +4,16 @@
 //! state is taken before those of the open files, and never held across an await.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_proto::lease::Tenure;
+use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
 use quorumfs_proto::{Attributes, InodeNumber, Timestamp};
+
+use crate::ThreadId;
 
 /// The tenure in which a call began. A call that names its file by a path has no base version, so this record tells it whether
 /// another client has changed the file while it was waiting.
@@ -42,6 +47,22 @@ impl Period {
     }
 }
 
+/// The wait of a thread through the end of a tenure.
+#[derive(Clone, Debug)]
+pub(crate) struct Wait {
+    period: Arc<Period>,
+    during: Range<Timestamp>,
+    ended_at: Instant,
+}
+
+impl Wait {
+    /// Whether another client has changed `found` while the thread was waiting. Earlier changes do not count, so the first command after
+    /// a suspend works as usual.
+    pub(crate) fn has_missed(&self, found: &Attributes) -> bool {
+        self.during.contains(&found.ctime) && self.period.is_changed(found)
+    }
+}
+
 #[derive(Debug, Default)]
 struct State {
     /// `None` for the gateway, and while the nodes run an older version.
@@ -50,6 +71,7 @@ struct State {
     period: Arc<Period>,
     /// The earlier periods whose calls are still waiting.
     ended: Vec<Weak<Period>>,
+    waits: HashMap<ThreadId, Wait>,
 }
 
 impl State {
@@ -92,19 +114,24 @@ impl Tenures {
         Arc::clone(&self.state.lock().period)
     }
 
-    /// Records that the leader has named `tenure` at the time `at`. Calls `freeze` if that ends the current tenure.
-    pub(super) fn observe(&self, tenure: Tenure, at: Option<Timestamp>, freeze: impl FnOnce()) {
+    /// Records that the leader has named `tenure` at the time `at`. Calls `freeze` with the last contact if that ends the current tenure.
+    pub(super) fn observe(&self, tenure: Tenure, at: Option<Timestamp>, freeze: impl FnOnce(Timestamp)) {
         let state = &mut *self.state.lock();
+        // The rest of a system call follows within a keep-alive interval, and a thread that has ended makes no further request.
+        state
+            .waits
+            .retain(|_, wait| wait.ended_at.elapsed() < Duration::from_millis(KEEP_ALIVE_INTERVAL_MS));
         let current = *state.current.get_or_insert(tenure);
         if tenure.session == current.session && tenure.evictions < current.evictions {
             // Responses may overtake each other.
             return;
         }
         if tenure != current {
-            freeze();
+            let last_contact = state.period.0.lock().last_contact;
+            freeze(last_contact);
             (state.current, state.needs_validation) = (Some(tenure), true);
             let ended = std::mem::take(&mut state.period);
-            state.period.0.lock().last_contact = ended.0.lock().last_contact;
+            state.period.0.lock().last_contact = last_contact;
             state.ended.push(Arc::downgrade(&ended));
             state.update_ended(|period| period.has_ended = true);
         }
@@ -121,6 +148,25 @@ impl Tenures {
             state.update_ended(|period| period.has_conflict |= has_conflict);
             state.needs_validation = false;
         }
+    }
+
+    /// Records that a request of `thread`, which began in `period`, has `waited` until `now` on the cluster's clock.
+    pub(crate) fn note_wait(&self, thread: ThreadId, period: Arc<Period>, waited: Duration, now: Timestamp) {
+        let began = Timestamp::from_unix_ns(now.unix_ns().saturating_sub_unsigned(waited.as_nanos() as u64));
+        // A new session ends two periods, and the first wait is the long one.
+        self.state.lock().waits.entry(thread).or_insert(Wait {
+            period,
+            during: began..now,
+            ended_at: Instant::now(),
+        });
+    }
+
+    pub(crate) fn wait_of(&self, thread: ThreadId) -> Option<Wait> {
+        self.state.lock().waits.get(&thread).cloned()
+    }
+
+    pub(crate) fn forget_wait(&self, thread: ThreadId) {
+        self.state.lock().waits.remove(&thread);
     }
 
     /// Records the inodes that a command of this mount has used.

@@ -20,12 +20,13 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::{Report, has_time_limit};
 use quorumfs_proto::command::{Condition, NameUse};
 use quorumfs_proto::lease::Tenure;
-use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query};
+use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query, Timestamp};
 use tokio::sync::RwLockReadGuard;
 
 use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
+use crate::write::base::Frozen;
 use crate::write::tenure::Period;
 use crate::{Cluster, OpenInode, Put};
 
@@ -42,20 +43,23 @@ impl<C: Cluster> Mount<C> {
     /// Handles the leader's report, before the response that it came with.
     pub(crate) fn take_report(&self, report: Report<'_>) {
         self.space.take(&report);
-        self.tenures.observe(report.tenure, report.at, || self.freeze());
+        self.tenures
+            .observe(report.tenure, report.at, |last_contact| self.freeze(last_contact));
         if self.tenures.validated().is_ok() {
             self.open.forget_closed();
         }
     }
 
-    fn freeze(&self) {
+    fn freeze(&self, last_contact: Timestamp) {
         for node in self.open.nodes_with_closed() {
             let is_locked = self.lock_table.is_locked(node.inode);
             let state = &mut *node.state.lock();
             if let Some(known) = &state.committed {
-                state
-                    .base
-                    .freeze(known, is_locked || state.pending.locked_in().is_some());
+                state.base.freeze(
+                    known,
+                    is_locked || state.pending.locked_in().is_some(),
+                    last_contact,
+                );
             }
         }
     }
@@ -68,9 +72,13 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
+    pub(crate) fn needs_validation(&self) -> bool {
+        self.validated().is_err()
+    }
+
     /// Waits until the files are validated for the current tenure. The future may be dropped.
     pub(crate) async fn validate(&self) -> Result<(), FsError> {
-        while self.validated().is_err() {
+        while self.needs_validation() {
             let validating = Box::pin(self.validate_once());
             match self.options.call_timeout.filter(|_| has_time_limit()) {
                 Some(limit) => tokio::time::timeout(limit, validating)
@@ -127,20 +135,22 @@ impl<C: Cluster> Mount<C> {
 
     /// Returns the number of `node` if another client has changed it in a way that its writers do not expect.
     async fn if_changed(&self, node: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
-        let (base, is_shared) = {
-            let state = node.state.lock();
-            (state.base.frozen(), state.base.is_shared())
-        };
+        let base = node.state.lock().base.frozen();
         let is_exposed =
             base.is_some_and(|base| base.is_named && (!base.was_locked || self.has_lost_lock(&node)));
-        if !is_exposed || is_shared || self.leases.lock().queue.creates(node.inode) {
+        if !is_exposed || self.leases.lock().queue.creates(node.inode) {
             return Ok(None);
         }
         let found = unless_rejected(self.cluster.ask(Query::attributes(node.inode)).await)?;
         let is_changed = match found.filter(|found| found.links > 0) {
             Some(found) => {
-                let base = node.state.lock().base.frozen();
-                base.is_some_and(|base| base.content_version != found.content_version)
+                let state = node.state.lock();
+                // An idle handle does not hear of the writes that other clients make while the mount is in contact.
+                let is_newer = |base: Frozen| {
+                    base.content_version != found.content_version
+                        && (!state.is_clean() || found.ctime > base.last_contact)
+                };
+                !state.base.is_shared() && state.base.frozen().is_some_and(is_newer)
             }
             // This mount may have removed the file itself, and then forgotten a closed one.
             None => !self.unlinked.holds(node.inode) && self.open.find(node.inode).is_some(),
@@ -160,7 +170,14 @@ impl<C: Cluster> Mount<C> {
         for (handle, file) in self.open.handles() {
             if self.lock_table.has_lost(handle, || self.cluster.session()) && self.has_lost_lock(&file.node) {
                 // Taken, so that the same loss does not fence the process again after its next absence.
-                if let Some(locker) = file.history.lock().locker.take() {
+                let (locker, has_excluded) = {
+                    let mut history = file.history.lock();
+                    (history.locker.take(), history.has_excluded)
+                };
+                if let Some(locker) = locker {
+                    if has_excluded {
+                        self.open.note_lost_lock(handle, locker, file.node.inode);
+                    }
                     fenced.insert(locker);
                     fenced.extend(file.flags.write.then_some(file.flags.process));
                 }
@@ -297,7 +314,8 @@ impl<C: Cluster> Mount<C> {
         began: &Period,
     ) -> Result<Outcome, FsError> {
         if !command.operations.iter().any(may_destroy) {
-            return self.leases.send_command(command, stored, 0).await;
+            let sent = self.leases.send_command(command, stored, 0).await;
+            return sent.inspect(|outcome| self.tenures.note_own(&outcome.touched));
         }
         loop {
             let permit = self.permit().await?;

@@ -23,7 +23,7 @@ use quorumfs_proto::{
 };
 
 use crate::mount::Mount;
-use crate::write::buffer::after_truncation;
+use crate::write::buffer::{Pack, after_truncation};
 use crate::write::send::{ChunkRetries, entry_of};
 use crate::write::validation::unless_rejected;
 use crate::write_back::queue::Change;
@@ -41,7 +41,7 @@ const PRIVATE_DIRECTORY: NewInode = NewInode {
     gid: 0,
 };
 
-pub(super) type ParentAndName = (InodeNumber, Name);
+pub(crate) type ParentAndName = (InodeNumber, Name);
 
 /// An inode in the recovery directory, and its path for the log.
 type Stored = (InodeNumber, String);
@@ -186,17 +186,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
                     path.push_str(" (only the written ranges, because of a quota)");
                 }
                 for pack in rewritten.unwrap_or(&packs) {
-                    let mut write = Command::of(Vec::new());
-                    let stored = self
-                        .mount
-                        .add_write(
-                            &mut write,
-                            Target::Inode(copy),
-                            pack,
-                            &mut ChunkRetries::default(),
-                        )
-                        .await?;
-                    self.mount.leases.send_command(write, &stored, 0).await?;
+                    self.write_copy(copy, pack).await?;
                 }
                 let changes = AttributeChanges {
                     mtime: Some(SetTime::At(seen.mtime)),
@@ -213,6 +203,22 @@ impl<C: Cluster> RecoveryDirectory<C> {
             }
         }
         Ok(None)
+    }
+
+    async fn write_copy(&self, copy: InodeNumber, pack: &Pack) -> Result<(), FsError> {
+        let mut retries = ChunkRetries::default();
+        loop {
+            let mut write = Command::of(Vec::new());
+            let stored = self
+                .mount
+                .add_write(&mut write, Target::Inode(copy), pack, &mut retries)
+                .await?;
+            let session = write.chunks[0].id.session;
+            match self.mount.leases.send_command(write, &stored, 0).await {
+                Err(FsError::ChunkDead) => retries.record(session)?,
+                sent => return sent.map(drop),
+            }
+        }
     }
 
     /// Whether `copy` can take `bytes` and leave as much for the service that has taken over, which may share its quotas.
@@ -422,7 +428,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
     }
 
-    pub(super) fn name_of(&self, inode: InodeNumber) -> Option<ParentAndName> {
+    pub(crate) fn name_of(&self, inode: InodeNumber) -> Option<ParentAndName> {
         self.file_names.lock().get(&inode).cloned()
     }
 }

@@ -55,6 +55,8 @@ impl Incident {
     pub(super) fn forbids<Put>(&self, file: &crate::handles::SharedInode<Put>, packs: &[Arc<Pack>]) -> bool {
         self.is_open() && !self.diverted.contains(&file.inode) && {
             let state = file.state.lock();
+            // Data whose caller still waits is in the queue only to keep its order, and would otherwise be committed directly.
+            let packs = &packs[..packs.partition_point(|pack| state.pending.is_acknowledged(pack))];
             let size = state.committed.as_ref().map_or(0, |committed| committed.size);
             let mut ranges = packs.iter().flat_map(|pack| &pack.ranges);
             ranges.any(|range| range.file_offset < size) || (size > 0 && after_truncation(packs).is_some())

@@ -6,7 +6,7 @@
 use quorumfs_metadata::{View, level};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::BUFFERED_BYTES_MAX;
-use quorumfs_proto::{ClientResponse, FileKind, InodeNumber, SessionId};
+use quorumfs_proto::{ClientResponse, FileKind, InodeNumber, Reply, SessionId};
 use quorumfs_wire::SessionReport;
 
 use super::LeaderCalls;
@@ -31,8 +31,14 @@ impl LeaderCalls {
             has_quotas: view.has_byte_quotas(),
             ..SessionReport::default()
         };
-        if let (true, ClientResponse::Outcome(Ok(outcome))) = (report.has_quotas, reply) {
-            for touched in &outcome.touched {
+        let shown = match reply {
+            ClientResponse::Outcome(Ok(outcome)) => &outcome.touched[..],
+            ClientResponse::Reply(Ok(Reply::Attributes(found))) => std::slice::from_ref(found),
+            ClientResponse::Reply(Ok(Reply::Extents(page))) => std::slice::from_ref(&page.attributes),
+            _ => &[],
+        };
+        if report.has_quotas {
+            for touched in shown.iter().filter(|shown| !shown.inode.is_past()) {
                 let (quota, is_ample) = quota_of(&view, touched.inode);
                 let list = if is_ample {
                     &mut report.ample

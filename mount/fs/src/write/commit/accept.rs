@@ -77,10 +77,15 @@ impl<C: Cluster> Committer<C> {
         data: Bytes,
     ) -> Result<(), FsError> {
         let (node, end) = (&file.node, offset + data.len() as u64);
-        if !self.has_buffer_space(node).await? {
+        let may_buffer = self.has_buffer_space(node).await?;
+        self.mount.require_writable(file, WriteKind::Other).await?;
+        // The kernel writes pages back through the handle that was mapped last, whoever has modified them.
+        if self.mount.open.has_stale_mapper(node.inode) {
+            return Err(FsError::Io);
+        }
+        if !may_buffer {
             return Box::pin(self.write_through(file, (offset, data), Privileges::Keep)).await;
         }
-        self.mount.require_writable(file, WriteKind::Other).await?;
         let is_ample = self.write_back.space_for(node.inode) == Space::Ample;
         self.buffer(node, |state| {
             if !is_ample && state.pending.is_admitted(u64::MAX) && !state.is_allocated(offset..end) {

@@ -1,0 +1,102 @@
+//! Checks after an absence that depend on who calls, because the request names no handle. [`crate::write::validation`] has the others.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use quorumfs_proto::query::TypedQuery;
+use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Query};
+
+use super::Filesystem;
+use crate::kernel::interrupt::interruptible;
+use crate::write::tenure::Period;
+use crate::write::validation::unless_rejected;
+use crate::{Cluster, ThreadId};
+
+/// The start of a request with which the kernel resolves a path.
+pub struct PathStep(Arc<Period>);
+
+impl<C: Cluster> Filesystem<C> {
+    /// Called before a lookup, or another request that may only prepare the change for which the application has asked.
+    pub fn begin_path_step(&self) -> PathStep {
+        PathStep(self.mount.tenures.period())
+    }
+
+    /// Called after each request of `thread`, which `began` at that time. A system call usually waits out an absence in its first
+    /// `step`, so its change arrives only after the return.
+    pub fn end_request(&self, thread: ThreadId, step: Option<PathStep>, began: Instant) {
+        match step {
+            Some(PathStep(period)) if period.has_ended() => {
+                self.mount
+                    .tenures
+                    .note_wait(thread, period, began.elapsed(), self.cluster().now())
+            }
+            Some(_) => {}
+            None => self.mount.tenures.forget_wait(thread),
+        }
+    }
+
+    /// Fails with [`FsError::Io`] if `thread` has just waited out an absence, during which another client changed what `query` finds.
+    async fn require_seen(
+        &self,
+        thread: ThreadId,
+        query: impl FnOnce() -> Result<TypedQuery<Attributes>, FsError>,
+    ) -> Result<(), FsError> {
+        if let Some(wait) = self.mount.tenures.wait_of(thread)
+            && let Some(found) = unless_rejected(Box::pin(interruptible(self.cluster().ask(query()?))).await)?
+            && wait.has_missed(&found)
+        {
+            tracing::warn!(inode = %found.inode, thread, "a call that was waiting while this mount was evicted fails, because another client has changed its file");
+            return Err(FsError::Io);
+        }
+        Ok(())
+    }
+
+    /// Fails with [`FsError::Io`] if the caller must not remove, move or replace `name`, because that might undo another client's work.
+    pub async fn require_removable(
+        &self,
+        thread: ThreadId,
+        process: impl FnOnce() -> u32 + Send,
+        parent: InodeNumber,
+        name: &[u8],
+    ) -> Result<(), FsError> {
+        self.require_locks_in(parent, None, process).await?;
+        self.require_seen(thread, || Ok(Query::lookup(parent, Name::new(name.to_vec())?)))
+            .await
+    }
+
+    /// Like [`Filesystem::require_removable`], for a truncation by path.
+    pub async fn require_truncatable(&self, thread: ThreadId, inode: InodeNumber) -> Result<(), FsError> {
+        self.require_seen(thread, || Ok(Query::attributes(inode))).await
+    }
+
+    /// Fails with [`FsError::Io`] while `process` believes that it holds an exclusive lock on a file in `directory` other than
+    /// `reopened`. Such a lock usually guards the files beside it, like the journal of SQLite, which now belong to its next holder.
+    pub(super) async fn require_locks_in(
+        &self,
+        directory: InodeNumber,
+        reopened: Option<InodeNumber>,
+        process: impl FnOnce() -> u32 + Send,
+    ) -> Result<(), FsError> {
+        if self.mount.needs_validation() {
+            Box::pin(interruptible(self.mount.validate())).await?;
+        }
+        let is_beside = |locked| {
+            Some(locked) != reopened
+                && self
+                    .recovery()
+                    .name_of(locked)
+                    .is_some_and(|(parent, _)| parent == directory)
+        };
+        if self.mount.open.lost_locks_of(process).into_iter().any(is_beside) {
+            Err(FsError::Io)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Fails with [`FsError::Io`] if `process` has only fenced write handles of `inode`. FUSE does not say through which handle a mode or
+    /// time is set, and those that were meant for rejected data must not be given to another client's.
+    pub fn require_unfenced(&self, inode: InodeNumber, process: impl FnOnce() -> u32) -> Result<(), FsError> {
+        self.mount.open.require_unfenced(inode, process)
+    }
+}
