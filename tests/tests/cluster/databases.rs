@@ -261,3 +261,105 @@ fn postgresql_moves_20_times() {
 fn sqlite_moves_20_times() {
     Site::start("moves-sqlite", SQLITE).move_by_recipe(&twenty_outages());
 }
+
+/// Debian's `redis-server` is a link to this program, in a package that would also start a service.
+const REDIS: &str = r#"
+is_ready() { [ "$(redis-cli ping)" = PONG ]; }
+create() { mkdir /mnt/shared/app; start; }
+start() {
+    (exec -a redis-server redis-check-rdb --dir /mnt/shared/app --appendonly yes --appendfsync always --save '') >>$logs/redis-$HOSTNAME.log 2>&1 &
+    echo $! >redis.pid; await is_ready
+}
+# A late append would set the counter back.
+load() { count=$(stored); while ((++count)) && redis-cli set count $count | grep OK; do sleep 0.02; done; }
+stored() { count=$(redis-cli get count); echo ${count:-0}; }
+confirmed() { grep -c OK load.out; }
+signal() { kill -$1 $(cat redis.pid); }
+check() { redis-check-aof /mnt/shared/app/appendonlydir/*.manifest; }
+"#;
+
+/// Kills a single process whose write is stuck in its mount, and moves it without a fence.
+fn move_unfenced(name: &str, database: &str) {
+    let site = Site::start(name, database);
+    let before = site.start_load(1);
+    let session = site.run(NODES, "await session_of a");
+    site.begin(Outage::CutLink, 1);
+    // The eviction only saves the wait for the session to expire.
+    site.run(2, &format!("quorumfs mounts evict {session}"));
+    site.run(1, "signal KILL");
+    site.run(2, "start");
+    let taken_over = site.start_load(2);
+    // Further writes might cover the damage.
+    site.run(2, "signal STOP");
+    site.end(Outage::CutLink, 1);
+    site.run(
+        1,
+        "await session_of a; crash; await sync /mnt/shared; await umount /mnt/shared; mount /mnt/shared",
+    );
+    site.assert_kept(1, before, taken_over);
+    site.finish(2, taken_over);
+}
+
+#[test]
+fn killed_sqlite_needs_no_fence() {
+    move_unfenced("unfenced-sqlite", SQLITE);
+}
+
+#[test]
+fn killed_redis_needs_no_fence() {
+    move_unfenced("unfenced-redis", REDIS);
+}
+
+/// `fill DIRECTORY` leaves little room below a quota, and calls `insert` until it has failed three times. `rows` counts its successes.
+const FILL: &str = r#"
+is_counted() { getfattr --only-values -n user.quorumfs.quota /mnt/shared/$1 | grep -v counting; }
+fill() {
+    quorumfs quota set $1 --bytes 1GiB; sync /mnt/shared; await is_counted $1
+    quorumfs quota set $1 --bytes $(($(df -B1 --output=used /mnt/shared/$1 | tail -1) + 500000))
+    rows=0 failures=0
+    while [ $failures -lt 3 ]; do
+        if insert; then rows=$((rows + 1)); else failures=$((failures + 1)); fi
+        [ $rows -lt 200 ]
+    done
+    [ $rows -gt 0 ]
+}
+"#;
+
+#[test]
+fn sqlite_survives_a_full_quota() {
+    let site = Site::start("quota-sqlite", &[SQLITE, FILL].concat());
+    // One connection lasts throughout. An error skips the rest of its line.
+    let script = r#"
+        coproc sqlite3 /mnt/shared/app/db 2>&1
+        ask() { echo "$1" >&${COPROC[1]}; read -r reply <&${COPROC[0]}; echo "$reply" >&2; [ "$reply" = "$2" ]; }
+        insert() { ask "insert into t values(randomblob(16), randomblob(30000)); select 'done';" done; }
+        # A transaction is confirmed as soon as its writes are accepted.
+        ask "pragma synchronous=normal; select 'done';" done
+        fill app >&2
+        ask 'select count(*) from t;' $rows
+        quorumfs quota set app --bytes 1GiB >&2
+        insert
+        kill -9 $(pgrep -x sqlite3); wait; sync /mnt/shared; echo $((rows + 1))
+    "#;
+    let rows = site.number(1, script);
+    assert_eq!(site.number(2, "check; stored"), rows);
+}
+
+#[test]
+fn postgresql_survives_a_full_quota() {
+    let site = Site::start("quota-postgresql", &[POSTGRESQL, FILL].concat());
+    // On any filesystem, the server stops if it cannot create a log segment. So it begins a new one first.
+    let script = r#"
+        sql 'select pg_switch_wal()'; pgbench -n -t 1; sql 'create table t(value text)'; sql checkpoint
+        insert() { sql "insert into t select repeat('x', 1000) from generate_series(1, 100)"; }
+        has_rows() { [ "$(sql 'select count(value) from t')" = $(($1 * 100)) ]; }
+        fill pg; has_rows $rows
+        # A checkpoint may fail for lack of space, but it must not find that accepted writes are lost.
+        sql checkpoint || true; has_rows $rows
+        quorumfs quota set pg --bytes 1GiB
+        insert
+        if grep PANIC /var/log/postgresql/shared.log; then exit 1; fi
+        crash; start; has_rows $((rows + 1)); check
+    "#;
+    site.run(1, script);
+}
