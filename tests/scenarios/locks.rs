@@ -16,7 +16,11 @@ use super::stage::stage;
 /// Opens a file and locks all of it.
 fn lock(mount: &Mount, process: u32, name: &str, access: i32, mode: LockMode) -> Result<Handle, FsError> {
     let (fs, inode) = (&mount.files.fs, mount.stat(name)?.inode);
-    let handle = mount.run(fs.open(inode, OpenFlags::from(access)))?.handle;
+    let flags = OpenFlags {
+        process,
+        ..OpenFlags::from(access)
+    };
+    let handle = mount.run(fs.open(inode, flags))?.handle;
     let wanted = WantedLock {
         owner: LockOwner::OpenFile(handle),
         range: LockRange::WHOLE,
