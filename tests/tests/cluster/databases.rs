@@ -283,7 +283,10 @@ fn move_unfenced(name: &str, database: &str) {
     let site = Site::start(name, database);
     let before = site.start_load(1);
     let session = site.run(NODES, "await session_of a");
+    // The next write must begin after the cut. If it had reached the cluster, nothing would be late.
+    site.run(1, "kill -STOP -- -$(cat load.pid); sync /mnt/shared/app");
     site.begin(Outage::CutLink, 1);
+    site.run(1, "kill -CONT -- -$(cat load.pid)");
     // The eviction only saves the wait for the session to expire.
     site.run(2, &format!("quorumfs mounts evict {session}"));
     site.run(1, "signal KILL");
