@@ -389,7 +389,14 @@ impl Mount {
                     let copying =
                         self.fs
                             .copy_range((source.handle, range), (copy.handle, offset), Privileges::Keep);
-                    offset += copy.call("copy to", copying).await?;
+                    match copy.call("copy to", copying).await {
+                        // The kernel reads and writes a short remainder.
+                        Err(FsError::NotSupported) if offset > 0 => {
+                            let rest = source.bytes().await?.split_off(offset as usize);
+                            return copy.write_at(offset as usize, rest.into()).await;
+                        }
+                        copied => offset += copied?,
+                    }
                 }
                 Ok(())
             })
