@@ -79,7 +79,7 @@ fn diverted_directory_is_stale() {
     assert_eq!(errno(write_synced(&result, b"result")), libc::ESTALE);
 
     // An administrator can still use the directory, which does not revive it for the job.
-    sync_directory(paused.directory()).expect("fsync");
+    assert_eq!(errno(sync_directory(paused.directory())), libc::EIO);
     let recovered = paused.path("quorumfs-recovered");
     shell(&format!(
         "cd '{}'/*/jobs-*/out && echo seen >note",

@@ -59,7 +59,7 @@ impl<C: Cluster> Filesystem<C> {
         parent: InodeNumber,
         name: &[u8],
     ) -> Result<(), FsError> {
-        self.require_locks_in(parent, None, process).await?;
+        self.require_guarding_lock((parent, name), None, process).await?;
         self.require_seen(thread, || Ok(Query::lookup(parent, Name::new(name.to_vec())?)))
             .await
     }
@@ -69,25 +69,25 @@ impl<C: Cluster> Filesystem<C> {
         self.require_seen(thread, || Ok(Query::attributes(inode))).await
     }
 
-    /// Fails with [`FsError::Io`] while `process` believes that it holds an exclusive lock on a file in `directory` other than
-    /// `reopened`. Such a lock usually guards the files beside it, like the journal of SQLite, which now belong to its next holder.
-    pub(super) async fn require_locks_in(
+    /// Fails with [`FsError::Io`] while `process` believes that it holds an exclusive lock that guards `name`, unless the locked file is
+    /// being `reopened`. The lock on `db` is taken to guard `db-journal` and `db.tmp` too, which now belong to its next holder.
+    pub(super) async fn require_guarding_lock(
         &self,
-        directory: InodeNumber,
+        (directory, name): (InodeNumber, &[u8]),
         reopened: Option<InodeNumber>,
         process: impl FnOnce() -> u32 + Send,
     ) -> Result<(), FsError> {
         if self.mount.needs_validation() {
             Box::pin(interruptible(self.mount.validate())).await?;
         }
-        let is_beside = |locked| {
+        let guards = |locked| {
             Some(locked) != reopened
-                && self
-                    .recovery()
-                    .name_of(locked)
-                    .is_some_and(|(parent, _)| parent == directory)
+                && self.recovery().name_of(locked).is_some_and(|(parent, stem)| {
+                    parent == directory
+                        && matches!(name.strip_prefix(stem.as_bytes()), Some([] | [b'-' | b'.', ..]))
+                })
         };
-        if self.mount.open.lost_locks_of(process).into_iter().any(is_beside) {
+        if self.mount.open.lost_locks_of(process).into_iter().any(guards) {
             Err(FsError::Io)
         } else {
             Ok(())

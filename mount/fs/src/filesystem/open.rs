@@ -203,8 +203,8 @@ impl<C: Cluster> Filesystem<C> {
         if node.is_frozen() {
             Box::pin(interruptible(self.mount.validate())).await?;
         }
-        if let Some((parent, _)) = self.recovery().name_of(node.inode) {
-            self.require_locks_in(parent, Some(node.inode), || process)
+        if let Some((parent, name)) = self.recovery().name_of(node.inode) {
+            self.require_guarding_lock((parent, name.as_bytes()), Some(node.inode), || process)
                 .await?;
         }
         if node.state.lock().pending.is_rejected() {
@@ -272,7 +272,8 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(Attributes, Opened), FsError> {
         self.mount.recent_lookups.forget_existing(caller);
         let entry_name = Name::new(name.to_vec())?;
-        self.require_locks_in(parent, None, || flags.process).await?;
+        self.require_guarding_lock((parent, name), None, || flags.process)
+            .await?;
         let stays_in_place = self.write_back.diverted().watch(parent);
         let mut inode = new.inode(NewKind::File);
         let lists = self
@@ -310,7 +311,8 @@ impl<C: Cluster> Filesystem<C> {
         };
         stays_in_place()?;
         // The creation itself may have waited out the absence.
-        self.require_locks_in(parent, None, || flags.process).await?;
+        self.require_guarding_lock((parent, name), None, || flags.process)
+            .await?;
         let attributes = entry_of(&made?)?;
         // The kernel may cache the name and later open the file without a lookup.
         self.mount.recent_lookups.add(attributes.inode);

@@ -260,17 +260,17 @@ async fn lost_lock_fences_other_files() {
         .unwrap();
     write(&one, table, 0, b"c").await;
     cluster.end_session(1);
+    let (journal, _) = create_with(&other, "log-journal", b"new").await;
     one.cluster().renew(3);
-    let removable = async |process: u32| one.require_removable(1, || process, ROOT, b"table").await;
+    let removable = async |process: u32| one.require_removable(1, || process, ROOT, b"log-journal").await;
     assert_eq!([removable(SERVICE).await, removable(1).await], [FENCED, Ok(())]);
     let flags = OpenFlags {
         process: SERVICE,
         ..libc::O_RDWR.into()
     };
-    assert_eq!(
-        one.open(inode(&one, "table").await, flags).await.map(drop),
-        FENCED
-    );
+    assert_eq!(one.require_removable(1, || SERVICE, ROOT, b"logo").await, Ok(()));
+    assert_eq!(inode(&one, "log-journal").await, journal);
+    assert_eq!(one.open(journal, flags).await.map(drop), FENCED);
     one.release(guard).await.unwrap();
     assert_eq!(removable(SERVICE).await, Ok(()));
     assert_eq!(one.fsync(table).await, FENCED);
