@@ -66,9 +66,9 @@ impl LockArguments {
         }))
     }
 
-    async fn owner(&self, owners: &LockOwners, thread: u32) -> LockOwner {
+    async fn owner(&self, owners: &LockOwners, thread: u32, inode: INodeNo) -> LockOwner {
         match self.owner {
-            Some(owner) => owners.identify(thread, self.handle.0, owner.0).await,
+            Some(owner) => owners.identify(thread, inode, self.handle.0, owner.0).await,
             None => LockOwner::Flock(self.handle.0),
         }
     }
@@ -88,7 +88,7 @@ impl<C: Cluster> FuseAdapter<C> {
         self.serve(
             (Verb::SetLock, request, reply),
             move |fs| async move {
-                let owner = lock.owner(&owners, thread).await;
+                let owner = lock.owner(&owners, thread, inode).await;
                 match lock.wanted(owner)? {
                     Some(wanted) => fs.locks().lock_named(lock.handle.0, place, wanted, waits).await,
                     None => fs.locks().unlock(lock.handle.0, owner, lock.range()?).await,
@@ -105,7 +105,7 @@ impl<C: Cluster> FuseAdapter<C> {
         self.serve(
             (Verb::GetLock, request, reply),
             move |fs| async move {
-                let wanted = lock.wanted(lock.owner(&owners, thread).await)?;
+                let wanted = lock.wanted(lock.owner(&owners, thread, inode).await)?;
                 let wanted = wanted.ok_or(FsError::InvalidArgument)?;
                 fs.locks().find_lock_named(lock.handle.0, name, wanted).await
             },

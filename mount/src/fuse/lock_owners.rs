@@ -2,13 +2,15 @@
 //!
 //! FUSE sends both kinds as the same request, but they differ in when they are released and in deadlock detection. The caller is
 //! blocked in its system call, so the command is read from `/proc`. That fails if the caller is in another PID namespace or this
-//! process may not trace it. The lock then counts as a process lock, and is tracked here until its owner closes the file. The
-//! kernel reports such a close only for processes, so an owner that remains when the handle is released must be the open file
-//! description.
+//! process may not trace it. The lock then counts as a process lock.
+//!
+//! Process locks are tracked here until their owner closes the file, and otherwise released with their handle. The kernel reports no
+//! close for an open file description, nor for a process whose mapped pages it has failed to write back.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use fuser::INodeNo;
 use parking_lot::Mutex;
 use quorumfs_fs::Handle;
 use quorumfs_proto::lock::LockOwner;
@@ -22,18 +24,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Number of polls that only yield the CPU, which is usually all that the caller needs in order to block.
 const QUICK_POLLS: u32 = 10;
 
-/// The kernel's lock owners whose kind is unknown, by the handle that they used.
+/// The kernel's lock owners that have yet to close the handle that they used, with its file.
 #[derive(Default)]
-pub(super) struct LockOwners(Mutex<BTreeSet<(Handle, u64)>>);
+pub(super) struct LockOwners(Mutex<BTreeMap<(Handle, u64), INodeNo>>);
 
 impl LockOwners {
     /// Returns the owner of the lock that `thread` is requesting through `handle`.
-    pub(super) async fn identify(&self, thread: u32, handle: Handle, owner: u64) -> LockOwner {
-        match blocked_call(thread).await {
-            Some(call) if is_ofd_lock(&call) => return LockOwner::OpenFile(handle),
-            Some(_) => {}
-            None => _ = self.0.lock().insert((handle, owner)),
+    pub(super) async fn identify(
+        &self,
+        thread: u32,
+        inode: INodeNo,
+        handle: Handle,
+        owner: u64,
+    ) -> LockOwner {
+        if blocked_call(thread).await.is_some_and(|call| is_ofd_lock(&call)) {
+            return LockOwner::OpenFile(handle);
         }
+        self.0.lock().insert((handle, owner), inode);
         LockOwner::Process(owner)
     }
 
@@ -44,9 +51,19 @@ impl LockOwners {
 
     /// Returns the owners whose locks must be released together with `handle`.
     pub(super) fn released(&self, handle: Handle) -> Vec<LockOwner> {
-        let mut unknown = self.0.lock();
-        let owners = unknown.extract_if((handle, 0)..=(handle, u64::MAX), |_| true);
-        owners.map(|(_, owner)| LockOwner::Process(owner)).collect()
+        let mut open = self.0.lock();
+        let mut owners = Vec::from_iter(open.extract_if((handle, 0)..=(handle, u64::MAX), |_, _| true));
+        // A process may have opened and locked the file again by now.
+        owners.retain(|((_, owner), inode)| {
+            !open
+                .iter()
+                .any(|((_, other), file)| (other, file) == (owner, inode))
+        });
+        Vec::from_iter(
+            owners
+                .into_iter()
+                .map(|((_, owner), _)| LockOwner::Process(owner)),
+        )
     }
 }
 
@@ -92,8 +109,8 @@ mod tests {
     #[tokio::test]
     async fn an_invisible_owner_that_never_closes_is_released_with_its_handle() {
         let owners = LockOwners::default();
-        for (handle, owner) in [(1, 10), (1, 11), (2, 12)] {
-            owners.identify(0, handle, owner).await;
+        for (handle, owner) in [(1, 10), (1, 11), (1, 12), (2, 12)] {
+            owners.identify(0, INodeNo(5), handle, owner).await;
         }
         owners.closed(1, 10);
         assert_eq!(owners.released(1), [LockOwner::Process(11)]);
