@@ -55,11 +55,22 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn require_removable(
         &self,
         thread: ThreadId,
-        process: impl FnOnce() -> u32 + Send,
+        process: impl FnOnce() -> u32 + Copy + Send,
         parent: InodeNumber,
         name: &[u8],
     ) -> Result<(), FsError> {
         self.require_guarding_lock((parent, name), None, process).await?;
+        if self.mount.open.has_any_fenced()
+            && let Some(found) = unless_rejected(
+                Box::pin(
+                    self.metadata
+                        .ask(Query::lookup(parent, Name::new(name.to_vec())?)),
+                )
+                .await,
+            )?
+        {
+            self.require_unfenced(found.inode, process)?;
+        }
         self.require_seen(thread, || Ok(Query::lookup(parent, Name::new(name.to_vec())?)))
             .await
     }

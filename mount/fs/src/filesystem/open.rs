@@ -210,7 +210,7 @@ impl<C: Cluster> Filesystem<C> {
         if node.state.lock().pending.is_rejected() {
             Box::pin(self.committer.commit_before_change(node)).await?;
         }
-        if self.mount.open.has_stale_mapper(node.inode) {
+        if self.mount.open.stale_mapper(node.inode).is_some() {
             // The kernel writes dirty pages back before it drops them, which fails through a fenced handle.
             self.pages.drop_pages(node, 0).await;
         }

@@ -97,12 +97,28 @@ impl<Put> OpenFiles<Put> {
         tables.fenced - before
     }
 
-    /// Whether the kernel may have pages of `inode` that a fenced or outdated process has modified.
-    pub(crate) fn has_stale_mapper(&self, inode: InodeNumber) -> bool {
-        let is_stale = |file: &Arc<OpenFile<Put>>| {
+    /// Returns a fenced or outdated process that may have modified the kernel's pages of `inode`.
+    pub(crate) fn stale_mapper(&self, inode: InodeNumber) -> Option<u32> {
+        let is_stale = |file: &&Arc<OpenFile<Put>>| {
             file.node.inode == inode && file.flags.read && (file.is_fenced() || file.outdates_process())
         };
-        self.use_count(inode) > 1 && self.tables.lock().files.values().any(is_stale)
+        if self.use_count(inode) < 2 {
+            return None;
+        }
+        Some(self.tables.lock().files.values().find(is_stale)?.flags.process)
+    }
+
+    /// Fails with [`FsError::Io`] while `inode` has a [`Self::stale_mapper`], whose stores cannot be told from those of others.
+    pub(crate) fn require_fresh_pages(&self, inode: InodeNumber) -> Result<(), FsError> {
+        let Some(process) = self.stale_mapper(inode) else {
+            return Ok(());
+        };
+        tracing::warn!(%inode, process, "mapped writes to a file fail while a process has it open from before a conflict; stop that process");
+        Err(FsError::Io)
+    }
+
+    pub(crate) fn has_any_fenced(&self) -> bool {
+        self.tables.lock().fenced > 0
     }
 
     /// Records that `process` has lost the exclusive lock on `inode` that it took through `handle`.

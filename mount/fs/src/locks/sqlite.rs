@@ -47,6 +47,8 @@ impl<C: Cluster> FileLocks<C> {
             return self.lock(handle, wanted, waits).await;
         };
         if uses_index(&name, wanted) {
+            // A new connection must not share the index with one that has lost its locks.
+            self.mount.open.require_fresh_pages(inode)?;
             return Box::pin(self.lock_as_host(&self.locked_file(inode), handle, &name, wanted, waits)).await;
         }
         self.lock(handle, wanted, waits).await?;

@@ -156,6 +156,7 @@ async fn conflict_fences_the_whole_process() {
         [SERVICE, 1].map(|process| one.require_unfenced(changed, || process)),
         [FENCED, Ok(())]
     );
+    assert_eq!(one.require_removable(1, || SERVICE, ROOT, b"log").await, FENCED);
     assert_eq!(one.fsync(unrelated).await, Ok(()));
     assert_eq!(contents(&other, "table").await, b"old");
     assert_eq!(saved_text(&other, "table").await, "cld");

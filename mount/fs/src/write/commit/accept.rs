@@ -80,9 +80,7 @@ impl<C: Cluster> Committer<C> {
         let may_buffer = self.has_buffer_space(node).await?;
         self.mount.require_writable(file, WriteKind::Other).await?;
         // The kernel writes pages back through the handle that was mapped last, whoever has modified them.
-        if self.mount.open.has_stale_mapper(node.inode) {
-            return Err(FsError::Io);
-        }
+        self.mount.open.require_fresh_pages(node.inode)?;
         if !may_buffer {
             return Box::pin(self.write_through(file, (offset, data), Privileges::Keep)).await;
         }
