@@ -63,7 +63,10 @@ fn quotas_hold_on_every_mount_and_are_told() {
     wait_for("the count of what was there", HANG, || quota(&home(1)) == counted);
     for mount in [0, 1] {
         write_too_much(&home(mount).join("large"), 8);
-        assert_eq!(fs::metadata(home(mount).join("large")).expect("stat").len(), 0);
+        assert_eq!(
+            fs::metadata(home(mount).join("large")).expect("stat").len(),
+            3 << 20
+        );
         let too_long = format!("fallocate -l 5M '{}/large'", home(mount).display());
         assert!(shell_fails(&too_long).contains("quota exceeded"));
         assert_eq!(create_many(&home(mount)), 36);

@@ -63,7 +63,8 @@ fn a_restore_that_does_not_fit_removes_nothing() {
     let sandbox = Sandbox::light("restore-no-space");
     let cluster = Cluster::builder(&sandbox)
         .nodes(1)
-        .data_directory(1, sandbox.small_disk("disk", 128))
+        // On a smaller disk, each write would be a log entry, whose space returns in the middle of the test.
+        .data_directory(1, sandbox.small_disk("disk", 256))
         .start();
     let mount = cluster.mount();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
