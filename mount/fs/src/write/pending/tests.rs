@@ -1,3 +1,5 @@
+//! The transitions of pending writes, without a cluster.
+
 use quorumfs_proto::command::{NewInode, NewKind};
 
 use super::*;
