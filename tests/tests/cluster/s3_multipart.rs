@@ -273,7 +273,7 @@ fn completion_works_on_full_disks() {
     let upload = create(&s3, "new/key", &[]);
     let parts = part(&s3, &upload, 1, &vec![7; PART_BYTES]) + &part(&s3, &upload, 2, b"end");
     let filler = fs::File::create(cluster.data_directory(1).join("filler")).expect("create");
-    let mut size = 0;
+    let mut size = 400 << 20;
     wait_for("the disk is full", HANG, || {
         size += 4 << 20;
         nix::fcntl::posix_fallocate(&filler, 0, size).expect("leave the node its reserve");
