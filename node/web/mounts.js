@@ -24,6 +24,7 @@ function useMounts(hasLeader) {
   useEffect(() => {
     let timer = 0, isOver = false;
     const refresh = async () => {
+      /** @type {Mount[] | null} */
       const listed = await get('/mounts?all=true', { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
       if (isOver) return;
       setMounts(listed && listed.sort((one, other) => Number(one.state !== 'active') - Number(other.state !== 'active')));
