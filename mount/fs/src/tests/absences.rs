@@ -275,6 +275,8 @@ async fn lost_lock_fences_other_files() {
     one.release(guard).await.unwrap();
     assert_eq!(removable(SERVICE).await, Ok(()));
     assert_eq!(one.fsync(table).await, FENCED);
+    // This stands in for the commit by age, which saves the data.
+    assert_eq!(one.commit_all().await, FENCED);
     assert_eq!(contents(&other, "table").await, b"old");
     assert_eq!(saved_text(&other, "table").await, "cld");
 }
