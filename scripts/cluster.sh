@@ -86,14 +86,17 @@ build() {
   local command=(cargo build --profile "${profile/debug/dev}")
   if [ -t 2 ]; then "${command[@]}"; return; fi # Cargo shows its own progress.
   local crates; crates=$(cargo tree --prefix none --edges normal,build | cut -d' ' -f1,2 | sort -u | wc -l)
+  # Cargo does not say in advance how many of them it will compile, so the progress has no total.
+  echo "  the programs consist of about $crates crates; only those that are not up to date are compiled"
   # The shell reads line by line, whereas Debian's awk would wait until its buffer is full.
   local line verb name built=0
   "${command[@]}" 2>&1 | while IFS= read -r line; do
     read -r verb name _ <<<"$line"
     case $verb in
       # The project's own crates come last, and take the longest.
-      Compiling) if ((++built % 25 == 0)) || [[ $name = quorumfs-* ]]; then echo "  crate $built of about $crates: $name ($SECONDS s)"; fi ;;
-      Finished | Downloading | Downloaded | Updating | Locking) ;;
+      Compiling) if ((++built % 25 == 0)) || [[ $name = quorumfs-* ]]; then echo "  compiling crate $built: $name ($SECONDS s)"; fi ;;
+      Finished) echo "  finished after $SECONDS s; crates compiled: $built" ;;
+      Downloading | Downloaded | Updating | Locking) ;;
       *) echo "$line" ;;
     esac
   done
@@ -135,12 +138,13 @@ up() {
 The cluster of $nodes nodes is mounted at $mount
 
   echo hello >$mount/file          # an ordinary file
-  curl http://$(http 1)/upload/file  # the same file over HTTP, from any node
+  curl http://$(http 1)/download/file  # the same file over HTTP, from any node
   scripts/cluster.sh status          # shows the leader
   scripts/cluster.sh kill N          # kill -9 of node N, for example the leader; work in $mount continues
   scripts/cluster.sh start N         # starts it again; it catches up automatically
   scripts/cluster.sh down            # stops and removes everything
 
+Dashboard: http://$(http 1)/, or the HTTP port of any other node
 Data and logs: $data/node-*   gRPC: $(members)   HTTP: $(http 1) to $(http "$nodes")
 S3: http://$(s3 1) to $(s3 "$nodes"), with any keys; the top-level directories are the buckets
 END
