@@ -4,8 +4,9 @@
 //! - Only the file with the highest sequence is written to; the others were flushed completely. The final length of a file is in
 //!   the [`Start`] record of the next.
 //! - A file is used only when its `Start` and its name are on stable storage.
-//! - Opening always begins a new file, after the tail of the last one has been written again and flushed: bytes that a crashed
-//!   process left in the page cache are not known to be on disk, and an fsync after a failed one proves nothing.
+//! - Opening writes the tail of the last file again and flushes it: bytes that a crashed process left in the page cache are not
+//!   known to be on disk, and an fsync after a failed one proves nothing. It then begins a new file. On a full disk it continues
+//!   in the last one instead, so that a start needs no space.
 //! - The reserve is a preallocated file of the same size. When the disk is full it becomes the next log file, so that commands
 //!   that free space can still be committed. Later files are small, so that purging one frees enough space for the next. A part of
 //!   the disk is left to the metadata, because nothing is purged until the metadata is flushed.
@@ -67,6 +68,8 @@ const LEVEL_ENTRY_BYTES_MAX: usize = 64;
 
 /// Size of new files once the reserve is used up and the disk has no space for a full-size file.
 const SMALL_FILE_BYTES: u64 = 4 << 20;
+/// On a full disk, the last file is continued if it has this much room, which suffices for an election and many sessions.
+const CONTINUED_BYTES_MIN: u64 = 64 << 10;
 /// Bytes that growth of the log leaves free on the disk for the metadata …
 const LEFT_BYTES_MAX: u64 = 64 << 20;
 /// … but at most the disk's capacity divided by this number.
@@ -222,16 +225,8 @@ impl WalDirectory {
 
     fn allocate_leaving_space(&self, path: &Path, bytes: u64) -> io::Result<File> {
         let disk = Disk::of(&self.path)?;
-        // If the free space is unknown, a full disk is noticed by a failed write.
-        if let Ok(space) = disk.space() {
-            let left_bytes = if space.is_under_quota {
-                LEFT_BYTES_UNDER_QUOTA
-            } else {
-                (space.capacity_bytes / LEFT_PART_OF_CAPACITY).min(LEFT_BYTES_MAX)
-            };
-            if space.available_bytes < bytes + left_bytes {
-                return Err(ErrorKind::StorageFull.into());
-            }
+        if lacks_space(&disk, bytes) {
+            return Err(ErrorKind::StorageFull.into());
         }
         allocate(&disk, path, bytes)
     }
@@ -315,7 +310,7 @@ impl WalDirectory {
         Ok(memory)
     }
 
-    /// Reads all files into `memory` and begins a new one. Nothing is changed unless all can be read.
+    /// Reads all files into `memory`, and returns the file to write. Nothing is changed unless all can be read.
     pub fn recover(&self, memory: &mut LogMemory) -> Result<OpenFile, WalError> {
         let Ending { tail, unfinished } = self.read(memory)?;
         if let Some(sequence) = unfinished {
@@ -324,11 +319,30 @@ impl WalDirectory {
             self.remove(sequence)?;
         }
         if let Some(tail) = &tail {
-            tail.rewrite(&self.file_path(tail.sequence))?;
+            let path = self.file_path(tail.sequence);
+            let last = tail.rewrite(&path)?;
+            let is_full = Disk::of(&self.path).is_ok_and(|disk| lacks_space(&disk, self.file_bytes));
+            if is_full && last.capacity_bytes >= last.offset + CONTINUED_BYTES_MIN {
+                return Ok(last);
+            }
+            last.file
+                .set_len(tail.end)
+                .map_err(io_error("truncate log file", &path))?;
+            last.file.sync_all().map_err(io_error("flush log file", &path))?;
         }
         let start = Start::of(memory, tail.as_ref().map_or(0, |tail| tail.end));
-        let sequence = tail.map_or(1, |tail| tail.sequence + 1);
-        let open = self.create(sequence, &start, 0, Purpose::Opening)?;
+        let sequence = tail.as_ref().map_or(1, |tail| tail.sequence + 1);
+        let open = match (self.create(sequence, &start, 0, Purpose::Opening), tail) {
+            // The writer waits for space, as it does when the disk fills up later.
+            (Err(WalError::Io { error, .. }), Some(tail)) if error.kind() == ErrorKind::StorageFull => {
+                return Tail {
+                    torn_bytes: 0,
+                    ..tail
+                }
+                .rewrite(&self.file_path(sequence - 1));
+            }
+            (created, _) => created?,
+        };
         memory.files.insert(sequence, open.begun());
         Ok(open)
     }
@@ -473,36 +487,46 @@ struct Tail {
     sequence: u64,
     last_batch: Vec<u8>,
     end: u64,
-    /// Whether a part of a further batch follows.
-    is_torn: bool,
+    /// The number of bytes after the end that may be part of a further batch.
+    torn_bytes: usize,
 }
 
 impl Tail {
     fn of(sequence: u64, bytes: &[u8], found: &Scan) -> Tail {
         // Most of a preallocated file may follow, so it is compared by pages.
         static ZEROS: [u8; 4096] = [0; 4096];
-        let mut rest = bytes[found.end..].chunks(ZEROS.len());
+        let rest = &bytes[found.end..];
+        let last_written = rest
+            .chunks(ZEROS.len())
+            .rposition(|page| !ZEROS.starts_with(page));
         Tail {
             sequence,
             last_batch: bytes[found.last_batch..found.end].to_vec(),
             end: found.end as u64,
-            is_torn: rest.any(|page| !ZEROS.starts_with(page)),
+            torn_bytes: last_written.map_or(0, |page| rest.len().min((page + 1) * ZEROS.len())),
         }
     }
 
-    /// Makes the last file durable: bytes that were read may never have reached the disk. The last batch is written again (the
-    /// earlier ones were flushed before it was begun), a torn part is truncated, and the file is flushed.
-    fn rewrite(&self, path: &Path) -> Result<(), WalError> {
-        if self.is_torn {
+    /// Makes the last file durable, and returns it: bytes that were read may never have reached the disk. The last batch is written
+    /// again (the earlier ones were flushed before it was begun), a torn part is zeroed, and the file is flushed.
+    fn rewrite(&self, path: &Path) -> Result<OpenFile, WalError> {
+        if self.torn_bytes > 0 {
             tracing::warn!(file = %path.display(), offset = self.end, "the log ended in a torn write, which was truncated");
         }
-        let file = OpenOptions::new().write(true).open(path);
+        let file = OpenOptions::new().read(true).write(true).open(path);
         let file = file.map_err(io_error("open log file", path))?;
-        within_quota(|| file.write_all_at(&self.last_batch, self.end - self.last_batch.len() as u64))
+        let mut bytes = self.last_batch.clone();
+        bytes.resize(bytes.len() + self.torn_bytes, 0);
+        within_quota(|| file.write_all_at(&bytes, self.end - self.last_batch.len() as u64))
             .map_err(io_error("rewrite log file", path))?;
-        file.set_len(self.end)
-            .map_err(io_error("truncate log file", path))?;
-        file.sync_all().map_err(io_error("flush log file", path))
+        file.sync_data().map_err(io_error("flush log file", path))?;
+        let found = file.metadata().map_err(io_error("inspect log file", path))?;
+        Ok(OpenFile {
+            sequence: self.sequence,
+            file: Arc::new(file),
+            offset: self.end,
+            capacity_bytes: found.len(),
+        })
     }
 }
 
@@ -514,6 +538,18 @@ fn read_front(path: &Path, bytes_max: u64, bytes: &mut Vec<u8>) -> Result<(), Wa
         file.read_exact_at(bytes, 0)
     });
     read.map_err(io_error("read log file", path))
+}
+
+/// Whether a file of `bytes` would take the space that is left to the metadata. If that is unknown, a failed write tells.
+fn lacks_space(disk: &Disk, bytes: u64) -> bool {
+    disk.space().is_ok_and(|space| {
+        let left_bytes = if space.is_under_quota {
+            LEFT_BYTES_UNDER_QUOTA
+        } else {
+            (space.capacity_bytes / LEFT_PART_OF_CAPACITY).min(LEFT_BYTES_MAX)
+        };
+        space.available_bytes < bytes + left_bytes
+    })
 }
 
 /// Creates a file with `bytes` allocated; removes it again if there is no space.
