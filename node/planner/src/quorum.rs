@@ -38,7 +38,7 @@ impl ContentQuorum {
     }
 
     /// Returns the record of the member in `slot`, if there is a table and it has one.
-    pub(crate) fn record(&self, slot: Slot) -> Option<&MemberRecord> {
+    pub fn record(&self, slot: Slot) -> Option<&MemberRecord> {
         self.table.as_ref()?.members.get(&slot)
     }
 

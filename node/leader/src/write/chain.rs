@@ -9,7 +9,8 @@
 //! - A node counts as a holder only after it has confirmed the chunk to the head itself.
 //! - If a relay fails, stalls, skips a forward or is much slower than a push over the head's idle link would be, the head pushes
 //!   directly, and does not use that relay for a while ([`Trouble`]).
-//! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]).
+//! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]). A witness does so only if
+//!   the holder has failed or is silent, because its little space is meant for a real outage.
 //! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk have fixed deadlines.
 //!
 //! A relay is bypassed for 5 s if it is eight times slower than another peer or than the head's idle link. A stall is 0.5 s of
@@ -45,6 +46,8 @@ use quorumfs_node_cluster::replication::{PushError, Receipt};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for a relay to say whether it is still forwarding a chunk.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The silence of a lagging holder after which a witness takes its replica. A busy machine responds within this time.
+const WITNESS_AFTER: Duration = Duration::from_secs(2);
 /// Time after which the head's own disk is considered hung.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -82,6 +85,8 @@ pub(super) struct Replicator {
     metrics: Arc<Metrics>,
     /// The number of unfinished bulk transfers to each peer that has any.
     backlog: Mutex<HashMap<NodeId, usize>>,
+    /// When this node's own disks last stored a replica.
+    stored_at: Mutex<Instant>,
 }
 
 /// A progress event of one replica.
@@ -134,6 +139,7 @@ impl Replicator {
             recovery: recovery.clone(),
             metrics: metrics.clone(),
             backlog: Mutex::default(),
+            stored_at: Mutex::new(Instant::now()),
         })
     }
 
@@ -183,9 +189,15 @@ impl Replicator {
             replication.begin(chain);
         }
         let (mut holders, mut refusals) = (BTreeSet::new(), Vec::new());
-        while open > 0
-            && let Some((node, event)) = received.recv().await
-        {
+        // The lagging holders that only a witness could replace.
+        let (began, mut awaited) = (Instant::now(), BTreeSet::new());
+        while open > 0 {
+            let (node, event) = tokio::select! {
+                biased;
+                Some(next) = received.recv() => next,
+                node = self.first_silent(&awaited, began), if !awaited.is_empty() => (node, Event::Lagging),
+            };
+            awaited.remove(&node);
             open -= usize::from(matches!(event, Event::Ended(_)));
             match event {
                 Event::Ended(Ok(())) => {
@@ -198,6 +210,10 @@ impl Replicator {
                     continue;
                 }
                 Event::Ended(Err(refusal)) => refusals.push((node, refusal)),
+                Event::Lagging if targets.needs_witness_without(node) && !self.is_silent(node, began) => {
+                    awaited.insert(node);
+                    continue;
+                }
                 Event::Lagging => {}
                 // The leader verifies a stand-in's holders. It would wait for this one in vain, and then need the chunk again.
                 Event::Silent if head == Head::StandIn => _ = holders.remove(&node),
@@ -215,6 +231,25 @@ impl Replicator {
         }
         replication.span.answered(Ending::Failed);
         Err(refusals)
+    }
+
+    /// Whether `node` shows no progress with any replica, while one that was begun at `began` waits.
+    fn is_silent(&self, node: NodeId, began: Instant) -> bool {
+        if node == self.context.consensus.id() {
+            began.max(*self.stored_at.lock()).elapsed() >= WITNESS_AFTER
+        } else {
+            self.context.placement.view.silence_of(node).is_some()
+                || self.context.peers.is_silent(node, WITNESS_AFTER)
+        }
+    }
+
+    async fn first_silent(&self, nodes: &BTreeSet<NodeId>, began: Instant) -> NodeId {
+        loop {
+            if let Some(node) = nodes.iter().find(|node| self.is_silent(**node, began)) {
+                return *node;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
     }
 
     /// Prefers other nodes to `node` for a while, because it did not respond.
@@ -300,7 +335,11 @@ impl Replica {
     /// Writes the replica, through `relay` if there is one. Otherwise the node is the first in its chain, followed by `rest`.
     async fn run(self, relay: Option<Relay>, rest: Vec<NodeId>) {
         let (place, result) = if self.is_own() {
-            (ReplicaPlace::Own, self.store().await)
+            let stored = self.store().await;
+            if stored.is_ok() {
+                *self.of.head.stored_at.lock() = Instant::now();
+            }
+            (ReplicaPlace::Own, stored)
         } else {
             let receipt = match relay {
                 Some(relay) => self.through(relay).await,

@@ -22,6 +22,7 @@ enum Spare {
 }
 
 /// The nodes that get one chunk.
+#[derive(Clone)]
 pub(super) struct Targets<'a> {
     quorum: &'a ContentQuorum,
     /// The nodes that have a replica, or are expected to have one soon.
@@ -92,6 +93,16 @@ impl<'a> Targets<'a> {
     /// Whether the promising nodes form a quorum.
     pub(super) fn are_enough(&self) -> bool {
         self.are_enough_with(&[])
+    }
+
+    /// Whether a witness would be among the substitutes of `node`.
+    pub(super) fn needs_witness_without(&self, node: NodeId) -> bool {
+        let is_witness = |other: &NodeId| {
+            self.quorum
+                .record(other.slot)
+                .is_some_and(|record| record.is_witness())
+        };
+        self.clone().replace(node).iter().any(is_witness)
     }
 
     /// Stops relying on `node`, and returns its substitutes.

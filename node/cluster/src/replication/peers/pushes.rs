@@ -233,6 +233,14 @@ impl PeerChunks {
         }
     }
 
+    /// Whether pushes to `node` are waiting, and it has shown no progress for `time`.
+    pub fn is_silent(&self, node: NodeId, time: Duration) -> bool {
+        let silence_min = self.patience(time);
+        let all = self.streams.lock();
+        all.get(&node)
+            .is_some_and(|streams| streams.pushes.calls.silence() >= silence_min)
+    }
+
     /// Whether the pushes to `node` have stalled, or are much slower than those to another peer. If other links have no measurements,
     /// as after a long write through one relay, `node` is also compared with its own earlier speed.
     pub fn is_lagging(&self, node: NodeId) -> bool {
