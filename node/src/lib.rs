@@ -64,6 +64,8 @@
 //! - `recovery-passes`, `recovery-fetches`: find and fetch missing chunks.
 //! - `recovery-log`: on a full disk, releases inline data from the log once enough other members store it.
 //! - `recovery-surplus`: deletes excess replicas.
+//! - `repair-record`, `repair-salvage`, `repair-names`: store the known damage, search quarantined files for lost chunks, and find
+//!   the files of those chunks.
 //! - `rewriting`: compacts partly dead chunks and fragmented files.
 //! - `scrub`, `repair-settling`: verify replicas and complete repairs.
 //! - `session-credential`: saves the credential needed to close the gateway's session after a crash.

@@ -13,7 +13,7 @@ use quorumfs_node::server::{self, Listeners, StartAgain};
 use quorumfs_node_cluster::config::{Config, ConfigError, RecoverSettings, Settings, with_moved_modules};
 use quorumfs_node_cluster::logging::Limited;
 use quorumfs_node_cluster::membership::identity::DataDirectory;
-use quorumfs_node_cluster::membership::recover::{Consent, recover, rejoin};
+use quorumfs_node_cluster::membership::recover::{Consent, NewerHistory, recover, rejoin};
 use quorumfs_node_storage::private_files;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
@@ -185,10 +185,15 @@ fn run_recovery(settings: RecoverSettings) -> ExitCode {
     } else {
         Consent::Look
     };
+    let newer = if settings.discard_history {
+        NewerHistory::Discard
+    } else {
+        NewerHistory::Keep
+    };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let done = runtime.context("cannot start the runtime").and_then(|runtime| {
         if settings.rejoin {
-            runtime.block_on(rejoin(&config))
+            runtime.block_on(rejoin(&config, newer))
         } else {
             runtime.block_on(recover(&config, consent))
         }

@@ -14,8 +14,9 @@ use quorumfs_proto::{FileKind, InodeNumber, Member, Name};
 use tokio::sync::Notify;
 
 use quorumfs_consensus::Consensus;
+use quorumfs_metadata::Lineage;
 use quorumfs_node_cluster::config::Config;
-use quorumfs_node_cluster::health::HealthMonitor;
+use quorumfs_node_cluster::health::{HealthMonitor, Outage};
 use quorumfs_node_cluster::integrity::audit::Auditor;
 use quorumfs_node_cluster::integrity::repair::Repair;
 use quorumfs_node_cluster::integrity::sweep::Sweeper;
@@ -39,13 +40,15 @@ use quorumfs_node_leader::sessions::SessionTracker;
 use quorumfs_node_leader::snapshots::SnapshotKeeper;
 use quorumfs_node_leader::space_advice::space_advice;
 use quorumfs_node_leader::write::WritePath;
-use quorumfs_node_status::cluster_health::{Facts, Hardware, Obstacle, assess};
+use quorumfs_node_status::cluster_health::{Assessment, Facts, Hardware, Obstacle, assess};
 use quorumfs_node_status::history::History;
 use quorumfs_node_status::metrics::report;
 use quorumfs_node_status::notifier::{Notifier, Observation};
 use quorumfs_node_storage::DiskManager;
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::ending;
+use quorumfs_runtime::wall_clock::unix_ms;
+use quorumfs_wire as wire;
 
 /// The warning for a cluster that [requires no tokens yet](Node::is_open_until_token).
 pub const OPEN_WARNING: &str = "HTTP requests need no token, because this cluster predates tokens: anyone who can reach the port can read \
@@ -72,6 +75,8 @@ pub struct Node {
     parts: OnceLock<Components>,
     /// Set instead of the components if the metadata is lost but the log is intact. The node then only votes.
     log_only: OnceLock<Consensus>,
+    /// The history of the metadata when it was opened.
+    first_lineage: OnceLock<Lineage>,
 }
 
 /// A type-erased reference to the node, for the gRPC services. Without `dyn`, the compiler would check every component for `Send` and
@@ -124,14 +129,9 @@ pub struct Components {
 impl Components {
     /// Returns the chunks that this node or any other member has found to be lost.
     pub fn lost_chunks(&self) -> LostChunks {
-        let reports = self
-            .health
-            .members()
-            .into_iter()
-            .filter_map(|member| member.report);
         LostChunks::combine(
             (self.context.consensus.id(), self.recovery.lost()),
-            reports,
+            &self.health.members(),
             &self.context.placement.snapshot(),
         )
     }
@@ -167,6 +167,7 @@ impl Node {
             stream_checks: Notify::new(),
             parts: OnceLock::new(),
             log_only: OnceLock::new(),
+            first_lineage: OnceLock::new(),
         }
     }
 
@@ -192,6 +193,19 @@ impl Node {
         let _ = self.log_only.set(consensus);
     }
 
+    /// Records the history of the metadata that the node has opened.
+    pub fn note_lineage(&self, lineage: Lineage) {
+        let _ = self.first_lineage.set(lineage);
+    }
+
+    /// Returns the newest history of this node's metadata that could be read.
+    pub fn lineage(&self) -> Lineage {
+        let current = self.parts().and_then(|parts| parts.context.view().lineage().ok());
+        current
+            .or_else(|| self.first_lineage.get().cloned())
+            .unwrap_or_default()
+    }
+
     /// Returns the consensus in which the node takes part, with or without its state.
     pub fn consensus(&self) -> Option<&Consensus> {
         self.parts()
@@ -201,6 +215,10 @@ impl Node {
 
     /// Returns cluster health from the latest known state, without contacting other nodes.
     pub fn health(&self) -> ClusterHealth {
+        self.assess().health
+    }
+
+    fn assess(&self) -> Assessment {
         let obstacle = self.obstacle();
         let Some(parts) = self.parts() else {
             return assess(Facts {
@@ -209,7 +227,8 @@ impl Node {
             });
         };
         let health = parts.health.report();
-        let of_members = self.waiting_for.lock().clone();
+        let membership_conflict = self.waiting_for.lock().clone();
+        let has_data = parts.recovery.referenced_bytes() > 0;
         let open = self.is_open_until_token().then(|| OPEN_WARNING.to_string());
         assess(Facts {
             obstacle,
@@ -223,7 +242,9 @@ impl Node {
             }),
             lost_chunks: parts.lost_chunks().ids.len() as u64,
             recovered_incidents: parts.recovered_incidents(),
-            warnings: of_members.into_iter().chain(health.partitions).collect(),
+            rebalance: has_data.then(|| parts.rebalancer.progress()).flatten(),
+            membership_conflict,
+            partitions: health.partitions,
             clock_problems: health.clock_problems,
             space_advice: self.space_advice(),
             notices: open
@@ -256,14 +277,17 @@ impl Node {
     pub fn observation(&self) -> Observation {
         Observation {
             cluster: self.membership().map(|known| known.cluster),
-            health: self.health(),
+            assessment: self.assess(),
             monitor: self.parts().map(|parts| parts.health.clone()),
         }
     }
 
-    /// Whether the node is starting or was removed, and so knows nothing about the cluster.
+    /// Whether the node is starting, was removed or has left, and so knows nothing about the cluster.
     pub fn is_outside(&self) -> bool {
-        matches!(self.obstacle(), Some(Obstacle::Starting(_) | Obstacle::Removed))
+        matches!(
+            self.obstacle(),
+            Some(Obstacle::Starting(_) | Obstacle::Removed(_) | Obstacle::Diverged(_))
+        )
     }
 
     /// Recommends protecting snapshots from mounts, once all nodes support that.
@@ -291,11 +315,18 @@ impl Node {
         let Some(parts) = self.parts() else {
             return Some(Obstacle::Starting(self.not_ready()));
         };
-        if parts.relocations.is_removed() {
-            return Some(Obstacle::Removed);
+        if parts.context.consensus.has_diverged() {
+            return Some(Obstacle::Diverged(self.own.id.slot));
         }
-        if let Some(reason) = parts.health.why_no_leader() {
-            return Some(Obstacle::NoLeader(reason));
+        if parts.relocations.is_removed() {
+            return Some(Obstacle::Removed(
+                parts.relocations.advice_after_removal().to_string(),
+            ));
+        }
+        match parts.health.why_no_leader() {
+            Some(Outage::NoLeader(reason)) => return Some(Obstacle::NoLeader(reason)),
+            Some(Outage::CommitsStuck(reason)) => return Some(Obstacle::CommitsStuck(reason)),
+            None => {}
         }
         if let Some(reason) = parts.space.why_full() {
             return Some(Obstacle::Full(reason.to_string()));
@@ -309,8 +340,8 @@ impl Node {
             .map(Obstacle::Full)
     }
 
-    /// Returns a warning for each certificate of this node or its mounts that needs renewal.
-    pub fn expiring_certificates(&self) -> Vec<String> {
+    /// Returns a warning for each certificate of this node or its mounts that needs renewal, with the facts behind it.
+    pub fn expiring_certificates(&self) -> Vec<(String, wire::EndingCertificate)> {
         let own = self
             .parts()
             .and_then(|parts| parts.context.transport.certificates());
@@ -323,8 +354,16 @@ impl Node {
             ))
         });
         let all = own.into_iter().chain(mounts);
-        all.filter_map(|(holder, ends)| Some(format!("the certificate of {holder} {}", ending(ends)?)))
-            .collect()
+        let describe = |(holder, ends): (String, i64)| {
+            // A mount's description ends with its version and process, in parentheses.
+            let lasting = holder.rsplit_once(" (").map_or(&*holder, |(name, _)| name);
+            let end = wire::EndingCertificate {
+                holder: lasting.to_string(),
+                seconds_left: ends.saturating_sub((unix_ms() / 1000) as i64),
+            };
+            Some((format!("the certificate of {holder} {}", ending(ends)?), end))
+        };
+        all.filter_map(describe).collect()
     }
 
     /// Whether the cluster predates tokens and no token has been created since.
@@ -386,9 +425,15 @@ impl Node {
         let offset_us = parts.health.clock().report().offset_us;
         let locked_files = parts.context.view().locked_files();
         let (leases, recalls) = parts.leases.counts();
-        let ClusterHealth { state, may_fail, .. } = self.health();
+        let ClusterHealth {
+            state,
+            may_fail,
+            problems,
+            ..
+        } = self.health();
         let indicators = ClusterIndicators {
             state,
+            problems,
             may_fail,
             peers_unreachable: parts
                 .health

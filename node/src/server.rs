@@ -45,7 +45,7 @@ use quorumfs_metadata::Position;
 use quorumfs_node_cluster::config::{ADDRESS_FILE, Config};
 use quorumfs_node_cluster::membership::bootstrap::find_membership;
 use quorumfs_node_cluster::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
-use quorumfs_node_cluster::membership::rejoin::{RejoinRequest, StateDiscarded};
+use quorumfs_node_cluster::membership::rejoin::{OwnHistory, RejoinRequest, StateDiscarded};
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_leader::connection_info::require_role_of_node;
 use quorumfs_node_leader::leases::Leases;
@@ -188,6 +188,10 @@ async fn may_start_again(
         transport,
         consensus: node.consensus().cloned(),
         why,
+        history: OwnHistory {
+            lineage: node.lineage(),
+            ..OwnHistory::default()
+        },
     };
     match rejoining.wait(|waits| node.set_trouble(waits)).await {
         Ok(()) => error,
@@ -248,6 +252,7 @@ async fn open_state(
         }
         metadata => metadata?,
     };
+    node.note_lineage(metadata.view().lineage().unwrap_or_default());
     if let Some(index) = node.directory().contradicted_at() {
         let why = StateDiscarded::State { index };
         return Err(log_only.begin(why, metadata.durable_position()).await.into());

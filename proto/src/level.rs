@@ -90,5 +90,7 @@ pub const REPLACED_TICKETS: u32 = 26;
 /// A shared lock marks dormant locks instead of deleting them (`LockOwner::Mark`, `Operation::ReclaimSharedLocks`).
 /// Mounts can be fenced (`LogBody::FenceMount`, `LogBody::CloseSession` and the `absent_mount` rows of `meta`).
 pub const FAILOVER: u32 = 27;
+/// The row `lineage` of `meta` records where each term began. Raft requests carry it, so that nodes notice diverged histories.
+pub const LINEAGE: u32 = 28;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = FAILOVER;
+pub const NEWEST: u32 = LINEAGE;

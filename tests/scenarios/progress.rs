@@ -33,7 +33,8 @@ fn leader_without_large_packets_steps_down() {
         .expect(&[201]);
     wait_slowly("the status names the cause", || {
         let health = health(&cluster, followers[0]);
-        health.contains("check the MTU") && health.contains("cannot lose a node")
+        health.contains("check the MTU")
+            && health.contains("warning: the next node failure may stop the cluster")
     });
     set_port(usize::MAX);
     wait_slowly("the cluster heals", || {

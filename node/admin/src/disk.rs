@@ -55,10 +55,10 @@ pub fn run(arguments: &Arguments, action: Option<&DiskAction>) -> anyhow::Result
             free,
             disk.path + note,
         ]);
-        rows.extend(
-            disk.problem
-                .map(|problem| ["", &problem, "", "", "", ""].map(String::from)),
-        );
+        let errors =
+            (disk.errors > 0).then(|| format!("corrupt or unreadable replicas so far: {}", disk.errors));
+        let remarks = disk.problem.into_iter().chain(errors);
+        rows.extend(remarks.map(|remark| ["", &remark, "", "", "", ""].map(String::from)));
     }
     let columns = [
         Left("NODE", 5),

@@ -68,7 +68,10 @@ fn of_older_node(
         notices: vec![
             "the node runs an older version than this tool; upgrade the node to see how many node failures the cluster tolerates".to_string(),
         ],
-        may_fail: 0, removed: false, survives: None, problems: Vec::new(), is_informed: false,
+        may_fail: 0,
+        removed: false,
+        survives: None,
+        problems: Vec::new(),
     }
 }
 
@@ -228,7 +231,11 @@ impl Status {
                  snapshots taken before the loss"
             ));
         }
-        if !repair.unrepairable_files_complete {
+        if repair.unrepairable_files.is_empty() && !repair.unrepairable_files_complete {
+            lines.push(
+                "the files with lost data are being looked up; repeat this command to list them".to_string(),
+            );
+        } else if !repair.unrepairable_files_complete {
             lines.push(
                 "lost data in more files, which will be listed once the files above are restored or removed"
                     .to_string(),
@@ -315,7 +322,9 @@ fn summary_json(summary: &ClusterHealth) -> [Value; 2] {
     if let Some(fields) = health.as_object_mut() {
         fields.remove("may_fail");
     }
-    let mut both = with_aliases(json!({"health": health}));
+    let mut released = health.clone();
+    released.as_object_mut().map(|fields| fields.remove("problems"));
+    let mut both = with_aliases(json!({"health": released}));
     [health, both["judgement"].take()]
 }
 

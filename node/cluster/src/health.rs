@@ -1,23 +1,21 @@
-//! The health monitor: one loop that polls the members, and one table of the results.
+//! The health monitor: polls the members, and records the results in the [member table](crate::replication::view).
 //!
-//! The loop sends three kinds of request:
+//! The monitor sends three kinds of request:
 //!
 //! - A *probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow the log, even if it responds
 //!   elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency. It also fails if the peer is still starting or a
-//!   different incarnation responds. [`peer_health`] turns the results into a state. Probes carry each node's view of its peers in
+//!   different incarnation responds. Probes carry each node's view of its peers in
 //!   both directions ([`merged`]), and the responses carry the peer's time for [`crate::command_clock`].
-//! - A *status request* fetches a member's report on its space, load and recovery (`NodeSummary`). It uses the control connection,
+//! - A *status request* fetches a member's report on its space, load and recovery. It uses the control connection,
 //!   so it does not delay heartbeats or wait behind log entries.
 //! - A *large probe* tests whether file data can pass between a voter and the leader ([`bulk`]).
 //!
 //! Readers get the latest results and never wait for the network. Elections do not depend on this module.
 
 mod bulk;
-mod disks;
 mod encoding;
 mod members;
 mod merged;
-pub mod peer_health;
 mod report;
 
 use std::collections::BTreeMap;
@@ -30,7 +28,6 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quorumfs_api::health::HealthState;
-use quorumfs_api::nodes::NodeSummary;
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::{Leader as _, Step, StepResult};
 use quorumfs_wire as wire;
@@ -40,14 +37,14 @@ use tracing::{info, warn};
 use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
 use self::members::{Committed, Confirmation};
 use self::merged::{Belief, Merged, View};
-use self::peer_health::{Change, PeerHealth};
 use crate::clock::ClockMonitor;
 use crate::replication::Context;
+use crate::replication::peer_health::{Change, PeerHealth};
 use crate::replication::rpc;
 use crate::replication::space::SpaceMonitor;
 use quorumfs_consensus::transport::Purpose;
 
-pub use self::disks::{decode_disk, encode_disk};
+pub use self::members::Outage;
 
 /// Timeout of probes and status requests. It is longer than an election timeout and shorter than the timeout of client calls.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,21 +69,17 @@ pub struct HealthMonitor {
     pub space: Arc<SpaceMonitor>,
     /// Wakes its waiters after each round of status reports.
     pub reported: Notify,
-    // One entry per member, including this node. The lock is never held across an await.
-    peers: Mutex<BTreeMap<NodeId, Peer>>,
+    // The lock is never held across an await.
+    gossip: Mutex<BTreeMap<NodeId, Gossip>>,
     confirmation: Mutex<Option<Confirmation>>,
     committed: Mutex<Committed>,
     bulk: Mutex<bulk::LastTest>,
     notifier_state: Mutex<Bytes>,
 }
 
-/// Everything that the monitor knows about one member. This node's own entry has only a `status`.
+/// What one peer has sent along with probes and their responses.
 #[derive(Default)]
-struct Peer {
-    /// The address of the last probe.
-    grpc_address: String,
-    /// `None` until the first probe has completed.
-    health: Option<PeerHealth>,
+struct Gossip {
     /// The peer's clock, and the time at which it was read.
     wall: Option<(SystemTime, Instant)>,
     /// When the peer last probed this node.
@@ -95,14 +88,6 @@ struct Peer {
     view: Option<(View, Instant)>,
     /// The state of the peer's notifier; empty if it has none.
     notifier_state: Bytes,
-    /// The start and the result of the latest status request.
-    status: Option<(Instant, Result<NodeSummary, String>)>,
-}
-
-impl Peer {
-    fn report(&self) -> Option<&NodeSummary> {
-        self.status.as_ref()?.1.as_ref().ok()
-    }
 }
 
 impl HealthMonitor {
@@ -120,7 +105,7 @@ impl HealthMonitor {
             clock: clock.clone(),
             space: space.clone(),
             reported: Notify::new(),
-            peers: Mutex::default(),
+            gossip: Mutex::default(),
             confirmation: Mutex::default(),
             committed: Mutex::default(),
             bulk: Mutex::default(),
@@ -171,7 +156,14 @@ impl HealthMonitor {
 
     fn forget_former_members(&self) {
         let members = self.context.member_ids();
-        self.peers.lock().retain(|id, _| members.contains(id));
+        self.gossip.lock().retain(|id, _| members.contains(id));
+        self.context.placement.view.retain(&members);
+    }
+
+    /// Returns what `read` finds in the probe results of each peer.
+    fn probed<T>(&self, read: impl Fn(&PeerHealth) -> Option<T>) -> BTreeMap<NodeId, T> {
+        let table = &self.context.placement.view;
+        table.collect(|known| read(known.probes.as_ref()?))
     }
 
     /// Returns the monitor of this node's clock.
@@ -186,14 +178,10 @@ impl HealthMonitor {
 
     /// Returns the states that the healthy peers share.
     pub fn notifier_states(&self) -> Vec<Bytes> {
-        let is_healthy =
-            |peer: &&Peer| peer.health.as_ref().map(|health| health.state) == Some(HealthState::Healthy);
-        let peers = self.peers.lock();
-        peers
-            .values()
-            .filter(is_healthy)
-            .map(|peer| peer.notifier_state.clone())
-            .collect()
+        let healthy = self.probed(|health| (health.state == HealthState::Healthy).then_some(()));
+        let peers = self.gossip.lock();
+        let state_of = |id| Some(peers.get(id)?.notifier_state.clone());
+        healthy.keys().filter_map(state_of).collect()
     }
 
     /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a majority, because commands
@@ -218,7 +206,7 @@ impl HealthMonitor {
         let round_trip = begun.elapsed();
         self.learn(&answer.views);
         let wall = u64::try_from(answer.wall_clock_ns).unwrap_or_default();
-        let mut peers = self.peers.lock();
+        let mut peers = self.gossip.lock();
         let peer = peers.entry(member.id).or_default();
         peer.notifier_state = answer.notifier_state;
         // Assume that the peer read its clock halfway through the round trip.
@@ -229,17 +217,12 @@ impl HealthMonitor {
     async fn probe_and_record(&self, member: Member) {
         let outcome = self.ask_for_clock(&member).await;
         let now = Instant::now();
-        self.context.placement.view.update(member.id, |known| {
-            known.silent_since = outcome.is_err().then(|| known.silent_since.unwrap_or(now))
-        });
-        let change = {
-            let mut peers = self.peers.lock();
-            let peer = peers.entry(member.id).or_default();
-            peer.grpc_address = member.addresses.grpc;
-
-            let health = peer.health.get_or_insert_with(|| PeerHealth::new(now));
+        // The peer's own probes are noted only once it has an entry.
+        self.gossip.lock().entry(member.id).or_default();
+        let change = self.context.placement.view.update(member.id, |known| {
+            let health = known.probes.get_or_insert_with(|| PeerHealth::new(now));
             health.record(now, outcome)
-        };
+        });
         let slot = member.id.slot;
         match change {
             None | Some(Change::BecameHealthy(None)) => {}
@@ -276,7 +259,7 @@ impl HealthMonitor {
     pub async fn answer(&self, request: wire::ProbeRequest) -> wire::ProbeResponse {
         let from = node_from_wire(request.from.as_ref());
         if let Some(from) = from
-            && let Some(peer) = self.peers.lock().get_mut(&from)
+            && let Some(peer) = self.gossip.lock().get_mut(&from)
         {
             peer.probed_us = Some(Instant::now());
         }
@@ -325,14 +308,16 @@ impl HealthMonitor {
     /// Returns the shortest recent round trip to each healthy peer. It is zero for a peer at a loopback address, where probes
     /// measure only the load of this machine.
     pub fn shortest_round_trips(&self) -> BTreeMap<NodeId, Duration> {
-        let round_trip = |(id, peer): (&NodeId, &Peer)| {
-            let health = peer.health.as_ref()?;
+        let mut times = self.probed(|health| {
             let time = health.times.recent_minimum()?;
-            let is_local = is_loopback(&peer.grpc_address);
-            (health.state == HealthState::Healthy)
-                .then_some((*id, if is_local { Duration::ZERO } else { time }))
-        };
-        self.peers.lock().iter().filter_map(round_trip).collect()
+            (health.state == HealthState::Healthy).then_some(time)
+        });
+        for member in self.context.others() {
+            if is_loopback(&member.addresses.grpc) {
+                times.entry(member.id).and_modify(|time| *time = Duration::ZERO);
+            }
+        }
+        times
     }
 
     /// Returns the members that `observer` has recently reported as unreachable.
@@ -349,7 +334,7 @@ impl HealthMonitor {
         let now = Instant::now();
         let members = self.context.member_ids();
         let heard = views.iter().take(VIEWS_MAX).filter_map(view_from_wire);
-        let mut peers = self.peers.lock();
+        let mut peers = self.gossip.lock();
         for (observer, view) in heard {
             let Some(made_at) = now.checked_sub(view.age) else {
                 continue;
@@ -365,10 +350,7 @@ impl HealthMonitor {
     /// Returns this node's own view at `now`.
     fn own_view(&self, now: Instant) -> View {
         let clock = self.clock.belief();
-        let peers = self.peers.lock();
-        let probed = peers
-            .iter()
-            .filter_map(|(id, peer)| Some((*id, peer.health.as_ref()?)));
+        let probed = self.probed(|health| Some(health.clone())).into_iter();
         let beliefs = probed.map(|(subject, health)| Belief {
             subject,
             state: health.state,
@@ -386,7 +368,7 @@ impl HealthMonitor {
     /// Returns this node's view and all received views.
     fn views(&self, now: Instant) -> BTreeMap<NodeId, View> {
         let own = self.own_view(now);
-        let peers = self.peers.lock();
+        let peers = self.gossip.lock();
         let heard = peers.iter().filter_map(|(observer, peer)| {
             let (view, made_at) = peer.view.as_ref()?;
             let age = now - *made_at;
@@ -432,7 +414,7 @@ impl HealthMonitor {
 
     /// Returns the peers' clocks, extrapolated to `now`.
     fn clocks_of_others(&self, now: Instant) -> BTreeMap<NodeId, SystemTime> {
-        let peers = self.peers.lock();
+        let peers = self.gossip.lock();
         let fresh = self.fresh();
         let clocks = peers.iter().filter_map(|(id, peer)| {
             let (wall, at) = peer.wall?;

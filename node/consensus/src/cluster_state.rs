@@ -30,7 +30,7 @@ impl Consensus {
     pub fn leader(&self) -> Option<Member> {
         let metrics = self.0.watched.borrow_watched();
         let id = metrics.current_leader?;
-        if id == self.0.id && !self.has_quorum(&metrics) {
+        if self.has_diverged() || (id == self.0.id && !self.has_quorum(&metrics)) {
             return None;
         }
         Some(member(id, metrics.membership_config.get_node(&id)?))

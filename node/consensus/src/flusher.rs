@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use quorumfs_planner::gate;
 use quorumfs_proto::{Chunk, ChunkId};
 
 use super::blocking::blocking;
@@ -271,7 +272,7 @@ impl Flusher {
         if self.content.differs(chunk.id(), chunk.sha256(), chunk.length()) {
             self.fitted(
                 "discard a false chunk",
-                self.content.discard(&[chunk.id()]).map(drop),
+                self.content.discard(&gate::contradicted(chunk)).map(drop),
             )?;
         }
         if !self.fitted("store an inline chunk", self.content.append(chunk))? {

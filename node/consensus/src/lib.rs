@@ -21,7 +21,9 @@ mod barrier;
 mod blocking;
 mod cluster_state;
 mod commit_only;
+mod credentials;
 mod cutoff;
+mod divergence;
 mod elections;
 mod error;
 mod events;
@@ -73,6 +75,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 
 use self::barrier::Barrier;
+use self::credentials::Introducer;
 use self::elections::Elections;
 use self::fatal::FatalSignal;
 use self::flusher::Flusher;
@@ -132,6 +135,8 @@ struct Inner {
     barrier: Barrier,
     /// Whether the state is at least as new as when the node was stopped.
     recovered: AtomicBool,
+    /// Whether the cluster has gone on without entries that this node has committed.
+    has_diverged: AtomicBool,
     elections: Elections,
     /// When this node last accepted an append or a heartbeat from its leader.
     last_leader_contact: Arc<Mutex<Option<Instant>>>,
@@ -213,7 +218,9 @@ impl Consensus {
     ) -> Result<Consensus, ConsensusError> {
         let config = Arc::new(options.raft_config().validate()?);
         let (log, applied) = (flusher.log.clone(), Arc::<Applied>::default());
-        let network = NetworkFactory::new(&options, transport, flusher.fatal.clone());
+        let quorum_age_max = Duration::from_millis(options.timings.election_ms_max);
+        let introducer = Introducer::new(flusher.metadata.clone(), quorum_age_max);
+        let network = NetworkFactory::new(&options, transport, introducer.clone(), flusher.fatal.clone());
         let outlets = Outlets {
             effects,
             applied: applied.clone(),
@@ -230,6 +237,7 @@ impl Consensus {
                 RaftError::APIError(invalid) => ConsensusError::Timings(invalid),
             })?;
         applied.takes_part.store(true, Ordering::Release);
+        introducer.metrics.get_or_init(|| raft.metrics());
         let admission_units = u32::try_from(options.admission_bytes_max / ADMISSION_UNIT_BYTES)
             .unwrap_or(u32::MAX)
             .clamp(1, Semaphore::MAX_PERMITS as u32);
@@ -249,6 +257,7 @@ impl Consensus {
             admission_units,
             barrier: Barrier::default(),
             recovered: AtomicBool::new(false),
+            has_diverged: AtomicBool::new(false),
             elections: Elections::default(),
             last_leader_contact: Arc::default(),
             has_room: AtomicBool::new(true),
@@ -484,13 +493,18 @@ impl Consensus {
         }
     }
 
+    /// Whether this node has left Raft, because it has committed entries that the cluster lacks.
+    pub fn has_diverged(&self) -> bool {
+        self.0.has_diverged.load(Ordering::Acquire)
+    }
+
     fn has_stood_down(&self) -> bool {
         self.0.network.stood_down.load(Ordering::Acquire)
     }
 
     fn recovered(&self) -> Result<(), String> {
-        if self.has_stood_down() {
-            return Err(status::STOOD_DOWN.to_string());
+        if let Some(reason) = self.why_stood_down() {
+            return Err(reason.to_string());
         }
         if self.0.recovered.load(Ordering::Acquire) {
             Ok(())

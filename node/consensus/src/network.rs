@@ -30,6 +30,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::commit_only;
+use super::credentials::Introducer;
 use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
 use super::heartbeats::{Heartbeats, LivenessEpoch, SlowLinks};
@@ -86,6 +87,7 @@ pub fn from_wire<T: DeserializeOwned>(message: &wire::RaftMessage) -> Result<T, 
 pub struct NetworkFactory {
     id: VoterId,
     transport: Arc<Transport>,
+    introducer: Introducer,
     pub(super) traffic: SnapshotTraffic,
     /// Ends the replication streams that have blocked a log purge for too long.
     pub(super) cutoff: Cutoff,
@@ -98,10 +100,16 @@ pub struct NetworkFactory {
 
 impl NetworkFactory {
     /// Creates the factory for this node.
-    pub fn new(options: &ConsensusOptions, transport: Arc<Transport>, fatal: FatalSignal) -> NetworkFactory {
+    pub fn new(
+        options: &ConsensusOptions,
+        transport: Arc<Transport>,
+        introducer: Introducer,
+        fatal: FatalSignal,
+    ) -> NetworkFactory {
         NetworkFactory {
             id: VoterId(options.id),
             transport,
+            introducer,
             traffic: SnapshotTraffic::new(options.hold_log_bytes_max),
             cutoff: Cutoff::default(),
             fatal,
@@ -258,7 +266,8 @@ impl PeerNetwork {
                 let (requests, outgoing) = mpsc::channel(1);
                 requests.try_send(message).ok()?;
                 let mut peer = self.peer(Purpose::Raft).ok()?;
-                let opened = peer.append_entries(ReceiverStream::new(outgoing)).await.ok()?;
+                let request = self.shared.introducer.request(ReceiverStream::new(outgoing));
+                let opened = peer.append_entries(request).await.ok()?;
                 AppendChannel {
                     requests,
                     previous_request: opened
@@ -340,6 +349,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             let (to, sent) = (self.target, in_flight.clone());
             let position = Arc::new(self.shared.cutoff.position());
             let sending = position.clone();
+            let introducer = self.shared.introducer.clone();
             let slow_to_reply = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let answers: BoxStream<'s, _> = Box::pin(async_stream::stream! {
                 let mut input = input.peekable();
@@ -355,7 +365,8 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                     sending.sends(&body);
                     to_wire(&Addressed { to, body })
                 });
-                let opened = tokio::time::timeout(APPEND_TIMEOUT, peer.append_entries(outgoing)).await;
+                let opening = peer.append_entries(introducer.request(outgoing));
+                let opened = tokio::time::timeout(APPEND_TIMEOUT, opening).await;
                 let mut incoming = match opened {
                     Err(_) => return yield Err(slow_to_reply.into()),
                     Ok(Err(status)) => return yield Err(rpc_error(&status)),
@@ -389,7 +400,10 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let message = self.message(WireVoteRequest::from(rpc));
+        let message = self
+            .shared
+            .introducer
+            .request(self.message(WireVoteRequest::from(rpc)));
         self.ask(RPCTypes::Vote, VOTE_TIMEOUT, |mut peer| async move {
             peer.vote(message).await
         })
@@ -401,7 +415,10 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        let message = self.message(WireVoteRequest::from(rpc));
+        let message = self
+            .shared
+            .introducer
+            .request(self.message(WireVoteRequest::from(rpc)));
         self.ask(RPCTypes::Vote, VOTE_TIMEOUT, |mut peer| async move {
             peer.pre_vote(message).await
         })
@@ -449,7 +466,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         let header = self.message(SnapshotHeader { vote, meta });
         let (mut sending, stream) = parts(header, held);
         let mut peer = self.peer(Purpose::Bulk)?;
-        let answer = pin!(peer.install_snapshot(stream));
+        let answer = pin!(peer.install_snapshot(self.shared.introducer.request(stream)));
         let stalled = stalled(sending.sent.clone(), &mut sending.reading, &self.shared.fatal);
         let outcome = tokio::select! {
             answer = answer => answer,

@@ -14,11 +14,11 @@ use super::log::read_held;
 use super::options::ConsensusOptions;
 use super::position::decode_position;
 use super::startup_check::{missed_truncation, reconcile_log};
-use super::types::{Entry, LogId, TypeConfig, Vote, VoterId, member, nodes_of};
+use super::types::{Entry, LogId, TypeConfig, Vote, VoterId, member, nodes_of, point_of};
 use super::voters::VoterSets;
 use super::wal::WalError;
 use super::wal::files::WalDirectory;
-use quorumfs_metadata::Position;
+use quorumfs_metadata::{LogPoint, Position};
 
 /// Refuses the log in `directory` if a newer version wrote it. Changes nothing; other problems are detected when it is opened.
 ///
@@ -35,8 +35,10 @@ pub fn require_known_log(directory: &std::path::Path) -> Result<(), WalError> {
 pub struct Remains {
     options: ConsensusOptions,
     state: Position,
-    /// Term and index of the last entry; `None` if there is none.
-    pub last: Option<(u64, u64)>,
+    /// The last entry; `None` if there is none.
+    pub last: Option<LogPoint>,
+    /// The last entry that the log marks as committed.
+    pub committed: Option<LogPoint>,
     /// The last entry in the durable state.
     pub applied: u64,
     /// The last known members, voters and learners.
@@ -73,7 +75,8 @@ impl Remains {
         }
 
         Ok(Remains {
-            last: log.last_log_id().map(|id| (id.leader_id.term, id.index)),
+            last: log.last_log_id().map(point_of),
+            committed: log.committed.map(point_of),
             applied: state.index,
             members: membership.nodes().map(|(id, node)| member(*id, node)).collect(),
             voters: VoterSets::of(&membership).into_sets(),
@@ -89,7 +92,7 @@ impl Remains {
         reconcile_log(&log, &self.state).await?;
         let id = VoterId(own.id);
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-        let (last_term, next) = self.last.map_or((0, 0), |(term, index)| (term, index + 1));
+        let (last_term, next) = self.last.map_or((0, 0), |last| (last.term, last.index + 1));
         let term = voted.max(last_term) + 1;
         let log_id = LogId::new(LeaderId::new_committed(term, id), next);
         let alone = Membership::new(vec![BTreeSet::from([id])], nodes_of(vec![own.clone()]));

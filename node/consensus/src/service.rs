@@ -79,12 +79,20 @@ impl Consensus {
         let refused: Arc<Mutex<Option<Status>>> = Arc::default();
         let refusal = refused.clone();
         let (stream, taken) = self.0.intake.stream();
+        let receiver = Arc::downgrade(&self.0);
         let requests = incoming
             .then(move |message| {
-                let stream = stream.clone();
+                let (stream, receiver) = (stream.clone(), receiver.clone());
                 async move {
                     let message = message?;
                     let mut request = body::<AppendEntriesRequest<TypeConfig>>(this, &message)?;
+                    let ids = request.entries.iter().map(|entry| entry.log_id);
+                    Consensus(
+                        receiver
+                            .upgrade()
+                            .ok_or_else(|| stopped("the node has stopped"))?,
+                    )
+                    .check_log_ids(&request.vote, request.prev_log_id.into_iter().chain(ids))?;
                     if !stream.admit(&request, message.payload.len() as u64).await {
                         return Err(Status::cancelled("the response stream was closed"));
                     }
@@ -171,6 +179,7 @@ impl Consensus {
         }
         let header = receive_header(&mut incoming).await.map_err(not_received)?;
         let SnapshotHeader { vote, meta } = body(self.0.id, &header)?;
+        self.check_log_ids(&vote, meta.last_log_id.into_iter())?;
         let received = receive_rows(&mut incoming, self.0.metadata.clone()).await;
         if let Err(ReceiveError::Storage(StorageFault::NoSpace { .. })) = received {
             refusals.note();

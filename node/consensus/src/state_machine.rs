@@ -1,6 +1,6 @@
 //! The Raft state machine: applies entries to the metadata and stores their inline chunks.
 //!
-//! Each [`Batch`](quorumfs_metadata::Batch) of entries is published atomically, and only then do the proposers get their results.
+//! Each [`Batch`] of entries is published atomically, and only then do the proposers get their results.
 //! An inline chunk goes to the chunk store before its entry becomes visible.
 //!
 //! Applying is synchronous. A batch that is large, or may have to wait for the disk, first moves the runtime's other tasks off
@@ -28,8 +28,8 @@ use super::options::Observer;
 use super::position::decode_position;
 use super::rescue::{RescueError, rescue_content};
 use super::snapshot::{Builder, Snapshot, SnapshotData, SnapshotTraffic, held_snapshot};
-use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, body_of, command_of};
-use quorumfs_metadata::{ApplyResult, LogBody, MetadataStore, Position, RaftSnapshot};
+use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, body_of, command_of, point_of};
+use quorumfs_metadata::{ApplyResult, Batch, EntryKind, LogBody, MetadataStore, Position, RaftSnapshot};
 
 /// Maximum number of entries in a batch. It bounds latency, because no result is sent until the last entry is applied.
 const BATCH_ENTRIES_MAX: usize = 1024;
@@ -79,6 +79,8 @@ pub struct StateMachine {
     outlets: Outlets,
     fatal: FatalSignal,
     membership: StoredMembership,
+    /// A term about which the lineage needs to hear no more.
+    recorded_term: Option<u64>,
 }
 
 /// The work left after applying a batch.
@@ -103,6 +105,7 @@ impl StateMachine {
             flusher,
             outlets,
             membership,
+            recorded_term: None,
         })
     }
 
@@ -173,6 +176,8 @@ impl StateMachine {
                     applied.result
                 }
             };
+            extend_lineage(&mut batch, &entry, &mut self.recorded_term)
+                .map_err(|fault| self.fatal.raise_at(log_id.index, fault))?;
             if let Some(responder) = responder {
                 consequences.answers.push((responder, result));
             }
@@ -298,7 +303,7 @@ impl StateMachine {
             );
             return Err(self.fatal.raise("install a snapshot", found));
         }
-        self.membership = membership;
+        (self.membership, self.recorded_term) = (membership, None);
         self.tell(AppliedEffects::Installed {
             index: position.index,
         });
@@ -317,6 +322,24 @@ fn copy_of(
         installation.add(&[row?])?;
     }
     installation.finish()
+}
+
+/// Adds the applied `entry` to the lineage, unless it belongs to the `recorded_term`.
+fn extend_lineage(
+    batch: &mut Batch<'_>,
+    entry: &Entry,
+    recorded_term: &mut Option<u64>,
+) -> Result<(), quorumfs_metadata::StorageFault> {
+    let point = point_of(entry.log_id);
+    let kind = match &entry.payload {
+        EntryPayload::Blank => EntryKind::Blank,
+        EntryPayload::Membership(_) => EntryKind::Membership,
+        EntryPayload::Normal(command) => EntryKind::Command(command.stamp),
+    };
+    if *recorded_term != Some(point.term) && batch.extend_lineage(point, kind)? {
+        *recorded_term = Some(point.term);
+    }
+    Ok(())
 }
 
 fn asks_for_audit(entry: &Entry) -> bool {

@@ -8,8 +8,12 @@ use super::Consensus;
 use super::log::LogStatus;
 
 /// The status of a node that is about to discard its metadata.
-pub(super) const STOOD_DOWN: &str =
+const STOOD_DOWN: &str =
     "this node's metadata is corrupt or differs from the majority's, and will be rebuilt";
+
+/// The status of a node that has left Raft to keep its history.
+pub(super) const DIVERGED: &str =
+    "this node has committed changes that the cluster lacks, and has left the cluster to keep them";
 
 /// The role of a node in the consensus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -136,7 +140,15 @@ impl Consensus {
         if let Some(fatal) = self.0.fatal.raised() {
             return Some(format!("this node must stop: {fatal}"));
         }
-        self.has_stood_down().then(|| STOOD_DOWN.to_string())
+        self.why_stood_down().map(String::from)
+    }
+
+    pub(super) fn why_stood_down(&self) -> Option<&'static str> {
+        if self.has_diverged() {
+            Some(DIVERGED)
+        } else {
+            self.has_stood_down().then_some(STOOD_DOWN)
+        }
     }
 
     /// Returns why this node is not participating, or `None` if it is a working leader or follower.

@@ -10,7 +10,7 @@ use quorumfs_proto::call::Mutation;
 use quorumfs_proto::{Addresses, ChunkBody, Command, Member, NewChunk, NodeId};
 use serde::{Deserialize, Serialize};
 
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, level};
+use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, LogPoint, level};
 
 /// [`NodeId`] for openraft. It is a separate type because openraft's storage suite makes ids from numbers, which only
 /// tests may do.
@@ -51,6 +51,14 @@ pub type Entry = openraft::alias::EntryOf<TypeConfig>;
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 /// The entries that a snapshot covers.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
+
+/// Returns the term and the index of `id`.
+pub fn point_of(id: LogId) -> LogPoint {
+    LogPoint {
+        term: id.leader_id.term,
+        index: id.index,
+    }
+}
 
 /// Creates a member from the two parts that openraft stores.
 pub fn member(id: VoterId, addresses: &Addresses) -> Member {

@@ -2,8 +2,8 @@
 //!
 //! A sorted map of 28 bytes for each chunk (about 50 with the tree around them). It is sorted because recovery walks it in order.
 //!
-//! A replica that failed its check is quarantined: it is not served and does not count as held, but its record stays in place
-//! until another replica has been written, so that an error in the check or corruption of the other replicas does not lose data.
+//! A replica that failed its check is quarantined: it is not served and does not count as held, but its record stays in place,
+//! because the disk may read it again later.
 //!
 //! Invariants: a segment's count of live records is the number of locations in it, quarantined or not; both change under the same
 //! lock. The segment of every location is in `segments`.
@@ -181,7 +181,12 @@ impl Index {
         let before = inner
             .places
             .insert(entry.id, RecordLocation::new(segment.sequence, entry));
-        debug_assert!(before.is_none(), "the writer looks before it appends");
+        // A quarantined replica has returned to service while this one was being written to replace it.
+        if let Some(before) = before {
+            inner.payload_bytes -= u64::from(before.length);
+            let older = inner.aside.insert(entry.id, before);
+            debug_assert!(older.is_none(), "the writer looks before it appends");
+        }
     }
 
     /// Changes the location of a chunk from the record `entry` in `from` to its copy in `to`.
@@ -222,22 +227,38 @@ impl Index {
         self.remove(&ids);
     }
 
-    /// Quarantines the replica of `id` at `place`, which failed verification. It no longer counts as held, but its record is kept
-    /// if the quarantine stays within `bytes_max`. Returns the records to free.
-    pub fn quarantine(&self, id: ChunkId, place: RecordLocation, bytes_max: u64) -> Vec<Removed> {
+    /// Quarantines the replica of `id` at `place`, which failed verification. Returns the record of an older bad replica to free,
+    /// which this one, verified on its arrival, has replaced.
+    pub fn quarantine(&self, id: ChunkId, place: RecordLocation) -> Vec<Removed> {
         let mut inner = self.inner.write();
         if inner.places.get(&id) != Some(&place) {
             return Vec::new();
         }
         inner.places.remove(&id);
         inner.payload_bytes -= u64::from(place.length);
-        let aside_bytes: u64 = inner.aside.values().map(|place| u64::from(place.length)).sum();
-        let gone = if aside_bytes + u64::from(place.length) > bytes_max {
-            Some(place)
-        } else {
-            inner.aside.insert(id, place)
+        let replaced = inner.aside.insert(id, place);
+        inner.no_longer_live(replaced.as_slice())
+    }
+
+    /// Returns the location and the segment of the quarantined replica of `id`.
+    pub fn get_quarantined(&self, id: ChunkId) -> Option<(RecordLocation, Arc<Segment>)> {
+        let inner = self.inner.read();
+        let place = *inner.aside.get(&id)?;
+        Some((place, Arc::clone(inner.segments.get(&place.segment)?)))
+    }
+
+    /// Returns the quarantined replica of `id` to service, unless it has been replaced. Returns whether it has done so.
+    pub fn reinstate(&self, id: ChunkId) -> bool {
+        let mut inner = self.inner.write();
+        if inner.places.contains_key(&id) {
+            return false;
+        }
+        let Some(place) = inner.aside.remove(&id) else {
+            return false;
         };
-        inner.no_longer_live(gone.as_slice())
+        inner.places.insert(id, place);
+        inner.payload_bytes += u64::from(place.length);
+        true
     }
 
     /// Removes the replicas of these chunks that were quarantined.

@@ -11,7 +11,8 @@
 //! flush. `store`, `reclaim` and `rewrite` implement the public interface. `read_only` keeps a store readable when its
 //! filesystem refuses writes.
 //!
-//! This crate does not read metadata: its callers decide which chunks are still needed.
+//! This crate does not read metadata. It frees a chunk only with a [permit](quorumfs_planner::gate::Discard), or once it has written
+//! the same chunk again itself.
 //!
 //! Inline data of commands is stored here too, rather than in metadata rows. A row of 4 KiB would occupy 8 KiB on every node, in a
 //! database file that never shrinks. Audits, integrity checks and Raft snapshots would all have to read it, and on a full disk, the

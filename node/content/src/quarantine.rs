@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::error::{ContentError, cannot};
+use super::segment::parse_file_name;
 
 /// Prefix of the names of files that were quarantined.
 const QUARANTINE_PREFIX: &str = "unreadable-";
@@ -33,6 +34,21 @@ pub(super) fn quarantined_files(directory: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_quarantined).collect();
     files.sort();
     files
+}
+
+/// Returns the path and the salt of each quarantined segment of the store in `directory`, also in its quarantined predecessors.
+pub(super) fn quarantined_segments(directory: &Path) -> Vec<(PathBuf, u64)> {
+    let mut files = quarantined_files(directory);
+    for predecessor in directory.parent().map(quarantined_files).unwrap_or_default() {
+        let entries = std::fs::read_dir(predecessor).into_iter().flatten().flatten();
+        files.extend(entries.map(|entry| entry.path()));
+    }
+    let with_salt = |path: PathBuf| {
+        let name = path.file_name()?.to_str()?;
+        let (_, salt) = parse_file_name(name.trim_start_matches(QUARANTINE_PREFIX))?;
+        Some((path, salt))
+    };
+    files.into_iter().filter_map(with_salt).collect()
 }
 
 /// Quarantines a directory that cannot be listed, so that the store starts with an empty one. Returns the new path.

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::within_quota;
+use quorumfs_planner::gate::{Discard, Evidence};
 use quorumfs_proto::{ChunkId, Sha256};
 
 use super::error::{ContentError, cannot};
@@ -28,9 +29,6 @@ use super::index::Removed;
 use super::record::{PAGE_ALIGNED_FROM_BYTES, Table};
 use super::segment::{Sealing, Segment, holes, punch};
 use super::store::ContentStore;
-
-/// Maximum total size of bad replicas that are kept until good ones have been written; beyond it they are removed immediately.
-const QUARANTINE_BYTES_MAX: u64 = 256 << 20;
 
 /// The result of [`ContentStore::quarantine`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,27 +65,30 @@ impl ContentStore {
     /// Discards chunks and frees their space, now or after the sealing of their segment; ids that are not held are
     /// ignored. Blocks. Returns the number of bytes freed on disk. Even if it fails, this process no longer serves the
     /// chunks.
-    pub fn discard(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
-        self.writer.fault.check_readable()?;
-        let _one_at_a_time = self.reclaim.lock();
-        self.release(self.index.remove(ids))
+    pub fn discard(&self, permit: &Discard) -> Result<u64, ContentError> {
+        self.discard_pending(&Mutex::new(Some(permit.clone())))
     }
 
-    /// Like [`ContentStore::discard`], but takes the chunks out of `pending` at the moment when they stop being held. A caller that
-    /// cannot wait any longer empties `pending`, and then knows that no chunk will vanish later. It is never locked during I/O.
-    pub fn discard_pending(&self, pending: &Mutex<Vec<ChunkId>>) -> Result<u64, ContentError> {
+    /// Like [`ContentStore::discard`], but takes the permit out of `pending` at the moment when the chunks stop being held. A caller
+    /// that cannot wait any longer empties `pending`, and then knows that no chunk will vanish later. It is never locked during I/O.
+    pub fn discard_pending(&self, pending: &Mutex<Option<Discard>>) -> Result<u64, ContentError> {
         self.writer.fault.check_readable()?;
         let _one_at_a_time = self.reclaim.lock();
-        let mut ids = pending.lock();
-        let removed = self.index.remove(&ids);
-        ids.clear();
-        drop(ids);
+        let mut permit = pending.lock();
+        let removed = match permit.take() {
+            Some(permit) if permit.evidence() == Evidence::Replaced => {
+                self.index.take_quarantined(permit.chunks())
+            }
+            Some(permit) => self.index.remove(permit.chunks()),
+            None => Vec::new(),
+        };
+        drop(permit);
         self.release(removed)
     }
 
     /// Rechecks a replica that failed verification. If the replica is bad, or does not have the digest `named`, it is no longer
-    /// held, so that recovery fetches the chunk. Its record is kept until [`ContentStore::discard_quarantined`], or until the store is
-    /// opened and has another replica. Blocks.
+    /// held, so that recovery fetches the chunk. Its record is kept until it is discarded, or until the store is opened and has a
+    /// newer one. Blocks.
     pub fn quarantine(&self, id: ChunkId, named: Option<Sha256>) -> Result<Quarantined, ContentError> {
         self.writer.fault.check_readable()?;
         // The lock prevents a different replica of the chunk from being removed meanwhile.
@@ -101,9 +102,10 @@ impl ContentStore {
             Err(error) if !error.is_corruption() => return Err(error),
             Ok(_) | Err(_) => {}
         }
-        let gone = self.index.quarantine(id, place, QUARANTINE_BYTES_MAX);
-        if let Err(error) = self.release(gone) {
-            // The space is freed with the segment.
+        let replaced = self.index.quarantine(id, place);
+        if !replaced.is_empty()
+            && let Err(error) = self.release(replaced)
+        {
             tracing::warn!(%error, chunk = %id, "cannot free the space of a corrupt replica; it is freed with its segment");
         }
         Ok(Quarantined::Quarantine)
@@ -114,15 +116,19 @@ impl ContentStore {
         self.index.quarantined_count()
     }
 
-    /// Frees the space of quarantined replicas. Blocks.
-    pub fn discard_quarantined(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
+    /// Reads the quarantined replica of `id` again, and returns it to service if it is intact and has the digest `named`. Returns
+    /// whether it has done so. Blocks.
+    pub fn reinstate(&self, id: ChunkId, named: Option<Sha256>) -> Result<bool, ContentError> {
         self.writer.fault.check_readable()?;
         let _one_at_a_time = self.reclaim.lock();
-        let removed = self.index.take_quarantined(ids);
-        if removed.is_empty() {
-            return Ok(0);
+        let Some((place, segment)) = self.index.get_quarantined(id) else {
+            return Ok(false);
+        };
+        match self.verify_at(id, &segment, place) {
+            Ok((sha256, _)) if named.is_none_or(|named| named == sha256) => Ok(self.index.reinstate(id)),
+            Err(error) if !error.is_corruption() => Err(error),
+            Ok(_) | Err(_) => Ok(false),
         }
-        self.release(removed)
     }
 
     /// Frees the space of dead records that waited for the sealing of `segment`.

@@ -54,7 +54,7 @@ pub struct Rewritten {
     pub moved_bytes: u64,
     /// Bytes that were punched out or unlinked.
     pub freed_bytes: u64,
-    /// Chunks whose replica here is corrupt; they are no longer held.
+    /// Chunks whose replica here is corrupt; they are quarantined.
     pub damaged: Vec<ChunkId>,
 }
 
@@ -197,7 +197,7 @@ impl ContentStore {
                     copies.push((*entry, to, copy));
                     done.moved_bytes += entry.layout().record_bytes();
                 }
-                Err(ContentError::Corrupt { .. }) => damaged.push(entry.id),
+                Err(ContentError::Corrupt { .. }) => damaged.push((entry.id, place)),
                 Err(error) => return Err(error),
             }
             Ok(())
@@ -209,8 +209,11 @@ impl ContentStore {
         for (entry, to, copy) in &copies {
             self.index.relocate(segment, entry, to, copy);
         }
-        let mut removed = self.index.remove(&damaged);
-        done.damaged.append(&mut damaged);
+        let mut removed = Vec::new();
+        for (id, place) in damaged {
+            removed.extend(self.index.quarantine(id, place));
+            done.damaged.push(id);
+        }
         removed.push(Removed {
             segment: Arc::clone(segment),
             positions: copies.iter().map(|(entry, ..)| entry.position_units).collect(),

@@ -288,12 +288,20 @@ impl ContentStore {
     /// Reads all of `id` from the disk, not from memory, and compares it with its CRCs and with the SHA-256 that its
     /// writer computed. Returns digest and length. Blocks.
     pub fn verify(&self, id: ChunkId) -> Result<(Sha256, u32), ContentError> {
-        let (sha256, payload) = self.with_place(id, |segment, place| {
-            let layout = place.layout();
-            drop_cached(&*self.file(segment)?, layout.position, layout.record_bytes());
-            let (sha256, range) = self.read_record(id, segment, place, 0, place.length)?;
-            Ok((sha256, range.into_parts().1))
-        })?;
+        self.with_place(id, |segment, place| self.verify_at(id, segment, place))
+    }
+
+    /// Like [`ContentStore::verify`], for the record at `place`.
+    pub(super) fn verify_at(
+        &self,
+        id: ChunkId,
+        segment: &Segment,
+        place: RecordLocation,
+    ) -> Result<(Sha256, u32), ContentError> {
+        let layout = place.layout();
+        drop_cached(&*self.file(segment)?, layout.position, layout.record_bytes());
+        let (sha256, range) = self.read_record(id, segment, place, 0, place.length)?;
+        let payload = range.into_parts().1;
         if Sha256::of(&payload) != sha256 {
             return Err(ContentError::Corrupt {
                 id,
@@ -339,6 +347,11 @@ impl ContentStore {
     /// Whether the store has `id` or a quarantined replica of it.
     pub fn has_record(&self, id: ChunkId) -> bool {
         self.index.contains(id) || self.index.is_quarantined(id)
+    }
+
+    /// Whether the store has a quarantined replica of `id`.
+    pub fn is_quarantined(&self, id: ChunkId) -> bool {
+        self.index.is_quarantined(id)
     }
 
     /// Whether the filesystem was found to be read-only. Only a store on its own disk can be in this state.

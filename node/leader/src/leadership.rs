@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_api::nodes::{NodeSummary, NodeView};
+use quorumfs_node_cluster::replication::report::{MemberReport, MemberState};
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
@@ -113,7 +113,7 @@ impl Leadership {
         if self.context.peers.is_busy()
             || members
                 .iter()
-                .filter_map(|view| view.report.as_ref())
+                .filter_map(|view| view.report.as_deref())
                 .any(is_busy)
         {
             self.distances.lock().note_load(Instant::now());
@@ -123,7 +123,7 @@ impl Leadership {
         Ok(Step::Idle)
     }
 
-    async fn transfer_if_better(&self, members: &[NodeView]) {
+    async fn transfer_if_better(&self, members: &[MemberState]) {
         let consensus = &self.context.consensus;
         let Ok(_turn) = self.transferring.try_lock() else {
             return;
@@ -136,7 +136,7 @@ impl Leadership {
             return;
         };
         consensus.rank_successors(policy::ranks(&others));
-        let is_blocked = |view: &&NodeView| {
+        let is_blocked = |view: &&MemberState| {
             view.voter && view.report.as_ref().is_some_and(|report| report.is_bulk_blocked)
         };
         let blocked = Vec::from_iter(members.iter().filter(is_blocked).map(|view| view.id));
@@ -243,7 +243,7 @@ impl Leadership {
         }
         Err(ChangeError::Refused(match slot {
             None => "there is no other voter".to_string(),
-            Some(slot) if members.iter().any(|member| member.slot == slot) => {
+            Some(slot) if members.iter().any(|member| member.id.slot == slot) => {
                 format!("node {slot} is a learner; only a voter can lead")
             }
             Some(slot) => format!("there is no member in slot {slot}"),
@@ -295,20 +295,20 @@ impl Leadership {
     }
 
     /// Returns this node (if its status report is available) and the other voters.
-    fn candidates(&self, members: &[NodeView]) -> (Option<Candidate>, Vec<Candidate>) {
+    fn candidates(&self, members: &[MemberState]) -> (Option<Candidate>, Vec<Candidate>) {
         let own = members
             .iter()
             .find(|view| view.id == self.context.consensus.id() && view.report.is_some());
         let applied = own
             .and_then(|view| view.report.as_ref())
-            .map_or(0, |report| report.applied_index);
-        let candidate = |view: &NodeView| {
+            .map_or(0, |report| report.said.applied_index);
+        let candidate = |view: &MemberState| {
             let report = view.report.as_ref();
-            let priority = report.and_then(|report| report.leader_priority);
-            let round_trip_us = report.and_then(|report| report.majority_round_trip_us);
+            let priority = report.and_then(|report| report.leader_priority());
+            let round_trip_us = report.and_then(|report| report.said.candidacy?.majority_round_trip_us);
             Candidate {
                 id: view.id,
-                is_witness: self.changes.is_witness(view.slot),
+                is_witness: self.changes.is_witness(view.id.slot),
                 priority: priority.unwrap_or(LEADER_PRIORITY_DEFAULT),
                 round_trip: round_trip_us.map(Duration::from_micros),
                 fitness: self.fitness(view, members, applied),
@@ -320,18 +320,18 @@ impl Leadership {
         (own.map(candidate), others.map(candidate).collect())
     }
 
-    fn fitness(&self, view: &NodeView, members: &[NodeView], leader_applied: u64) -> Fitness {
+    fn fitness(&self, view: &MemberState, members: &[MemberState], leader_applied: u64) -> Fitness {
         let Some(report) = &view.report else {
-            let problem = view.problem.as_deref().unwrap_or_default();
+            let problem = view.failure.as_deref().unwrap_or("it has not been polled yet");
             return Fitness::Unfit(format!("it does not respond ({problem})"));
         };
         if let Some(reason) = &report.not_participating {
             return Fitness::Unfit(reason.clone());
         }
-        if !report.has_space {
+        if !report.space.has_space() {
             return Fitness::Unfit("its disk is full".to_string());
         }
-        let unapplied = leader_applied.saturating_sub(report.applied_index);
+        let unapplied = leader_applied.saturating_sub(report.said.applied_index);
         let lag = self
             .context
             .consensus
@@ -349,7 +349,8 @@ impl Leadership {
         let is_partitioned = members
             .iter()
             .any(|other| other.report.is_some() && unreachable.contains(&other.id));
-        if is_partitioned || report.slow_disk || report.is_healing() {
+        let has_slow_disk = report.said.candidacy.is_some_and(|own| own.slow_disk);
+        if is_partitioned || has_slow_disk || report.is_healing() {
             Fitness::Degraded
         } else {
             Fitness::Fit
@@ -358,7 +359,8 @@ impl Leadership {
 }
 
 /// Whether a node may delay probes: it moves much data, handles many requests, or is fetching missing replicas.
-fn is_busy(report: &NodeSummary) -> bool {
+fn is_busy(report: &MemberReport) -> bool {
+    let report = &report.said;
     report.read_bytes_per_s + report.written_bytes_per_s >= BUSY_BYTES_PER_S
         || report.operations_per_s >= BUSY_OPERATIONS_PER_S
         || report.recovery_seconds_to_go.is_some()

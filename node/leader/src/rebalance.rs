@@ -16,13 +16,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use quorumfs_api::nodes::NodeSummary;
+use quorumfs_node_cluster::replication::report::MemberReport;
+use quorumfs_node_storage::DiskState;
 use quorumfs_planner::absence::{Absences, Presence};
 use quorumfs_planner::balance::{self, Conditions, Goal};
 use quorumfs_planner::departure::headroom_percent;
 use quorumfs_planner::space::SpaceView;
 use quorumfs_planner::voters;
-use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Slot};
+use quorumfs_proto::layout::{GROUP_COUNT, Group, LayoutChange, LayoutTable, Participation, Slot};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Notify;
 use tracing::debug;
@@ -118,8 +119,8 @@ impl Outlook {
     }
 }
 
-/// The latest report from the slot of each member; `None` if it is silent.
-type Reports = BTreeMap<Slot, Option<NodeSummary>>;
+/// The latest report from the slot of each member; `None` if it is silent, or is out and does not follow the log.
+type Reports = BTreeMap<Slot, Option<Arc<MemberReport>>>;
 
 impl Rebalancer {
     /// Starts to watch the members, and to rebalance while this node leads.
@@ -167,7 +168,12 @@ impl Rebalancer {
         self.refresh().await;
         // The estimate needs samples even while nobody asks for it.
         let progress = self.progress();
-        let is_calm = progress.is_none() && reports.values().all(Option::is_some);
+        let is_calm = progress.is_none()
+            && reports.values().all(|report| {
+                report
+                    .as_ref()
+                    .is_some_and(|report| report.not_participating.is_none())
+            });
         // A step in progress keeps its own pace.
         if progress.is_none_or(|progress| progress.groups_moving == 0) {
             self.wakeup.notify_one();
@@ -184,15 +190,18 @@ impl Rebalancer {
         let Some(table) = self.context.metadata.layout() else {
             return;
         };
-        let presence = |report: &NodeSummary| Presence {
+        let presence = |report: &MemberReport| Presence {
             capacity_bytes: report.usable_bytes,
             participates: report.not_participating.is_none(),
-            has_lost_disk: report.disks.iter().any(|disk| disk.is_lost()),
-            drains_disk: report.disks.iter().any(|disk| disk.state.starts_with("drain")),
+            has_lost_disk: report.unwritable_disks() > 0,
+            drains_disk: report
+                .disks
+                .iter()
+                .any(|disk| matches!(disk.state, DiskState::Draining | DiskState::Drained)),
         };
         let members = reports
             .iter()
-            .map(|(slot, report)| (*slot, report.as_ref().map(presence)))
+            .map(|(slot, report)| (*slot, report.as_deref().map(presence)))
             .collect();
         self.absences.lock().observe(&table, &members, led);
     }
@@ -266,11 +275,17 @@ impl Rebalancer {
     }
 
     fn reports(&self) -> Reports {
-        let mut reports = Reports::new();
+        let (mut reports, table) = (Reports::new(), self.context.metadata.layout());
         for member in self.health.members() {
+            // Nothing may wait for a member that responds but stores nothing, as with a hung disk.
+            let record = table
+                .as_ref()
+                .and_then(|table| table.members.get(&member.id.slot));
+            let is_out = record.is_some_and(|record| record.participation == Participation::Out);
+            let counts = member.participates() || !is_out;
             // A slot has two members while a voter is replaced, and only the new one responds.
-            let known = reports.entry(member.slot).or_default();
-            *known = known.take().or(member.report);
+            let known = reports.entry(member.id.slot).or_default();
+            *known = known.take().or(if counts { member.report } else { None });
         }
         reports
     }
@@ -290,11 +305,18 @@ impl Rebalancer {
         for slot in table.members.keys() {
             match reports.get(slot).and_then(Option::as_ref) {
                 None => _ = conditions.silent.insert(*slot),
-                Some(report) if report.has_space && report.not_participating.is_none() => {
+                Some(report) if report.space.has_space() && report.not_participating.is_none() => {
                     // Other files on the same filesystem are not part of the member's space.
-                    let headroom = report.available_bytes.saturating_add(report.chunk_bytes_held) / 100
+                    let headroom = report
+                        .space
+                        .available_bytes
+                        .saturating_add(report.space.stored_bytes)
+                        / 100
                         * headroom_percent(table);
-                    let free = report.available_bytes.saturating_sub(report.bytes_missing);
+                    let free = report
+                        .space
+                        .available_bytes
+                        .saturating_sub(report.said.bytes_missing);
                     let for_balance = groups_in(free.saturating_sub(headroom));
                     let room = if repair_fits { groups_in(free) } else { for_balance };
                     conditions.room.insert(*slot, room);

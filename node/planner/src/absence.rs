@@ -3,7 +3,8 @@
 //! Every node keeps these counters, so they survive a change of leader. Invariants: time counts only while the cluster has a leader,
 //! so members that return one by one from a power failure are not rebuilt. Free space never changes a weight.
 //!
-//! A member that returns is marked in as soon as it follows the log.
+//! A member is absent while it is silent, and also while it responds without following the log, as with a hung disk. It is marked in
+//! as soon as it follows the log again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +40,7 @@ struct Counters {
     shrunk: Duration,
 }
 
-/// How long each member has been silent, or smaller than its record says.
+/// How long each member has been absent, or smaller than its record says.
 #[derive(Clone, Debug, Default)]
 pub struct Absences(BTreeMap<Slot, Counters>);
 
@@ -63,7 +64,8 @@ impl Absences {
         for (slot, record) in &table.members {
             let counters = self.0.entry(*slot).or_default();
             counters.presence = members.get(slot).copied().flatten();
-            count(&mut counters.silent, counters.presence.is_none());
+            let participates = counters.presence.is_some_and(|presence| presence.participates);
+            count(&mut counters.silent, !participates);
             if let Some(presence) = counters.presence {
                 count(
                     &mut counters.shrunk,
@@ -73,7 +75,7 @@ impl Absences {
         }
     }
 
-    /// Returns how long the member has been silent.
+    /// Returns how long the member has been absent.
     pub fn silence(&self, slot: Slot) -> Duration {
         self.0
             .get(&slot)
@@ -116,8 +118,9 @@ impl Absences {
                 {
                     new.capacity_bytes = reported;
                 }
-            } else if counters.silent >= limit && !is_excused && !is_rebuilding && goal.can_spare(table, slot)
-            {
+            }
+            let is_overdue = counters.silent >= limit && !counters.silent.is_zero();
+            if is_overdue && !is_excused && !is_rebuilding && goal.can_spare(table, slot) {
                 new.participation = Participation::Out;
             }
             (new != *old).then_some((slot, new))
@@ -212,6 +215,17 @@ mod tests {
         assert_eq!(cluster.record(4).participation, Participation::Out);
         cluster.pass(1, 4, Some(present(1000)));
         assert_eq!(cluster.record(4).participation, Participation::In);
+    }
+
+    #[test]
+    fn inactive_member_goes_out() {
+        let mut cluster = Cluster::new(4);
+        let hung = Some(Presence {
+            participates: false,
+            ..present(1000)
+        });
+        assert_eq!([cluster.pass(3599, 1, hung), cluster.pass(1, 1, hung)], [0, 1]);
+        assert_eq!(cluster.record(1).participation, Participation::Out);
     }
 
     #[test]

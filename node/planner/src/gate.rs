@@ -4,11 +4,12 @@
 //! Invariants:
 //! - What is unknown is never evidence: not a member's silence, not a missing disk, and not an unverified replica.
 //! - While a disaster recovery [awaits](ContentQuorum::awaited) members, no snapshot or replica is deleted.
+//! - A replica that fails its check may only be unreadable for a while, so that failure is no evidence either.
 
 use std::collections::BTreeSet;
 
 use quorumfs_proto::layout::{Participation, Slot};
-use quorumfs_proto::{ChunkId, NodeId};
+use quorumfs_proto::{Chunk, ChunkId, NodeId};
 
 use crate::quorum::{ContentQuorum, counts};
 use crate::reports::QuorumSpace;
@@ -59,7 +60,7 @@ pub fn over_cap(
     })
 }
 
-/// Permits deleting snapshots before their time if measured disks are too full. `waiting` is the reservation of a write that waits
+/// Permits deleting snapshots before their time if measured disks are too full, and that helps. `waiting` is the reservation of a write that waits
 /// for space, which is 0 for an ordinary write.
 pub fn shortage(view: &SpaceView, claims: &Claims, waiting: Option<u64>) -> Option<SnapshotDeletion> {
     let (permit, lasting, is_short) = (expiry(view, claims)?, &view.lasting, view.is_short(claims));
@@ -69,11 +70,13 @@ pub fn shortage(view: &SpaceView, claims: &Claims, waiting: Option<u64>) -> Opti
             || lasting.keeping_free(claims.queue_bytes, claims.accepted_bytes) == QuorumSpace::Full
     };
     let margin_bytes = permit.capacity_bytes / 100 * SNAPSHOTS_PERCENT;
+    let can_help = view.can_gain_space(claims);
+    let would_end_shortage = permit.free_bytes + claims.reclaimable_bytes >= margin_bytes;
     let (cause, goal_bytes) = match waiting.filter(would_still_wait) {
         // A second margin lets the writer continue while the next snapshots go.
-        Some(bytes) => ("space is low", bytes + 2 * margin_bytes),
-        None if is_short => ("space is low", margin_bytes),
-        None => (
+        Some(bytes) if can_help => ("space is low", bytes + 2 * margin_bytes),
+        None if is_short && can_help && would_end_shortage => ("space is low", margin_bytes),
+        _ => (
             "a rebuild needs the space",
             permit.free_bytes + view.rebuild_lacks_bytes(claims).filter(|bytes| *bytes > 0)?,
         ),
@@ -126,6 +129,106 @@ pub fn drop_replica(
         && quorum.is_enough(|node| holders.contains(node))
         && quorum.awaited().is_empty();
     is_safe.then_some(ReplicaDrop { chunk, holders })
+}
+
+/// Why the bytes of a chunk may be freed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Evidence {
+    /// Nothing references the chunk, and nothing ever will.
+    Dead,
+    /// Enough other members have verified their replicas.
+    Excess,
+    /// Another disk of this node has a verified replica.
+    Moved,
+    /// An intact replica has just been verified. This frees only quarantined replicas.
+    Replaced,
+    /// The log has other data under the chunk's ID.
+    Contradicted,
+}
+
+/// The permit to free the bytes of chunks in a chunk store.
+#[derive(Clone, Debug)]
+pub struct Discard {
+    chunks: Vec<ChunkId>,
+    evidence: Evidence,
+}
+
+impl Discard {
+    /// Returns the chunks.
+    pub fn chunks(&self) -> &[ChunkId] {
+        &self.chunks
+    }
+
+    /// Returns why they may be freed.
+    pub fn evidence(&self) -> Evidence {
+        self.evidence
+    }
+
+    /// Divides the permit into permits for up to `count` chunks.
+    pub fn batches(&self, count: usize) -> impl Iterator<Item = Discard> {
+        self.chunks.chunks(count).map(|batch| Discard {
+            chunks: batch.to_vec(),
+            ..*self
+        })
+    }
+
+    /// Returns the permit for some of the chunks.
+    pub fn only(&self, keep: impl Fn(ChunkId) -> bool) -> Discard {
+        let chunks = self.chunks.iter().copied().filter(|id| keep(*id)).collect();
+        Discard { chunks, ..*self }
+    }
+}
+
+/// What the replicated metadata says about a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// A file or a snapshot references it.
+    Referenced,
+    /// The client that stored it may still add a reference.
+    Pending,
+    /// It has lost its last reference, or its client can no longer add the first.
+    Dead,
+}
+
+/// Permits freeing those of `chunks` that are dead.
+pub fn dead(chunks: impl IntoIterator<Item = (ChunkId, Liveness)>) -> Discard {
+    let is_dead = |(id, liveness)| (liveness == Liveness::Dead).then_some(id);
+    Discard {
+        chunks: chunks.into_iter().filter_map(is_dead).collect(),
+        evidence: Evidence::Dead,
+    }
+}
+
+/// Permits freeing the excess replicas of `drops`.
+pub fn excess(drops: impl IntoIterator<Item = ReplicaDrop>) -> Discard {
+    Discard {
+        chunks: drops.into_iter().map(|drop| drop.chunk).collect(),
+        evidence: Evidence::Excess,
+    }
+}
+
+/// Permits freeing one disk's replicas of the chunks that another disk of the same node has `verified` and flushed.
+pub fn moved(verified: Vec<ChunkId>) -> Discard {
+    Discard {
+        chunks: verified,
+        evidence: Evidence::Moved,
+    }
+}
+
+/// Permits freeing the quarantined replicas of the chunks of which some member has just `verified` an intact one.
+pub fn replaced(verified: Vec<ChunkId>) -> Discard {
+    Discard {
+        chunks: verified,
+        evidence: Evidence::Replaced,
+    }
+}
+
+/// Permits freeing the data under the ID of `committed`, which a log entry carries, in order to store that instead.
+pub fn contradicted(committed: &Chunk) -> Discard {
+    Discard {
+        chunks: vec![committed.id()],
+        evidence: Evidence::Contradicted,
+    }
 }
 
 /// Where a chunk that could not be fetched may be. The members' responses together say the maximum of what each says.
@@ -185,6 +288,7 @@ mod tests {
         let last_known = BTreeMap::from_iter(all.map(|(id, space)| (id.slot, space)));
         let claims = Claims {
             referenced_bytes: 1 << 30,
+            reclaimable_bytes: 1 << 30,
             ..Claims::default()
         };
         shortage(&SpaceView::new(present, &last_known), &claims, Some(0)).is_some()
@@ -220,6 +324,39 @@ mod tests {
             present.nodes.entry(node(1)).or_default().has_lost_disk = true;
             assert!(!gives_way(present, "ssf"), "{letters}");
         }
+    }
+
+    #[test]
+    fn snapshots_go_only_if_that_helps() {
+        // The first of two data members is full with 1,000 MiB.
+        for (live_mib, snapshots_mib, waiting, expected) in [
+            (2_000, 500, None, false),
+            (2_000, 500, Some(0), false),
+            (500, 500, None, true),
+            (990, 10, None, false),
+            (990, 10, Some(0), true),
+        ] {
+            let mut present = reports("frr", THREE, Some(2));
+            present.nodes.entry(node(1)).or_default().stored_bytes = 1_000 << 20;
+            let last_known = BTreeMap::from_iter(present.nodes.iter().map(|(id, space)| (id.slot, *space)));
+            let claims = Claims {
+                referenced_bytes: (live_mib + snapshots_mib) << 20,
+                reclaimable_bytes: snapshots_mib << 20,
+                ..Claims::default()
+            };
+            let permit = shortage(&SpaceView::new(present, &last_known), &claims, waiting);
+            assert_eq!(permit.is_some(), expected, "{live_mib} MiB, {waiting:?}");
+        }
+    }
+
+    #[test]
+    fn only_dead_chunks_are_freed() {
+        let id = |counter| ChunkId {
+            session: SessionId(1),
+            counter,
+        };
+        let all = [Liveness::Referenced, Liveness::Pending, Liveness::Dead];
+        assert_eq!(dead((0..).map(id).zip(all)).chunks(), [id(2)]);
     }
 
     #[test]

@@ -13,6 +13,9 @@ use crate::departure::shortfall_within;
 use crate::reports::{NodeSpace, QuorumSpace, Reports};
 use crate::thresholds::{AMPLE_BYTES, RESUME_BYTES, SNAPSHOTS_PERCENT};
 
+/// A member's real part of the data may differ from its share by one part in this many, because chunks are placed by their hashes.
+const SHARE_PRECISION: u64 = 16;
+
 /// What uses or claims the cluster's space, in bytes of file data.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Claims {
@@ -98,13 +101,29 @@ impl SpaceView {
                 == QuorumSpace::Full
     }
 
+    /// Whether deleting snapshots can make room for new data. It cannot on a member that is too small for its share even without
+    /// them, because that member fills any freed space with the replicas that it lacks.
+    pub fn can_gain_space(&self, claims: &Claims) -> bool {
+        let live_bytes = claims.referenced_bytes.saturating_sub(claims.reclaimable_bytes);
+        let is_too_small = |id: &NodeId, space: &NodeSpace| {
+            let share_bytes = (live_bytes as f64 * self.lasting.spread.share(id.slot)) as u64;
+            share_bytes - share_bytes / SHARE_PRECISION > space.stored_bytes + space.available_bytes
+        };
+        let Reports { quorum, nodes, .. } = &self.lasting;
+        let can_gain = |id: &NodeId| {
+            !self.lasting.is_witness(id) && nodes.get(id).is_some_and(|space| !is_too_small(id, space))
+        };
+        !nodes.iter().any(|(id, space)| is_too_small(id, space)) || quorum.is_enough(can_gain)
+    }
+
     /// Returns the space of unprotected snapshots, if writes can expect to get it.
     pub fn reclaimable_bytes(&self, claims: &Claims) -> u64 {
         let present = &self.present.forecast;
         let fills_up = present.writable_bytes > 0
             && !present.needs_witness
             && self.lasting.forecast.data_bytes < UNLIMITED_BYTES / 2;
-        if self.present.quorum.awaited().is_empty() && (fills_up || self.is_short(claims)) {
+        let is_attainable = self.present.quorum.awaited().is_empty() && self.can_gain_space(claims);
+        if is_attainable && (fills_up || self.is_short(claims)) {
             claims.reclaimable_bytes
         } else {
             0

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use crate::node::{Components, Node};
 use quorumfs_api::history::Sample;
-use quorumfs_api::nodes::{NodeSummary, NodeView};
+use quorumfs_node_cluster::replication::report::MemberState;
 use quorumfs_node_status::history::{SAMPLE_INTERVAL_S, Situation};
 use quorumfs_node_status::metrics::summary;
 use quorumfs_node_status::notifier::Progress;
 use quorumfs_runtime::wall_clock::unix_ms;
 use quorumfs_runtime::{Step, StepResult};
+use quorumfs_wire::NodeStatusResponse;
 
 /// Interval between checks for events, in seconds.
 const POLL_INTERVAL_S: u64 = 2;
@@ -76,10 +77,10 @@ async fn record_history(node: Weak<Node>, count: &mut u64) -> StepResult {
 }
 
 /// Returns the combined rates of all reachable nodes.
-fn sample(views: &[NodeView]) -> Sample {
-    let reports = || views.iter().filter_map(|view| view.report.as_ref());
-    let sum = |of: fn(&NodeSummary) -> f64| reports().map(of).sum();
-    let most = |of: fn(&NodeSummary) -> u64| reports().map(of).max().unwrap_or_default();
+fn sample(views: &[MemberState]) -> Sample {
+    let reports = || views.iter().filter_map(|view| Some(&view.report.as_ref()?.said));
+    let sum = |of: fn(&NodeStatusResponse) -> f64| reports().map(of).sum();
+    let most = |of: fn(&NodeStatusResponse) -> u64| reports().map(of).max().unwrap_or_default();
     Sample {
         unix_ms: unix_ms(),
         operations_per_s: sum(|report| report.operations_per_s),
@@ -90,18 +91,18 @@ fn sample(views: &[NodeView]) -> Sample {
     }
 }
 
-fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation {
+fn situation(node: &Node, parts: &Components, members: &[MemberState]) -> Situation {
     let mut voters: BTreeMap<u16, bool> = BTreeMap::new();
     // A slot has two members while a new incarnation replaces an old one.
     for member in members {
-        *voters.entry(member.slot).or_default() |= member.voter;
+        *voters.entry(member.id.slot).or_default() |= member.voter;
     }
     let healing = members.iter().filter_map(|member| {
         let report = member
             .report
             .as_ref()
-            .filter(|report| report.is_healing() && report.chunks_missing > 0)?;
-        Some((member.slot, report.chunks_missing))
+            .filter(|report| report.is_healing() && report.said.chunks_missing > 0)?;
+        Some((member.id.slot, report.said.chunks_missing))
     });
     let consensus = &parts.context.consensus;
     let (corrupt_replicas, repaired_replicas) = parts.repair.bad_and_repaired();
@@ -112,7 +113,7 @@ fn situation(node: &Node, parts: &Components, members: &[NodeView]) -> Situation
         away: members
             .iter()
             .filter(|member| member.is_unreachable())
-            .map(|member| member.slot)
+            .map(|member| member.id.slot)
             .collect(),
         missing_chunks: healing.collect(),
         lost_chunks: parts.recovery.status().lost_chunks,

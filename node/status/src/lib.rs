@@ -4,5 +4,6 @@
 
 pub mod cluster_health;
 pub mod history;
+pub mod members;
 pub mod metrics;
 pub mod notifier;

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_api::health::ClusterHealth;
 use quorumfs_proto::ClusterId;
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use sha2::{Digest as _, Sha256};
@@ -25,7 +24,8 @@ use tracing::{debug, info, warn};
 
 use self::damping::{Damping, SETTLE_TICKS};
 use self::ledger::{Ledger, Rank, Shared};
-use self::message::{Changes, Event, Message};
+use self::message::{Change, Changes, Event, Message};
+use crate::cluster_health::Assessment;
 use quorumfs_node_cluster::config::{Config, Webhook};
 use quorumfs_node_cluster::health::HealthMonitor;
 
@@ -44,7 +44,7 @@ pub struct Observation {
     /// The node's cluster, if it has found it.
     pub cluster: Option<ClusterId>,
     /// The result of the health assessment.
-    pub health: ClusterHealth,
+    pub assessment: Assessment,
     /// The node's contact with its peers; `None` until it has opened its state.
     pub monitor: Option<Arc<HealthMonitor>>,
 }
@@ -100,10 +100,10 @@ impl Notifier {
     /// # Errors
     /// Why the receiver did not accept it.
     pub fn test(&self, seen: &Observation) -> BoxFuture<'_, Result<(), String>> {
-        let changes = Changes {
-            ongoing: Vec::from_iter(seen.health.problems.iter().map(|problem| problem.text.clone())),
-            ..Changes::default()
-        };
+        let mut changes = Changes::default();
+        for alert in &seen.assessment.alerts {
+            changes.add(Change::Ongoing, alert.problem());
+        }
         let message = self.message(Event::Test, seen, changes);
         async move { message.send(&self.webhook).await }.boxed()
     }
@@ -130,7 +130,7 @@ impl Notifier {
             ticks,
             calm_ticks,
         } = progress;
-        let (health, version) = (&seen.health, own.ledger.version);
+        let (health, version) = (&seen.assessment, own.ledger.version);
         let states = seen.monitor.iter().flat_map(|monitor| monitor.notifier_states());
         let mut peers =
             Vec::from_iter(states.filter_map(|state| serde_json::from_slice::<Shared>(&state).ok()));
@@ -143,8 +143,11 @@ impl Notifier {
 
         let mut silent = Vec::from_iter(seen.monitor.iter().flat_map(|monitor| monitor.members()));
         silent.retain(|member| member.report.is_none() && !member.replaced);
-        damping.observe(&health.problems, &own.ledger.announced, |problem| {
-            health.is_informed && !silent.iter().any(|member| problem.sources.contains(&member.slot))
+        damping.observe(&health.alerts, &own.ledger.announced, |problem| {
+            health.is_informed
+                && !silent
+                    .iter()
+                    .any(|member| problem.sources.contains(&member.id.slot))
         });
 
         // A starting node first listens, so that a crash loop does not silence its peers. Then it lets them learn of it.
@@ -191,8 +194,8 @@ impl Notifier {
             node: self.slot,
             address: self.address.clone(),
             time: format!("{:.0}", jiff::Timestamp::now()),
-            state: seen.health.state,
-            summary: seen.health.sentence.clone(),
+            state: seen.assessment.health.state,
+            summary: seen.assessment.health.sentence.clone(),
             changes,
         }
     }

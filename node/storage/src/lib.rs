@@ -2,12 +2,13 @@
 //!
 //! [`Disks`] presents these stores as one, and `store` isolates each disk from the rest of the node. [`DiskManager`] opens, adds
 //! and removes disks, using the files of `records` and the checks of `admission`. `watchdog` detects disks that hang or vanish,
-//! and `mover` moves chunks between disks. Each disk has a [`pacer`] for background jobs.
+//! and `mover` moves chunks between disks. `errors` counts their bad replicas. Each disk has a [`pacer`] for background jobs.
 //!
 //! Raft uses only the home store, so no other disk can delay the log. This crate does not know the metadata or other nodes.
 
 mod admission;
 pub mod disk_reads;
+mod errors;
 mod manager;
 mod mover;
 pub mod pacer;
@@ -21,6 +22,7 @@ mod tests;
 mod watchdog;
 
 pub use self::admission::{DiskError, Owner, first_marked};
+pub use self::errors::ErrorCounts;
 pub use self::manager::DiskManager;
 pub use self::mover::Mover;
 pub use self::records::require_known_disk_list;

@@ -9,15 +9,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use quorumfs_content::{
     Activity, ChunkPlace, ContentError, ContentStore, FlushCounts, Quarantined, Rewritten, Space,
 };
+use quorumfs_planner::gate::{self, Discard};
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 use tokio::sync::watch;
 
+use super::errors::ErrorCounts;
 use super::pacer::{Pace, Pacer, RateLimit};
 use super::status::{DiskState, DiskStatus};
 use super::store::{STALLED_TICKS, Store};
@@ -59,6 +62,10 @@ pub struct Disks {
     discarding: Mutex<()>,
     /// The counts of closed stores, so that the totals never decrease. Locked after `stores`.
     closed_counts: Mutex<FlushCounts>,
+    /// The bad replicas that were found on each disk. Locked last.
+    pub errors: Mutex<ErrorCounts>,
+    /// The bytes that [`Disks::put_recovered`] is writing.
+    recovering_bytes: AtomicU64,
 }
 
 impl Disks {
@@ -76,6 +83,8 @@ impl Disks {
             absent: Mutex::default(),
             duplicates: Arc::default(),
             discarding: Mutex::default(),
+            errors: Mutex::default(),
+            recovering_bytes: AtomicU64::new(0),
             closed_counts: Mutex::new(FlushCounts { flushes: 0, puts: 0 }),
         })
     }
@@ -174,6 +183,22 @@ impl Disks {
         in_service(&self.stores.read()).any(|store| store.content.contains(id))
     }
 
+    /// Returns the disk that has a quarantined replica of `id`.
+    pub fn quarantined_on(&self, id: ChunkId) -> Option<PathBuf> {
+        self.find(|store| store.content.is_quarantined(id).then(|| store.path.clone()))
+    }
+
+    /// Whether the node may have any replica, even one that is quarantined or on an absent disk.
+    pub fn may_have_replicas(&self) -> bool {
+        self.sum(|content| content.counts().0 + content.quarantined_count() as u64) > 0 || self.lacks_disk()
+    }
+
+    /// Whether a disk is missing or has failed.
+    pub fn lacks_disk(&self) -> bool {
+        let stores = self.stores.read();
+        !stores.iter().all(|store| store.is_in_service()) || !self.absent.lock().is_empty()
+    }
+
     /// Returns the number of stores that have `id`.
     pub(super) fn copies(&self, id: ChunkId) -> u64 {
         self.sum(|content| content.contains(id).into())
@@ -199,6 +224,10 @@ impl Disks {
         if self.is_single() {
             return self.home.content.put(chunk).await;
         }
+        self.put_on_any(chunk).await
+    }
+
+    async fn put_on_any(&self, chunk: Chunk) -> Result<(), ContentError> {
         let id = chunk.id();
         if self.holds(id) {
             return Ok(());
@@ -209,6 +238,29 @@ impl Disks {
             self.duplicates.add(id);
         }
         Ok(())
+    }
+
+    /// Whether recovery may store another `bytes`. While a disk is absent, its chunks must not take the headroom of the home disk,
+    /// which is usually the system disk.
+    pub fn has_room_to_recover(&self, bytes: u64) -> bool {
+        let room = |store: &Arc<Store>| store.free_bytes().saturating_sub(store.headroom_bytes());
+        let needed_bytes = bytes + self.recovering_bytes.load(Ordering::Relaxed);
+        !self.lacks_disk() || self.stores().iter().map(room).sum::<u64>() >= needed_bytes
+    }
+
+    /// Like [`Disks::put`], for a chunk that recovery has fetched. Fails unless there [is room](Disks::has_room_to_recover).
+    pub async fn put_recovered(&self, chunk: Chunk) -> Result<(), ContentError> {
+        if !self.lacks_disk() {
+            return self.put(chunk).await;
+        }
+        let bytes = u64::from(chunk.length());
+        if !self.has_room_to_recover(bytes) {
+            return Err(ContentError::NoSpace);
+        }
+        self.recovering_bytes.fetch_add(bytes, Ordering::Relaxed);
+        scopeguard::defer! { self.recovering_bytes.fetch_sub(bytes, Ordering::Relaxed); }
+        // Even with one store left, this path deducts each chunk from the measured space.
+        self.put_on_any(chunk).await
     }
 
     /// Writes `chunk` to the most suitable of `stores`, and returns that store.
@@ -315,28 +367,13 @@ impl Disks {
     }
 
     /// Discards chunks from all stores, and returns the number of bytes freed. Fails if a silent disk keeps some. Blocking.
-    pub fn discard(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
+    pub fn discard(&self, permit: &Discard) -> Result<u64, ContentError> {
         let _discarding = self.discarding.lock();
-        self.free(ids, Store::discard)
-    }
-
-    /// Frees the space of quarantined replicas. Blocking.
-    pub fn discard_quarantined(&self, ids: &[ChunkId]) -> Result<u64, ContentError> {
-        self.free(ids, |store, ids| {
-            store.change(move |content| content.discard_quarantined(&ids))
-        })
-    }
-
-    fn free(
-        &self,
-        ids: &[ChunkId],
-        free: impl Fn(&Arc<Store>, Vec<ChunkId>) -> Result<u64, ContentError>,
-    ) -> Result<u64, ContentError> {
-        let mut result = free(&self.home, ids.to_vec());
-        for store in &self.stores()[1..] {
-            let ids = Vec::from_iter(ids.iter().copied().filter(|id| store.content.has_record(*id)));
-            if !ids.is_empty() {
-                let freed = free(store, ids);
+        let mut result = Ok(0);
+        for store in self.stores() {
+            let permit = permit.only(|id| store.content.has_record(id));
+            if !permit.chunks().is_empty() {
+                let freed = store.discard(permit);
                 if store.is_in_service() {
                     result = result.and_then(|bytes| Ok(bytes + freed?));
                 }
@@ -359,7 +396,7 @@ impl Disks {
         });
         let ids = Vec::from_iter(moved.into_iter().map(|(id, _)| id));
         source
-            .discard(ids.clone())
+            .discard(gate::moved(ids.clone()))
             .inspect_err(|_| ids.iter().for_each(|id| self.duplicates.add(*id)))
     }
 
@@ -373,6 +410,28 @@ impl Disks {
             }
         }
         result
+    }
+
+    /// Reads the quarantined replicas of `id` again; see [`ContentStore::reinstate`]. Blocking.
+    pub fn reinstate(&self, id: ChunkId, named: Option<Sha256>) -> bool {
+        let mut stores = self.stores();
+        stores.retain(|store| store.content.is_quarantined(id));
+        // A disk that fails in another way keeps its replica in quarantine too.
+        stores.iter().any(|store| {
+            store
+                .inspect(move |content| content.reinstate(id, named))
+                .unwrap_or(false)
+        })
+    }
+
+    /// Searches the quarantined files of all disks; see [`ContentStore::salvage_again`]. Blocking.
+    pub fn salvage_again(&self, lost: &BTreeSet<ChunkId>) -> u64 {
+        let salvage = |store: &Arc<Store>| {
+            let lost = lost.clone();
+            let salvaged = store.change(move |content| content.salvage_again(&lost));
+            salvaged.inspect_err(|error| tracing::debug!(%error, "cannot search the quarantined files"))
+        };
+        self.stores().iter().flat_map(salvage).sum()
     }
 
     /// Rewrites about `budget_bytes` of sparse segments on each disk, and also returns the time to rest at `bytes_per_s`. Fails only
@@ -474,6 +533,8 @@ impl Disks {
                 .map(|(path, (state, problem))| lost(path, *state, problem.clone())),
         );
         list[1..].sort_by(|one, other| one.path.cmp(&other.path));
+        let errors = self.errors.lock();
+        list.iter_mut().for_each(|disk| errors.describe(disk));
         list
     }
 }
@@ -545,19 +606,15 @@ fn status_of(store: &Store) -> DiskStatus {
         free_bytes,
         chunks,
         used_bytes,
+        ..DiskStatus::default()
     }
 }
 
 fn lost(path: &Path, state: DiskState, problem: String) -> DiskStatus {
     DiskStatus {
-        is_silent: false,
         path: path.to_path_buf(),
-        is_home: false,
         state,
         problem: Some(problem),
-        capacity_bytes: 0,
-        free_bytes: 0,
-        chunks: 0,
-        used_bytes: 0,
+        ..DiskStatus::default()
     }
 }

@@ -2,10 +2,14 @@
 
 use std::path::PathBuf;
 
+/// The number of bad replicas that one bad sector or one torn write no longer explains.
+pub(super) const MANY_ERRORS: u64 = 16;
+
 /// The state of a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskState {
     /// The disk serves and accepts chunks.
+    #[default]
     Active,
     /// The filesystem refuses writes. The disk is emptied like a draining one, but the administrator has not given up its space.
     ReadOnly,
@@ -32,6 +36,19 @@ impl DiskState {
         }
     }
 
+    /// Returns the state with this [name](DiskState::name).
+    pub fn named(name: &str) -> Option<DiskState> {
+        use DiskState::{Active, Drained, Draining, Failed, Missing, ReadOnly};
+        [Active, ReadOnly, Draining, Drained, Missing, Failed]
+            .into_iter()
+            .find(|state| state.name() == name)
+    }
+
+    /// Whether the node has lost the disk's space, although no administrator has given it up.
+    pub fn is_unwritable(self) -> bool {
+        self.is_lost() || self == DiskState::ReadOnly
+    }
+
     /// Whether the node has lost the disk's chunks.
     pub fn is_lost(self) -> bool {
         matches!(self, DiskState::Missing | DiskState::Failed)
@@ -39,7 +56,7 @@ impl DiskState {
 }
 
 /// The status of one disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskStatus {
     /// Whether its pending operations have not advanced for several seconds.
     pub is_silent: bool,
@@ -59,4 +76,15 @@ pub struct DiskStatus {
     pub chunks: u64,
     /// Bytes of their payloads.
     pub used_bytes: u64,
+    /// The number of its replicas that have failed their check in the last months.
+    pub errors: u64,
+    /// Whether it keeps producing such errors.
+    pub is_failing: bool,
+}
+
+impl DiskStatus {
+    /// Whether it has had more errors than an accident explains, even if they have stopped.
+    pub fn has_many_errors(&self) -> bool {
+        self.errors >= MANY_ERRORS
+    }
 }

@@ -13,8 +13,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use quorumfs_content::{Activity, ContentError, ContentStore, Rewritten, Space};
+use quorumfs_planner::gate::Discard;
+use quorumfs_proto::Chunk;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
-use quorumfs_proto::{Chunk, ChunkId};
 use tokio::sync::{SetOnce, watch};
 
 use crate::disk_reads::DiskReads;
@@ -295,11 +296,11 @@ impl Store {
 
     /// Discards chunks, but does not wait for a silent disk, because callers hold locks that the whole node needs. Chunks that are
     /// still held when this returns stay held. Blocking.
-    pub(super) fn discard(self: &Arc<Self>, ids: Vec<ChunkId>) -> Result<u64, ContentError> {
+    pub(super) fn discard(self: &Arc<Self>, permit: Discard) -> Result<u64, ContentError> {
         if self.is_home {
-            return self.content.discard(&ids);
+            return self.content.discard(&permit);
         }
-        let pending = Arc::new(Mutex::new(ids));
+        let pending = Arc::new(Mutex::new(Some(permit)));
         let shared = pending.clone();
         let discarding =
             self.run(move |store| store.changes.count(|| store.content.discard_pending(&shared)));
@@ -310,10 +311,10 @@ impl Store {
                 result = discarding => Some(result),
             }
         });
-        let withdrawn = std::mem::take(&mut *pending.lock());
+        let withdrawn = pending.lock().take();
         match ended {
             Some(result) => result,
-            None if withdrawn.is_empty() => Ok(0),
+            None if withdrawn.is_none() => Ok(0),
             None => Err(ContentError::Io {
                 action: "discard chunks in",
                 path: self.path.clone(),

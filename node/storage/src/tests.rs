@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorumfs_content::{ContentError, ContentOptions, ContentStore};
+use quorumfs_planner::gate;
 use quorumfs_proto::{Chunk, ChunkId, ClusterId, SessionId};
 
 use super::admission::{Initialize, pool_of};
@@ -16,6 +17,10 @@ use super::watchdog::{HUNG_TICKS, Silence, Watchdog};
 use super::{DiskError, DiskState, Disks, Mover, Owner, Store};
 
 const GIB: u64 = 1 << 30;
+
+fn dead(counter: u64) -> gate::Discard {
+    gate::dead([(id(counter), gate::Liveness::Dead)])
+}
 
 fn id(counter: u64) -> ChunkId {
     ChunkId {
@@ -131,7 +136,7 @@ async fn a_read_that_waits_for_a_disk_finds_a_chunk_that_was_moved_meanwhile() {
     assert!(futures::poll!(&mut waiting).is_pending());
     stores[2].put(chunk(1, 100)).await.unwrap();
     let source = stores[1].clone();
-    blocking(move || source.content.discard(&[id(1)]).unwrap()).await;
+    blocking(move || source.content.discard(&dead(1)).unwrap()).await;
     drop(blockers);
     waiting.await.unwrap();
 }
@@ -145,7 +150,7 @@ async fn a_source_is_kept_if_its_copy_has_gone_meanwhile() {
         store.put(chunk(2, 100)).await.unwrap();
     }
     blocking(move || {
-        disks.discard(&[id(1)]).unwrap();
+        disks.discard(&dead(1)).unwrap();
         assert_eq!(counts(&stores), [1, 1, 1]);
         disks.home().append(&chunk(1, 100)).unwrap();
         stores[2].take_out("it has failed");
@@ -182,8 +187,18 @@ async fn a_disk_is_not_drained_until_its_unreadable_chunks_are_replaced() {
     stores[1].observed.lock().drained_at = None;
     mover.drain(&stores[1]).await;
     assert!(mover.disks.list()[1].problem.is_some());
-    blocking(move || stores[1].content.discard_quarantined(&[id(1)]).unwrap()).await;
+    blocking(move || stores[1].content.discard(&gate::replaced(vec![id(1)])).unwrap()).await;
     assert_eq!(mover.disks.list()[1].state, DiskState::Drained);
+}
+
+#[tokio::test]
+async fn recovery_spares_the_home_disk() {
+    let root = tempfile::tempdir().unwrap();
+    let (Mover { disks, .. }, stores) = three_stores(root.path(), [10, 0, 50]);
+    disks.put_recovered(chunk(1, 100)).await.unwrap();
+    stores[2].take_out("it was unmounted");
+    let refused = disks.put_recovered(chunk(2, 100)).await;
+    assert!(matches!(refused, Err(ContentError::NoSpace)));
 }
 
 #[tokio::test]
@@ -242,11 +257,11 @@ async fn a_discard_gives_up_on_a_silent_disk_and_removes_nothing_later() {
     }
     stores[1].silent_ticks.send_replace(DISCARD_TICKS);
     blocking(move || {
-        disks.discard(&[id(1)]).unwrap_err();
+        disks.discard(&dead(1)).unwrap_err();
         stores[1].silent_ticks.send_replace(0);
         disks.sync().unwrap();
         assert_eq!(counts(&stores), [0, 1, 0]);
-        disks.discard(&[id(1)]).unwrap();
+        disks.discard(&dead(1)).unwrap();
         assert_eq!(counts(&stores), [0, 0, 0]);
     })
     .await;

@@ -183,11 +183,9 @@ pub struct ClusterHealth {
     /// Whether this node was removed, in which case its view of the cluster is out of date.
     pub removed: bool,
     /// The reasons, and the other conditions about which an administrator is notified.
-    #[serde(skip)]
+    #[serde(default)]
+    #[schema(required)]
     pub problems: Vec<Problem>,
-    /// Whether this node follows a leader with a majority, so that its view is that of the cluster.
-    #[serde(skip)]
-    pub is_informed: bool,
 }
 
 impl ClusterHealth {
@@ -310,14 +308,21 @@ pub struct Survival {
 }
 
 /// A condition that needs an administrator's attention.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = ClusterProblem)]
 pub struct Problem {
-    /// The identity, which is the same on every node.
-    pub topic: String,
-    /// The cause and the remedy.
+    /// The kind of problem, such as `node_unreachable`. The manual's page on operations lists the codes, which never change.
+    #[serde(default)]
+    #[schema(required)]
+    pub code: String,
+    /// The node that it concerns; null if it concerns the cluster or the responding node.
+    pub node: Option<u16>,
+    /// The directory of the disk that it concerns; null if it concerns none.
+    pub disk: Option<String>,
+    /// The cause and the remedy. The wording may change.
     pub text: String,
     /// Whether the problem has reached its second stage, as when a silent disk fails.
+    #[serde(rename = "severe", default)]
+    #[schema(required)]
     pub is_severe: bool,
-    /// The nodes without whose reports nobody can tell that the problem has ended.
-    pub sources: Vec<u16>,
 }

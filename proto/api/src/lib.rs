@@ -10,7 +10,7 @@
 //!   are [`health::ClusterState`] and [`healing::FileState`]: exit codes depend on them, so they cannot be extended.
 //! - A renamed field is listed in [`aliases`].
 //!
-//! Fields with `serde(skip)` carry what a node derives its reports from. This crate knows no routes and does no I/O.
+//! This crate knows no routes and does no I/O.
 
 pub mod access;
 pub mod aliases;

@@ -81,10 +81,12 @@ pub struct Throughput {
 }
 
 /// Key health indicators as seen by this node, suitable for alerting.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ClusterIndicators {
     /// The cluster state, as in `/status`.
     pub state: ClusterState,
+    /// The problems, as in `/status`.
+    pub problems: Vec<crate::health::Problem>,
     /// Number of additional nodes that the cluster can lose.
     pub may_fail: usize,
     /// Number of unreachable members.

@@ -1,25 +1,11 @@
 //! `/nodes` and `/disks`: what the members report about themselves and their disks.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-use quorumfs_proto::layout::MemberRecord;
-use quorumfs_proto::{ChunkId, NodeId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-/// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only briefly.
-const HEALING_AFTER: Duration = Duration::from_secs(5);
-/// The `problem` of a member that joined after the last round.
-pub const NOT_ASKED: &str = "it has not been polled yet";
 
 /// A member and its report.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
-    /// The node's slot and incarnation.
-    #[serde(skip)]
-    pub id: NodeId,
     /// The node ID.
     pub slot: u16,
     /// The `host:port` of the node's HTTP service.
@@ -36,26 +22,6 @@ pub struct NodeView {
     pub report: Option<NodeSummary>,
     /// Why there is no report.
     pub problem: Option<String>,
-}
-
-impl NodeView {
-    /// Whether the member is unreachable and no new incarnation responds in its slot.
-    pub fn is_unreachable(&self) -> bool {
-        !self.replaced && self.problem.as_ref().is_some_and(|problem| problem != NOT_ASKED)
-    }
-
-    /// Whether the member is reachable, and is the leader or follows it.
-    pub fn participates(&self) -> bool {
-        self.report
-            .as_ref()
-            .is_some_and(|report| report.not_participating.is_none())
-    }
-
-    /// Whether the member participates, and is not in the first seconds of catching up after an outage.
-    pub fn is_settled(&self) -> bool {
-        let since = self.report.as_ref().and_then(|report| report.catches_up_since);
-        self.participates() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
-    }
 }
 
 /// The report of a node about itself.
@@ -135,48 +101,6 @@ pub struct NodeSummary {
     #[serde(default)]
     #[schema(required)]
     pub slow_links: Vec<String>,
-    /// The record with which the node would enter the layout table; `None` if it runs a release without tables.
-    #[serde(skip)]
-    pub first_record: Option<MemberRecord>,
-    /// Whether the node has bootstrapped the cluster with a layout table.
-    #[serde(skip)]
-    pub begins_table: bool,
-    /// Start of the current run of reports with missing chunks.
-    #[serde(skip)]
-    pub lacks_since: Option<Instant>,
-    /// Whether it is behind the log and has applied nothing since the previous report. It then does not know which chunks it lacks.
-    #[serde(skip)]
-    pub is_stalled: bool,
-    /// When the node returned from an outage or restart, or lost a disk. Cleared once it has caught up.
-    #[serde(skip)]
-    pub catches_up_since: Option<Instant>,
-    /// Whether large packets do not pass between the node and the current leader.
-    #[serde(skip)]
-    pub is_bulk_blocked: bool,
-    /// Time since the node started, in milliseconds.
-    #[serde(skip)]
-    pub uptime_ms: u64,
-    /// Chunks that the node should hold, and that no node has.
-    #[serde(skip)]
-    pub lost: Arc<BTreeSet<ChunkId>>,
-    /// Whether the node has left chunks out of `lost`.
-    #[serde(skip)]
-    pub has_more_lost: bool,
-}
-
-impl NodeSummary {
-    /// Whether the node lacks chunks for which it has no space.
-    pub fn is_too_full_to_heal(&self) -> bool {
-        !self.has_content_space && self.chunks_missing > 0
-    }
-
-    /// Whether the node lacks chunks that are not in transit, or has just returned and might lack some.
-    pub fn is_healing(&self) -> bool {
-        self.catches_up_since.is_some()
-            || self
-                .lacks_since
-                .is_some_and(|since| since.elapsed() >= HEALING_AFTER)
-    }
 }
 
 /// One disk of a member.
@@ -196,9 +120,10 @@ pub struct DiskSummary {
     pub available_bytes: u64,
     /// Bytes of the replicas on the disk.
     pub stored_bytes: u64,
-    /// Whether the disk does not respond.
-    #[serde(skip)]
-    pub is_silent: bool,
+    /// The number of the disk's replicas that have failed their check in the last months.
+    #[serde(default)]
+    #[schema(required)]
+    pub errors: u64,
 }
 
 impl DiskSummary {
@@ -227,6 +152,10 @@ pub struct LocalDisk {
     pub stored_bytes: u64,
     /// The number of chunks on the disk.
     pub chunks: u64,
+    /// The number of the disk's replicas that have failed their check in the last months.
+    #[serde(default)]
+    #[schema(required)]
+    pub errors: u64,
 }
 
 /// The disks of this node.

@@ -76,7 +76,9 @@ fn the_admin_command_asks_and_changes_a_cluster() {
     );
     cluster.kill(1);
     assert_eq!(
-        code_with("Degraded: 2 of 3 nodes are reachable; the cluster cannot lose a node."),
+        code_with(
+            "Degraded: 2 of 3 nodes are reachable; warning: the next node failure may stop the cluster."
+        ),
         1
     );
     cluster.kill(3);

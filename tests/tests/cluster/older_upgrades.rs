@@ -393,7 +393,7 @@ fn a_node_that_answers_and_cannot_follow_is_not_counted() {
         let (code, shown) = cluster.wait_status(1, "3 of 3 nodes are reachable; ");
         assert!(
             code == 1
-                && shown.contains("the cluster cannot lose a node")
+                && shown.contains("the next node failure may stop the cluster")
                 && shown.contains("node 3 is not participating"),
             "{shown}"
         );

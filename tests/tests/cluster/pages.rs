@@ -54,7 +54,9 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
         .find(|slot| *slot != 2)
         .unwrap_or(cluster.leader());
     cluster.kill(victim);
-    browser.wait_text("Degraded: 2 of 3 nodes are reachable; the cluster cannot lose a node.");
+    browser.wait_text(
+        "Degraded: 2 of 3 nodes are reachable; warning: the next node failure may stop the cluster.",
+    );
     browser.wait_item(&format!(" Node {victim} is unreachable"));
     browser.picture("node-down");
     // Its disk was replaced.

@@ -199,8 +199,9 @@ fn leave_cluster(wanted: &LeaveArgs) -> anyhow::Result<String> {
     local.remove_setup()?;
     system::remove(REMOVED_FILE.as_ref())?;
     Ok(format!(
-        "This node has left the cluster, and is stopped. Its files remain in {kept} and on any further disks. They include the \
-         cluster's secrets, so erase them before the machine joins again or is given away."
+        "This node has left the cluster, and is stopped. Its files remain in {kept} and on any further disks. Keep them until \
+         the other nodes have completed a scrub pass and report no lost data. They include the cluster's secrets, so erase them before \
+         the machine joins again or is given away."
     ))
 }
 

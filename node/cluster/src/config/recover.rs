@@ -23,9 +23,12 @@ pub struct RecoverSettings {
     #[arg(long)]
     pub accept_loss: bool,
     /// Join the cluster that was recovered from another node, keeping this node's file data. In a cluster that still has its
-    /// majority, this rebuilds the node's log and metadata from its peers
+    /// majority, this rebuilds the node's log and metadata from its peers. It fails if this node has changes that the cluster lacks
     #[arg(long, conflicts_with = "accept_loss")]
     pub rejoin: bool,
+    /// With --rejoin: give up the changes that only this node has, and free their file data
+    #[arg(long, requires = "rejoin")]
+    pub discard_history: bool,
     /// The settings with which the node is started
     #[command(flatten)]
     pub node: Settings,

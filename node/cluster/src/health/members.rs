@@ -10,15 +10,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_api::nodes::{DiskSummary, NOT_ASKED, NodeSummary, NodeView};
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::Step;
 use quorumfs_wire as wire;
 
-use super::disks::decode_disk;
 use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::config::Profile;
-use crate::replication::lost::LostChunks;
+use crate::replication::report::{MemberReport, MemberState, decode_disk};
 use crate::replication::rpc;
 use crate::replication::view::IndexProgress;
 use quorumfs_consensus::transport::Purpose;
@@ -39,19 +37,14 @@ const STUCK_AFTER: Duration = Duration::from_secs(16);
 /// After replaying the log, a node assumes that all missing chunks are in transit. It needs this long to find those that are not.
 const REPLAY_DOUBT: Duration = Duration::from_secs(3);
 
-/// Returns [`NodeSummary::catches_up_since`] for a node that reports `status`; `previous` is its report in the round before.
-fn catches_up_since(previous: Option<&NodeSummary>, status: &wire::NodeStatusResponse) -> Option<Instant> {
-    let lost_disks = status
-        .disks
-        .iter()
-        .cloned()
-        .map(decode_disk)
-        .filter(DiskSummary::is_lost)
-        .count();
-    let previous =
-        previous.filter(|previous| previous.disks.iter().filter(|disk| disk.is_lost()).count() >= lost_disks);
+/// Returns [`MemberReport::catches_up_since`] for the `report` of a node; `previous` is its report in the round before.
+fn catches_up_since(previous: Option<&MemberReport>, report: &MemberReport) -> Option<Instant> {
+    let status = &report.said;
+    let previous = previous.filter(|previous| previous.unwritable_disks() >= report.unwritable_disks());
     let since = match previous {
-        Some(previous) if previous.not_participating.is_none() && previous.uptime_ms <= status.uptime_ms => {
+        Some(previous)
+            if previous.not_participating.is_none() && previous.said.uptime_ms <= status.uptime_ms =>
+        {
             previous.catches_up_since?
         }
         _ => Instant::now(),
@@ -70,10 +63,19 @@ pub(super) struct Committed {
     progress: IndexProgress,
 }
 
+/// Why commands cannot be committed through this node, each with the details.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// This node knows of no leader that has a majority.
+    NoLeader(String),
+    /// A majority follows the leader, but too few voters write the log.
+    CommitsStuck(String),
+}
+
 /// The latest leadership confirmation. A failure holds only until a new term or commit shows that there is a majority again.
 pub(super) struct Confirmation {
     began: Instant,
-    failure: Option<String>,
+    failure: Option<Outage>,
     term: u64,
     committed: Option<u64>,
 }
@@ -81,7 +83,7 @@ pub(super) struct Confirmation {
 impl HealthMonitor {
     /// Returns the pause before the next round of status requests.
     pub(super) fn next_survey(&self) -> Step {
-        let is_calm = self.why_no_leader().is_none() && self.members().iter().all(NodeView::is_settled);
+        let is_calm = self.why_no_leader().is_none() && self.members().iter().all(MemberState::is_settled);
         match self.context.consensus.members().len() as u32 {
             ..=3 if is_calm => Step::Idle,
             _ if is_calm => Step::Rest(LARGE_CALM_INTERVAL),
@@ -93,21 +95,14 @@ impl HealthMonitor {
     pub async fn refresh(&self) {
         let (began, due) = (Instant::now(), self.index_due());
         let members = self.context.consensus.members();
-        let requests = members.iter().map(|member| self.request_status(member, due));
-        let reports = futures::future::join_all(requests).await;
-        // Publish all reports of the round atomically, because the leader compares the members' applied indexes. Rounds can
-        // overlap.
-        {
-            let mut peers = self.peers.lock();
-            for (member, report) in members.iter().zip(reports) {
-                let status = &mut peers.entry(member.id).or_default().status;
-                status.take_if(|(requested, _)| *requested <= began);
-                status.get_or_insert((began, report));
-            }
-        }
+        let requests = members
+            .iter()
+            .map(|member| async move { (member.id, self.request_status(member, due).await) });
+        let round = futures::future::join_all(requests).await;
+        self.context.placement.view.publish(began, round);
         self.reported.notify_waiters();
         let mut sound = self.members();
-        sound.retain(NodeView::participates);
+        sound.retain(MemberState::participates);
         let is_sound = |id: &NodeId| sound.iter().any(|member| member.id == *id);
         let looks_led = sound.iter().any(|member| member.leader)
             && self.context.consensus.voter_sets().is_quorum(is_sound);
@@ -160,9 +155,12 @@ impl HealthMonitor {
     fn why_no_commits(&self) -> Option<String> {
         (self.are_commits_stuck() && self.space.quorum_has_space()).then(|| {
             let mut reason = "too few voters write the log".to_string();
-            for NodeView { slot, report, .. } in self.members() {
-                if let Some(why) = report.and_then(|report| report.not_participating) {
-                    reason += &format!("; node {slot}: {why}");
+            for MemberState { id, report, .. } in self.members() {
+                if let Some(why) = report
+                    .as_ref()
+                    .and_then(|report| report.not_participating.as_ref())
+                {
+                    reason += &format!("; node {}: {why}", id.slot);
                 }
             }
             reason
@@ -173,12 +171,11 @@ impl HealthMonitor {
     pub async fn confirm_leader(&self) {
         let (began, term) = (Instant::now(), self.context.consensus.term());
         let failure = match self.context.consensus.why_not_participating() {
-            None => self
-                .request_confirmation()
-                .await
-                .err()
-                .or_else(|| self.why_no_commits()),
-            not_participating => not_participating,
+            Some(reason) => Some(Outage::NoLeader(reason)),
+            None => match self.request_confirmation().await {
+                Ok(()) => self.why_no_commits().map(Outage::CommitsStuck),
+                Err(reason) => Some(Outage::NoLeader(reason)),
+            },
         };
         let committed = self.context.consensus.status().committed;
         let mut last = self.confirmation.lock();
@@ -194,66 +191,67 @@ impl HealthMonitor {
     }
 
     /// Returns why commands cannot be committed through this node, or `None` if they can.
-    pub fn why_no_leader(&self) -> Option<String> {
-        self.context.consensus.why_not_participating().or_else(|| {
-            let now = self.context.consensus.status();
-            let last = self.confirmation.lock();
-            let holds = |last: &&Confirmation| (last.term, last.committed) == (now.term, now.committed);
-            last.as_ref().filter(holds)?.failure.clone()
-        })
+    pub fn why_no_leader(&self) -> Option<Outage> {
+        self.context
+            .consensus
+            .why_not_participating()
+            .map(Outage::NoLeader)
+            .or_else(|| {
+                let now = self.context.consensus.status();
+                let last = self.confirmation.lock();
+                let holds = |last: &&Confirmation| (last.term, last.committed) == (now.term, now.committed);
+                last.as_ref().filter(holds)?.failure.clone()
+            })
     }
 
     /// Returns the current members in slot order, with their latest reports.
-    pub fn members(&self) -> Vec<NodeView> {
+    pub fn members(&self) -> Vec<MemberState> {
         let leader = self.context.consensus.leader().map(|leader| leader.id);
         let voters = self.context.consensus.voters();
         let mut members = self.context.consensus.members();
         members.sort_by_key(|member| member.id);
-        let peers = self.peers.lock();
-        let view = |Member { id, addresses }| {
-            let status = peers.get(&id).and_then(|peer| peer.status.clone());
-            let answer = status.map_or_else(|| Err(NOT_ASKED.to_string()), |(_, report)| report);
-            NodeView {
+        let table = &self.context.placement.view;
+        let results = table.collect(|known| Some(known.status.as_ref()?.1.clone()));
+        let responds = |slot| {
+            results
+                .iter()
+                .any(|(id, result)| id.slot == slot && result.is_ok())
+        };
+        let state = |Member { id, addresses }| {
+            let result = results.get(&id).cloned();
+            let report = result.clone().and_then(Result::ok);
+            MemberState {
                 id,
-                slot: id.slot,
                 http_address: addresses.http,
                 voter: voters.contains(&id),
                 leader: leader == Some(id),
-                replaced: answer.is_err()
-                    && peers
-                        .iter()
-                        .any(|(other, peer)| other.slot == id.slot && peer.report().is_some()),
-                problem: answer.as_ref().err().cloned(),
-                report: answer.ok(),
+                replaced: report.is_none() && responds(id.slot),
+                report,
+                failure: result.and_then(Result::err),
             }
         };
-        members.into_iter().map(view).collect()
+        members.into_iter().map(state).collect()
     }
 
-    async fn request_status(&self, member: &Member, index_due: Option<u64>) -> Result<NodeSummary, String> {
+    async fn request_status(
+        &self,
+        member: &Member,
+        index_due: Option<u64>,
+    ) -> Result<Arc<MemberReport>, String> {
         let previous = self
-            .peers
-            .lock()
-            .get(&member.id)
-            .and_then(|peer| peer.report().cloned());
-        let lacked = previous.as_ref().and_then(|said| said.lacks_since);
+            .context
+            .placement
+            .view
+            .get(member.id, |known| known.report().cloned());
         let peer = self.context.transport.member(member, Purpose::Control);
-        let asked = Instant::now();
-        let status = rpc::call(peer, REQUEST_TIMEOUT, |peer| async move {
+        let (status, space) = rpc::call(peer, REQUEST_TIMEOUT, |peer| async move {
             let request = wire::NodeStatusRequest { brief: false };
             self.space
                 .poll(member.id, peer, request)
                 .await
                 .map(tonic::Response::new)
         })
-        .await
-        .inspect_err(|_| {
-            self.context
-                .placement
-                .view
-                .update(member.id, |known| known.unanswered_at = Some(asked))
-        })?;
-        let catches_up_since = catches_up_since(previous.as_ref(), &status);
+        .await?;
         let (reached, due) = match status.flushed_index {
             // If the majority depends on this member, the entries that it fails to flush are never committed.
             Some(flushed) if Some(status.applied_index) >= index_due => (flushed, self.last_logged()),
@@ -264,7 +262,7 @@ impl HealthMonitor {
             known.log.stuck_for()
         });
         let is_bulk_blocked = status.bulk_blocked_term == self.context.consensus.term().max(1);
-        let not_participating = match status.aside {
+        let not_participating = match status.aside.clone() {
             Some(reason) if !reason.is_empty() => Some(reason),
             Some(_) if is_bulk_blocked => Some(
                 "large packets do not pass between it and the leader: check the MTU of their links"
@@ -285,47 +283,25 @@ impl HealthMonitor {
         } else {
             status.usable_bytes
         };
-        let profile = status.profile.map(Profile::from);
-        let lost = LostChunks::from(status.lost.unwrap_or_default());
-        Ok(NodeSummary {
-            capacity_bytes: status.capacity_bytes,
-            available_bytes: status.available_bytes,
-            has_space: status.has_room,
-            lost: Arc::new(lost.ids),
-            has_more_lost: lost.has_more,
-            has_content_space: status.has_room || status.has_only_content_space,
-            has_log_space: status.has_room || status.has_only_log_space,
+        let profile = status.profile.clone().map(Profile::from);
+        let previous = previous.as_deref();
+        let lacked = previous.and_then(|previous| previous.lacks_since);
+        let mut report = MemberReport {
+            space,
             usable_bytes,
-            disks: status.disks.into_iter().map(decode_disk).collect(),
-            chunks_held: status.chunks_held,
-            chunk_bytes_held: status.chunk_bytes_held,
-            chunks_missing: status.chunks_missing,
-            applied_index: status.applied_index,
-            operations_per_s: status.operations_per_s,
-            read_bytes_per_s: status.read_bytes_per_s,
-            written_bytes_per_s: status.written_bytes_per_s,
-            commit_p50_us: status.commit_p50_us,
-            commit_p99_us: status.commit_p99_us,
-            mounts: status.mounts,
-            expiring_certificates: status.ending_certificates,
-            slow_links: status.slow_links,
-            bytes_missing: status.bytes_missing,
-            recovery_seconds_to_go: status.recovery_seconds_to_go,
-            version: status.version,
-            outdated_settings: Some(status.outdated_settings).filter(|text| !text.is_empty()),
+            disks: status.disks.iter().map(decode_disk).collect(),
             not_participating,
-            leader_priority: status.candidacy.map(|own| own.priority),
-            majority_round_trip_us: status.candidacy.and_then(|own| own.majority_round_trip_us),
-            slow_disk: status.candidacy.is_some_and(|own| own.slow_disk),
             begins_table: profile.as_ref().is_some_and(|profile| profile.begins_table),
             first_record: profile.map(|profile| profile.first_record(usable_bytes.max(1))),
-            catches_up_since,
+            catches_up_since: None,
             is_bulk_blocked,
             is_stalled: Some(status.applied_index) < index_due
-                && previous.is_some_and(|previous| previous.applied_index == status.applied_index),
-            uptime_ms: status.uptime_ms,
+                && previous.is_some_and(|previous| previous.said.applied_index == status.applied_index),
             lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)
                 .then(|| lacked.unwrap_or_else(Instant::now)),
-        })
+            said: status,
+        };
+        report.catches_up_since = catches_up_since(previous, &report);
+        Ok(Arc::new(report))
     }
 }

@@ -7,7 +7,7 @@ use quorumfs_api::health::{
     BeliefReport, ClockState, ClockSummary, HealthReport, HealthState, MergedState, NodeReport, PeerReport,
     ResponseReport, ViewReport,
 };
-use quorumfs_proto::NodeId;
+use quorumfs_proto::{Member, NodeId};
 
 use super::HealthMonitor;
 use super::merged::{Belief, Merged, View};
@@ -46,18 +46,18 @@ impl HealthMonitor {
     }
 
     fn peer_reports(&self, now: Instant) -> Vec<PeerReport> {
-        let wall = SystemTime::now();
+        let (wall, others) = (SystemTime::now(), self.context.others());
         let clocks = self.clocks_of_others(now);
-        let peers = self.peers.lock();
+        let probed = self.probed(|health| Some(health.clone()));
+        let peers = self.gossip.lock();
         let ago = |at: Instant| whole_ms(now.saturating_duration_since(at));
-        let report = |(id, peer): (&NodeId, &super::Peer)| {
-            let health = peer.health.as_ref()?;
-
+        let report = |Member { id, addresses }| {
+            let health = probed.get(&id)?;
             let times = &health.times;
             Some(PeerReport {
                 slot: id.slot,
                 incarnation: format!("{:016x}", id.incarnation),
-                grpc_address: peer.grpc_address.clone(),
+                grpc_address: addresses.grpc,
                 state: health.state,
                 since_unix_ms: unix_ms_ago(now.saturating_duration_since(health.since)),
                 since_ms_ago: ago(health.since),
@@ -66,17 +66,17 @@ impl HealthMonitor {
                 failures_in_row: health.failures_in_row,
                 last_error: health.last_error.clone(),
                 last_success_ms_ago: health.last_success.map(ago),
-                probed_us_ms_ago: peer.probed_us.map(ago),
+                probed_us_ms_ago: peers.get(&id).and_then(|peer| peer.probed_us).map(ago),
                 response: ResponseReport {
                     count: times.count(),
                     last_us: times.last_us(),
                     mean_us: times.mean_us(),
                     p99_us: times.p99_us(),
                 },
-                clock_ahead_us: clocks.get(id).map(|clock| ahead_us(*clock, wall)),
+                clock_ahead_us: clocks.get(&id).map(|clock| ahead_us(*clock, wall)),
             })
         };
-        peers.iter().filter_map(report).collect()
+        others.into_iter().filter_map(report).collect()
     }
 
     fn clock_problems(&self, merged: &Merged, now: Instant) -> Vec<String> {

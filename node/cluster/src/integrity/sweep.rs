@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_node_storage::pacer::Pace;
+use quorumfs_planner::gate::{self, Discard, Liveness};
 use quorumfs_proto::ChunkId;
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::{Notify, watch};
@@ -230,7 +231,7 @@ impl Sweeper {
             let room = FREED_REMEMBERED_MAX - known.len();
             known.extend_from_slice(&dead[..dead.len().min(room)]);
         }
-        self.discard(dead).await;
+        self.discard(released(dead)).await;
         self.is_discarding.store(false, Ordering::Relaxed);
         Ok(Step::Idle)
     }
@@ -242,24 +243,25 @@ impl Sweeper {
             return Err(DeleteError::NotHeld);
         }
         self.context.catch_up().await.map_err(unavailable)?;
-        let view = self.context.view();
-        if view.chunk(id).map_err(unavailable)?.is_some() {
-            return Err(DeleteError::Referenced);
+        let found = liveness(&self.context.view(), id).map_err(unavailable)?;
+        match found {
+            Liveness::Referenced => Err(DeleteError::Referenced),
+            Liveness::Pending => Err(DeleteError::MayBeNamed),
+            Liveness::Dead => self
+                .discard_batch(gate::dead([(id, found)]))
+                .await
+                .map_err(unavailable),
         }
-        if !is_dead(&view, id).map_err(unavailable)? {
-            return Err(DeleteError::MayBeNamed);
-        }
-        self.discard_batch(vec![id]).await.map_err(unavailable)
     }
 
-    async fn discard_batch(&self, ids: Vec<ChunkId>) -> anyhow::Result<u64> {
+    async fn discard_batch(&self, permit: Discard) -> anyhow::Result<u64> {
         let content = self.context.content.clone();
-        Ok(quorumfs_runtime::blocking(move || content.discard(&ids)).await??)
+        Ok(quorumfs_runtime::blocking(move || content.discard(&permit)).await??)
     }
 
-    async fn discard(&self, dead: Vec<ChunkId>) {
-        for batch in dead.chunks(BATCH_CHUNKS) {
-            match self.discard_batch(batch.to_vec()).await {
+    async fn discard(&self, dead: Discard) {
+        for batch in dead.batches(BATCH_CHUNKS) {
+            match self.discard_batch(batch).await {
                 Ok(bytes) => {
                     *self.discarded_at.lock() = Some(Instant::now());
                     debug!(bytes, "unreferenced data was freed");
@@ -348,7 +350,7 @@ impl Sweeper {
         // If this panics, the next full pass finds the remaining chunks.
         let came_late = held.await.unwrap_or_default();
         let count = came_late.len() as u64;
-        self.discard(came_late).await;
+        self.discard(released(came_late)).await;
         count
     }
 
@@ -374,6 +376,10 @@ impl Sweeper {
             passes.progress.looked(marks);
         }
         self.examined.lock().clone_from(&passes.progress.looked);
+        // Quarantined replicas are not listed with the others.
+        for page in self.repair.unreferenced().chunks(PAGE_CHUNKS) {
+            freed += self.sweep_page(page.to_vec()).await?;
+        }
         Ok(freed)
     }
 
@@ -398,43 +404,47 @@ impl Sweeper {
         let mut after = stretch.after;
         let mut freed = 0;
         loop {
-            // List the chunks before the barrier, so that the view below includes the sessions that stored them.
             let mut page = self.context.content.ids_after(after, PAGE_CHUNKS);
             page.retain(|id| stretch.reaches(*id));
             let Some(last) = page.last() else { return Ok(freed) };
             after = Some(*last);
-            self.context.catch_up().await.map_err(anyhow::Error::msg)?;
-            let began = Instant::now();
-            let judged = self.context.read_metadata(move |view| {
-                let mut dead = Vec::new();
-                for id in page {
-                    if is_dead(view, id)? {
-                        dead.push(id);
-                    }
-                }
-                Ok(dead)
-            });
-            let dead = judged.await?;
-            let worked = began.elapsed();
-            freed += dead.len() as u64;
-            self.discard(dead).await;
-            self.context
-                .content
-                .home_pacer()
-                .rest(worked, Pace::Share(PASS_TIME_PARTS))
-                .await;
+            freed += self.sweep_page(page).await?;
         }
+    }
+
+    /// Frees the dead chunks in `page`; returns their number.
+    async fn sweep_page(&self, page: Vec<ChunkId>) -> anyhow::Result<u64> {
+        // The chunks were listed before this barrier, so the view below includes the sessions that stored them.
+        self.context.catch_up().await.map_err(anyhow::Error::msg)?;
+        let began = Instant::now();
+        let judged = self.context.read_metadata(move |view| {
+            let judge = |id| Ok((id, liveness(view, id)?));
+            page.into_iter().map(judge).collect::<Result<Vec<_>, Failure>>()
+        });
+        let dead = gate::dead(judged.await?);
+        let (worked, count) = (began.elapsed(), dead.chunks().len() as u64);
+        self.discard(dead).await;
+        let pacer = self.context.content.home_pacer();
+        pacer.rest(worked, Pace::Share(PASS_TIME_PARTS)).await;
+        Ok(count)
     }
 }
 
-fn is_dead(view: &View, id: ChunkId) -> Result<bool, Failure> {
+fn liveness(view: &View, id: ChunkId) -> Result<Liveness, Failure> {
     if view.chunk(id)?.is_some() {
-        return Ok(false);
+        return Ok(Liveness::Referenced);
     }
     Ok(match view.session(id.session)? {
-        Some(session) => session.ended.is_some() || id.counter < session.chunk_low_water,
-        None => true,
+        Some(session) if session.ended.is_none() && id.counter >= session.chunk_low_water => {
+            Liveness::Pending
+        }
+        _ => Liveness::Dead,
     })
+}
+
+/// Returns the permit for chunks whose last reference an applied entry has removed.
+fn released(ids: Vec<ChunkId>) -> Discard {
+    gate::dead(ids.into_iter().map(|id| (id, Liveness::Dead)))
 }
 
 fn unavailable(reason: impl ToString) -> DeleteError {

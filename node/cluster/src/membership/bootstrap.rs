@@ -168,8 +168,9 @@ async fn poll_members(
             .any(|answer| answer.as_ref().is_err_and(|reason| reason.contains(REVOKED)));
     let is_confirmed = is_revoked || heard().any(|answer| answer.confirms_removal);
     let removed = (is_confirmed || (relocations.is_removed() && !relocations.is_settled())).then(|| {
-            format!("this node was removed from its cluster {cluster}: stop it; its data directory is no longer needed")
-        });
+        let advice = relocations.advice_after_removal();
+        format!("this node was removed from its cluster {cluster}: {advice}")
+    });
     let strange = stranger(&answers, own, cluster).or(twin);
     relocations.set_removed(strange.is_none() && removed.is_some());
     let strange = strange.or(removed);

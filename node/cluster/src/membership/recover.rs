@@ -15,12 +15,12 @@ use quorumfs_wire as wire;
 
 use super::formats::{LOG_DIRECTORY, METADATA_FILE, require_known_formats};
 use super::identity::DataDirectory;
-use super::rejoin::{RejoinRequest, StateDiscarded};
+use super::rejoin::{OwnHistory, Refusal, RejoinRequest, StateDiscarded};
 use crate::config::Config;
 use crate::replication::rpc;
 use quorumfs_consensus::transport::Transport;
 use quorumfs_consensus::{ConsensusOptions, Remains};
-use quorumfs_metadata::{MetadataStore, Position};
+use quorumfs_metadata::{LogPoint, MetadataStore, Position};
 use quorumfs_node_storage::private_files::become_owner_of;
 use quorumfs_runtime::tls::Certificates;
 
@@ -36,6 +36,15 @@ pub enum Consent {
     Look,
     /// The administrator accepts that changes may be missing.
     AcceptLoss,
+}
+
+/// What becomes of the changes that a rejoining node has and the running cluster lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NewerHistory {
+    /// The node does not rejoin if it has any.
+    Keep,
+    /// The administrator gives them up.
+    Discard,
 }
 
 /// Examines the stopped node that `config` describes, and returns a human-readable report. With consent, also turns the node into a
@@ -63,7 +72,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     let remains = Remains::read(options.clone(), state.clone()).context("do not recover from this node")?;
 
     let mut report = String::new();
-    let (term, index) = remains.last.unwrap_or_default();
+    let LogPoint { term, index } = remains.last.unwrap_or_default();
     writeln!(
         report,
         "node {} of cluster {}: last entry {index} of term {term}, applied on disk up to {}",
@@ -141,7 +150,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
 /// # Errors
 /// Fails without changing anything unless a running node confirms that this node's state is not needed. A data directory
 /// that belongs to no cluster needs no confirmation, and is left unchanged.
-pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
+pub async fn rejoin(config: &Config, newer: NewerHistory) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch their missing data from \
      it. To retire it, use `quorumfs members remove`, which waits until they have that data.\n";
     require_known_formats(&config.data)?;
@@ -159,23 +168,47 @@ pub async fn rejoin(config: &Config) -> anyhow::Result<String> {
         transport: &transport,
         consensus: None,
         why: &StateDiscarded::Superseded,
+        history: match newer {
+            NewerHistory::Keep => history_of(config, &directory, membership.cluster),
+            NewerHistory::Discard => OwnHistory::default(),
+        },
     };
     futures::future::join_all(config.members.iter().map(|address| look_up(address))).await;
-    if let Err(refusal) = rejoining.ask().await {
-        bail!(
+    match rejoining.ask().await {
+        Ok(()) => {}
+        Err(refusal @ Refusal::NewerHistory) => bail!(
+            "nothing was changed, because {refusal}. To keep them instead, back up the running cluster, stop all its nodes, run \
+             `quorumfs-node recover --accept-loss` here and start this node; then rejoin the others with --discard-history"
+        ),
+        Err(Refusal::NotNow(refusal)) => bail!(
             "no node was found that has recovered cluster {} ({refusal}); nothing was changed. Start the node on which you \
              ran --accept-loss. If this node's settings do not name it, pass --join with its gRPC address, here and when \
              you start this node",
             membership.cluster
-        );
+        ),
     }
     become_owner_of(&config.data)
         .context("cannot act as the owner of the data directory; nothing was changed")?;
     directory.discard_state(&[LOG_DIRECTORY, METADATA_FILE])?;
     Ok(format!(
-        "This node has left cluster {}, and keeps its file data. {READY}",
+        "This node has left cluster {}, and keeps the file data that the running cluster refers to. {READY}",
         membership.cluster
     ))
+}
+
+/// Returns as much of the stopped node's history as can still be read.
+fn history_of(config: &Config, directory: &DataDirectory, cluster: ClusterId) -> OwnHistory {
+    let path = config.data.join(METADATA_FILE);
+    let Some(Ok(metadata)) = path.exists().then(|| MetadataStore::inspect(&path)) else {
+        return OwnHistory::default();
+    };
+    let options = ConsensusOptions::new(directory.id(), cluster, config.data.join(LOG_DIRECTORY));
+    let remains = Remains::read(options, metadata.durable_position()).ok();
+    OwnHistory {
+        lineage: metadata.view().lineage().unwrap_or_default(),
+        committed: remains.as_ref().and_then(|remains| remains.committed),
+        last: remains.and_then(|remains| remains.last),
+    }
 }
 
 /// Returns the position of the metadata, if all of it is intact.

@@ -4,11 +4,16 @@
 //! intact without it (`changes::rejoin`), and reports what it is waiting for. If its log is intact, the node keeps appending and
 //! voting in the meantime, but does not lead or serve calls. This also applies to corruption found at startup. A leader that cannot
 //! transfer leadership stops Raft instead.
+//!
+//! Invariant: a node that is known to have changes which the cluster lacks discards them only with an administrator's consent. The
+//! sweep would free their file data as soon as the node has joined.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorumfs_proto::{ClusterId, Member};
+use parking_lot::Mutex;
+use quorumfs_metadata::{Lineage, LogPoint};
+use quorumfs_proto::{ClusterId, Member, codec};
 use quorumfs_runtime::Retry;
 use quorumfs_wire as wire;
 use tracing::{error, warn};
@@ -72,6 +77,41 @@ impl StateDiscarded {
     }
 }
 
+/// What is known of the history that a node would discard. The default is an unknown history, or one that is given up.
+#[derive(Clone, Debug, Default)]
+pub struct OwnHistory {
+    /// The history of its metadata.
+    pub lineage: Lineage,
+    /// The last entry that its log marks as committed.
+    pub committed: Option<LogPoint>,
+    /// The last entry of its log, which may have been acknowledged too.
+    pub last: Option<LogPoint>,
+}
+
+impl OwnHistory {
+    /// Whether the cluster that sent `permission` lacks a part of this history.
+    fn is_newer_than(&self, permission: &wire::MayRenounceResponse) -> bool {
+        let theirs: Lineage = codec::decode(&permission.lineage).unwrap_or_default();
+        let kept = theirs.recovery_point(&self.lineage);
+        self.lineage.conflicts_with(&theirs)
+            || self.committed.is_some_and(|point| theirs.excludes(point))
+            || (permission.is_recovered && kept.is_some() && self.last > kept)
+    }
+}
+
+/// Why a node may not discard its state.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Refusal {
+    /// No leader has given its permission, for this reason.
+    #[error("{0}")]
+    NotNow(String),
+    #[error(
+        "this node has changes that the running cluster lacks, and may have the only copy of them. To give them up, stop this \
+         node, run `quorumfs-node recover --rejoin --discard-history`, and start it"
+    )]
+    NewerHistory,
+}
+
 /// A node's request to discard its state and rejoin.
 pub struct RejoinRequest<'a> {
     /// The node's settings.
@@ -86,6 +126,8 @@ pub struct RejoinRequest<'a> {
     pub consensus: Option<Consensus>,
     /// The reason for the request.
     pub why: &'a StateDiscarded,
+    /// The history that would be discarded.
+    pub history: OwnHistory,
 }
 
 impl RejoinRequest<'_> {
@@ -119,7 +161,14 @@ impl RejoinRequest<'_> {
                     part = None;
                     retry = retry.within(CONFIRM_TIMEOUT);
                 }
-                (Err(refusal), _) => {
+                (Err(refusal @ Refusal::NewerHistory), _) => {
+                    let waits = format!("{trouble}; {refusal}");
+                    error!("{waits}");
+                    tell(waits);
+                    // Further requests would keep other nodes from getting their permissions.
+                    return std::future::pending().await;
+                }
+                (Err(Refusal::NotNow(refusal)), _) => {
                     let waits = format!(
                         "{trouble}; this node keeps its state until a majority is intact without it: {refusal}. If a \
                          majority is permanently lost, see `quorumfs-node recover --help`"
@@ -141,7 +190,7 @@ impl RejoinRequest<'_> {
     }
 
     /// Sends the request to the leader, trying each known member and following redirects.
-    pub(super) async fn ask(&self) -> Result<(), String> {
+    pub(super) async fn ask(&self) -> Result<(), Refusal> {
         let mut to_ask = VecDeque::from(self.config.members.clone());
         if let Some(consensus) = &self.consensus {
             to_ask.extend(
@@ -152,14 +201,24 @@ impl RejoinRequest<'_> {
             );
         }
         let asked = BTreeSet::from([self.config.grpc.clone()]);
-        rpc::ask_leader(to_ask, asked, "no other node leads", |address| {
-            self.ask_one(address)
-        })
-        .await
+        let response = Mutex::default();
+        let asking = rpc::ask_leader(to_ask, asked, "no other node leads", |address| {
+            self.ask_one(address, &response)
+        });
+        asking.await.map_err(Refusal::NotNow)?;
+        if self.history.is_newer_than(&response.into_inner()) {
+            return Err(Refusal::NewerHistory);
+        }
+        Ok(())
     }
 
-    /// Sends the request to the node at `address`. Returns the address of the leader if that node does not lead.
-    async fn ask_one(&self, address: String) -> Result<Option<String>, String> {
+    /// Sends the request to the node at `address`, and stores its `response`. Returns the address of the leader if that node does not
+    /// lead.
+    async fn ask_one(
+        &self,
+        address: String,
+        response: &Mutex<wire::MayRenounceResponse>,
+    ) -> Result<Option<String>, String> {
         let request = wire::MayRenounceRequest {
             node: Some(self.own.clone().into()),
             cluster_id: bytes::Bytes::copy_from_slice(&self.cluster.0),
@@ -176,6 +235,7 @@ impl RejoinRequest<'_> {
         if answer.not_leader && answer.leader.is_empty() {
             return Err("it knows no leader".to_string());
         }
+        *response.lock() = answer.clone();
         Ok(answer.not_leader.then_some(answer.leader))
     }
 }

@@ -53,6 +53,16 @@ impl Relocations {
         self.is_removed.load(Ordering::Relaxed)
     }
 
+    /// Returns what to do with a removed node. It cannot know whether the members can read their replicas of its chunks.
+    pub fn advice_after_removal(&self) -> &'static str {
+        if self.context.content.may_have_replicas() {
+            "stop this node, but keep its data directory and disks until the members have completed a scrub pass and report no lost \
+             data. If they report some, run `quorumfs-node recover --rejoin` here and start this node, which may have the only replicas"
+        } else {
+            "stop this node; it has no replicas, so its data directory is no longer needed"
+        }
+    }
+
     pub(super) fn set_removed(&self, is_removed: bool) {
         self.is_removed.store(is_removed, Ordering::Relaxed);
     }

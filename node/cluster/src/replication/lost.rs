@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use quorumfs_api::nodes::NodeSummary;
 use quorumfs_proto::{ChunkId, NodeId};
 use quorumfs_wire as wire;
 
 use super::placement::PlacementSnapshot;
+use super::report::MemberState;
 
 /// Maximum number of chunks in a status report, which is sent every few seconds.
 const REPORTED_MAX: usize = 256;
@@ -24,18 +24,19 @@ pub struct LostChunks {
 }
 
 impl LostChunks {
-    /// Adds the `reports` of the other members to the `ids` that the node `own` has found itself.
+    /// Adds the reports of the other `members` to the `ids` that the node `own` has found itself.
     pub fn combine(
         (own, ids): (NodeId, BTreeSet<ChunkId>),
-        reports: impl Iterator<Item = NodeSummary>,
+        members: &[MemberState],
         placement: &PlacementSnapshot,
     ) -> LostChunks {
         let mut all = LostChunks { ids, has_more: false };
-        for report in reports {
-            for id in report.lost.iter() {
-                if !placement.should_hold(*id, own) {
-                    all.ids.insert(*id);
-                    all.has_more |= report.has_more_lost;
+        let reports = members.iter().flat_map(|member| &member.report);
+        for lost in reports.flat_map(|report| &report.said.lost) {
+            for id in lost.chunks.iter().map(|id| ChunkId::from(*id)) {
+                if !placement.should_hold(id, own) {
+                    all.ids.insert(id);
+                    all.has_more |= lost.has_more;
                 }
             }
         }
@@ -48,14 +49,5 @@ impl LostChunks {
             chunks: ids.iter().take(REPORTED_MAX).map(|id| (*id).into()).collect(),
             has_more: ids.len() > REPORTED_MAX,
         })
-    }
-}
-
-impl From<wire::LostChunks> for LostChunks {
-    fn from(report: wire::LostChunks) -> LostChunks {
-        LostChunks {
-            ids: report.chunks.into_iter().map(ChunkId::from).collect(),
-            has_more: report.has_more,
-        }
     }
 }

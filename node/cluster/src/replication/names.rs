@@ -1,5 +1,5 @@
-//! Finds the paths of the files that reference given chunks, for status reports. The search is a bounded metadata scan. Only one scan
-//! runs at a time, and its result is cached for a few seconds.
+//! Finds the paths of the files that reference given chunks, for status reports. The search scans the metadata in bounded steps, and
+//! continues where it stopped. Only one runs at a time, and its result is cached.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -8,16 +8,18 @@ use parking_lot::Mutex;
 use quorumfs_proto::ChunkId;
 use tracing::warn;
 
-use quorumfs_metadata::MetadataStore;
+use quorumfs_metadata::{ChunkFiles, FileSearch, MetadataStore};
 
-/// Maximum number of rows of extents and directories that one walk reads: one to two seconds of work.
-const ROWS_MAX: u64 = 1_000_000;
+/// Maximum number of rows of extents and directories that one step reads: about half a second of work.
+const STEP_ROWS: u64 = 300_000;
 /// Maximum number of chunks whose files are looked up.
 pub const CHUNKS_MAX: usize = 4096;
 /// Maximum number of files found by one walk.
 pub const FILES_MAX: usize = 1000;
-/// Time for which a result is reused.
-const CACHE_MS: u64 = 5_000;
+/// Minimum time for which a result is reused.
+const CACHE_TIME_MIN: Duration = Duration::from_secs(5);
+/// A result is also reused for this multiple of the time that its search took.
+const CACHE_TIME_FACTOR: u32 = 4;
 
 /// Names of files that refer to given chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,21 +33,21 @@ pub struct FileNames {
 /// Finds the files of chunks and caches the last result.
 #[derive(Default)]
 pub struct FileNameCache {
-    // Held during a walk; concurrent callers get the last result.
-    lookup: Mutex<()>,
+    /// The unfinished search, and the time spent on it. Locked during a step.
+    search: Mutex<Option<(FileSearch, Duration)>>,
     cached: Mutex<Option<Cached>>,
 }
 
-/// The result of the last walk.
+/// The result of the last search.
 struct Cached {
-    at: Instant,
+    fresh_until: Instant,
     chunks: BTreeSet<ChunkId>,
     names: FileNames,
 }
 
 impl FileNameCache {
-    /// Returns the files that reference the given chunks. The result may be a few seconds old. While another scan runs, returns the
-    /// previous result, which may be for different chunks. Blocking.
+    /// Returns the files that reference the given chunks, after one step of the search. Until that has finished, returns the previous
+    /// result, which may be for different chunks. Blocking.
     pub fn files_of(&self, metadata: &MetadataStore, chunks: BTreeSet<ChunkId>) -> FileNames {
         if chunks.is_empty() {
             *self.cached.lock() = None;
@@ -55,42 +57,56 @@ impl FileNameCache {
             };
         }
         // Reuse the result if the set of chunks has only shrunk.
-        if let Some(last) = &*self.cached.lock()
-            && last.at.elapsed() < Duration::from_millis(CACHE_MS)
-            && chunks.is_subset(&last.chunks)
+        let is_fresh = |last: &Cached| Instant::now() < last.fresh_until && chunks.is_subset(&last.chunks);
+        if !self.cached.lock().as_ref().is_some_and(is_fresh)
+            && let Some(mut search) = self.search.try_lock()
         {
-            return last.names.clone();
+            search.get_or_insert_with(|| (FileSearch::new(chunks.clone(), FILES_MAX), Duration::ZERO));
+            self.step(metadata, &mut search);
         }
-        let Some(_guard) = self.lookup.try_lock() else {
-            let last = self.cached.lock();
-            return last.as_ref().map(|last| last.names.clone()).unwrap_or_default();
-        };
-        let names = Self::find(metadata, &chunks);
-        *self.cached.lock() = Some(Cached {
-            at: Instant::now(),
-            chunks,
-            names: names.clone(),
-        });
-        names
+        let cached = self.cached.lock();
+        cached.as_ref().map_or_else(FileNames::default, |last| FileNames {
+            paths: last.names.paths.clone(),
+            complete: last.names.complete && chunks.is_subset(&last.chunks),
+        })
     }
 
-    fn find(metadata: &MetadataStore, chunks: &BTreeSet<ChunkId>) -> FileNames {
-        match metadata.view().files_of_chunks(chunks, FILES_MAX, ROWS_MAX) {
-            Ok(found) => FileNames {
-                paths: found
-                    .files
-                    .into_iter()
-                    .map(|file| match file.path {
-                        Some(path) => String::from_utf8_lossy(&path).into_owned(),
-                        None => format!("(inode {} without a name)", file.inode),
-                    })
-                    .collect(),
-                complete: found.complete && chunks.len() < CHUNKS_MAX,
-            },
+    /// Takes one step of the unfinished search, and returns whether more are needed. Blocking.
+    pub fn continue_search(&self, metadata: &MetadataStore) -> bool {
+        let mut search = self.search.lock();
+        self.step(metadata, &mut search);
+        search.is_some()
+    }
+
+    fn step(&self, metadata: &MetadataStore, running: &mut Option<(FileSearch, Duration)>) {
+        let Some((search, spent)) = running else { return };
+        let began = Instant::now();
+        let found = search.step(&metadata.view(), STEP_ROWS);
+        *spent += began.elapsed();
+        let names = match found {
+            Ok(None) => return,
+            Ok(Some(found)) => names_of(found, search.chunks()),
             Err(fault) => {
                 warn!(%fault, "cannot look up the files of missing chunks");
                 FileNames::default()
             }
-        }
+        };
+        *self.cached.lock() = Some(Cached {
+            fresh_until: Instant::now() + CACHE_TIME_MIN.max(*spent * CACHE_TIME_FACTOR),
+            chunks: search.chunks().clone(),
+            names,
+        });
+        *running = None;
+    }
+}
+
+fn names_of(found: ChunkFiles, chunks: &BTreeSet<ChunkId>) -> FileNames {
+    let paths = found.files.into_iter().map(|file| match file.path {
+        Some(path) => String::from_utf8_lossy(&path).into_owned(),
+        None => format!("(inode {} without a name)", file.inode),
+    });
+    FileNames {
+        paths: paths.collect(),
+        complete: found.complete && chunks.len() < CHUNKS_MAX,
     }
 }

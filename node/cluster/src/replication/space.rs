@@ -31,11 +31,13 @@ use tracing::{info, warn};
 use super::context::Context;
 use super::placement::PlacementSnapshot;
 use super::recovery::Recovery;
+use super::report::decode_disk;
+use super::view::Observed;
 use quorumfs_blocks::disk::DiskSpace;
 use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_consensus::transport::{Peer, Purpose};
 use quorumfs_content::ContentOptions;
-use quorumfs_node_storage::DiskState;
+use quorumfs_node_storage::{DiskState, DiskStatus};
 use quorumfs_planner::reports::{NodeSpace, QuorumSpace, Reports};
 use quorumfs_planner::space::{Claims, SpaceView};
 use quorumfs_planner::spread::Spread;
@@ -276,11 +278,12 @@ impl SpaceMonitor {
         if self.context.consensus.is_leader() {
             return as_leader(&self.view().present);
         }
+        let says_full = |known: &Observed| {
+            (known.is_cluster_full && known.has_report(REPLY_AGE_MAX)).then_some(QuorumSpace::Full)
+        };
         let leader = self.context.consensus.leader();
-        match leader.map(|leader| self.context.placement.view.get(leader.id)) {
-            Some(known) if known.is_cluster_full && known.has_report(REPLY_AGE_MAX) => QuorumSpace::Full,
-            _ => QuorumSpace::Unknown,
-        }
+        let said = leader.and_then(|leader| self.context.placement.view.get(leader.id, says_full));
+        said.unwrap_or(QuorumSpace::Unknown)
     }
 
     /// Evaluates the reports, including this node's.
@@ -299,18 +302,21 @@ impl SpaceMonitor {
         let mut nodes = BTreeMap::from([(self.context.consensus.id(), self.own())]);
         let mut last_known = BTreeMap::from([(self.context.consensus.id().slot, self.own())]);
         let placement = self.context.placement.snapshot();
-        for (id, known) in self.context.placement.view.of(&quorum.members) {
-            let Some((at, space)) = known.space.filter(|_| !placement.is_replaced(id)) else {
-                continue;
-            };
-            last_known.insert(id.slot, space);
+        let reported = self.context.placement.view.collect(|known| {
+            let (at, space) = known.space?;
             // A leader lets reports expire, so that a brief interruption fails no write.
             let is_current = if is_leader {
                 is_fresh(at)
             } else {
-                at.elapsed() < FOLLOWER_REPORT_AGE_MAX && known.unanswered_at < Some(at)
+                at.elapsed() < FOLLOWER_REPORT_AGE_MAX && !known.has_failed_since(at)
             };
-            nodes.extend(is_current.then_some((id, space)));
+            Some((space, is_current))
+        });
+        for (id, (space, is_current)) in reported {
+            if quorum.members.contains(&id) && !placement.is_replaced(id) {
+                last_known.insert(id.slot, space);
+                nodes.extend(is_current.then_some((id, space)));
+            }
         }
         let reports = Arc::new(SpaceView::new(
             Reports::new(quorum, self.spread(), nodes, is_new_leader),
@@ -376,10 +382,7 @@ impl SpaceMonitor {
             has_content_space,
             has_log_space: self.context.consensus.has_room() && !is_only_home_full,
             has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
-            has_lost_disk: omits_disk(
-                space.capacity_bytes,
-                disks.iter().map(|disk| (disk.state.name(), disk.capacity_bytes)),
-            ),
+            has_lost_disk: omits_disk(space.capacity_bytes, &disks),
         };
         if before.has_space() && !now.has_space() {
             warn!(
@@ -422,20 +425,17 @@ impl SpaceMonitor {
             .others()
             .iter()
             .try_fold(quorumfs_proto::level::NEWEST, |level, member| {
-                let known = self.context.placement.view.get(member.id);
-                (known.space?.0 >= began).then_some(level.min(known.feature_level))
+                self.context.placement.view.get(member.id, |known| {
+                    (known.space?.0 >= began).then_some(level.min(known.feature_level))
+                })
             })
     }
 
     /// Polls the peers that are full or whose reports are at least `age_max` old.
     async fn ask_peers(&self, age_max: Duration, patience: Duration) {
         let has_report = |id| {
-            self.context
-                .placement
-                .view
-                .get(id)
-                .space
-                .is_some_and(|(at, space)| space.has_space() && at.elapsed() < age_max)
+            let reported = self.context.placement.view.get(id, |known| known.space);
+            reported.is_some_and(|(at, space)| space.has_space() && at.elapsed() < age_max)
         };
         let mut members = self.context.others();
         members.retain(|member| !has_report(member.id));
@@ -446,8 +446,8 @@ impl SpaceMonitor {
         let Some(leader) = self.context.consensus.leader() else {
             return;
         };
-        let known = self.context.placement.view.get(leader.id);
-        if known.is_cluster_full || !known.has_report(age_max) {
+        let is_settled = |known: &Observed| Some(!known.is_cluster_full && known.has_report(age_max));
+        if self.context.placement.view.get(leader.id, is_settled) != Some(true) {
             self.ask(leader, CHECK_INTERVAL).await;
         }
     }
@@ -460,24 +460,18 @@ impl SpaceMonitor {
         }
     }
 
-    /// Requests the status of `node` through `peer`, and records what it says about free space.
+    /// Requests the status of `node` through `peer`, and records and returns what it says about free space.
     pub async fn poll(
         &self,
         node: NodeId,
         mut peer: Peer,
         request: wire::NodeStatusRequest,
-    ) -> Result<wire::NodeStatusResponse, tonic::Status> {
+    ) -> Result<(wire::NodeStatusResponse, NodeSpace), tonic::Status> {
         let accepted_before = self.accepted_bytes();
         // Polls may overlap, and an older report must not replace a newer one.
         let at = Instant::now();
         let status = peer.node_status(request).await?.into_inner();
-        if node == self.context.consensus.id() {
-            return Ok(status);
-        }
-        let disks = status
-            .disks
-            .iter()
-            .map(|disk| (&*disk.state, disk.capacity_bytes));
+        let disks = Vec::from_iter(status.disks.iter().map(decode_disk));
         let space = NodeSpace {
             accepted_before,
             capacity_bytes: status.capacity_bytes,
@@ -487,8 +481,11 @@ impl SpaceMonitor {
             has_content_space: status.has_room || status.has_only_content_space,
             has_log_space: status.has_room || status.has_only_log_space,
             has_metadata_reserve: status.has_metadata_reserve,
-            has_lost_disk: omits_disk(status.capacity_bytes, disks),
+            has_lost_disk: omits_disk(status.capacity_bytes, &disks),
         };
+        if node == self.context.consensus.id() {
+            return Ok((status, space));
+        }
         self.context.placement.view.update(node, |known| {
             if known.space.is_none_or(|(other, _)| other <= at) {
                 (known.space, known.feature_level) = (Some((at, space)), status.feature_level);
@@ -496,7 +493,7 @@ impl SpaceMonitor {
             }
         });
         *self.evaluation.lock() = None;
-        Ok(status)
+        Ok((status, space))
     }
 
     /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.
@@ -607,20 +604,11 @@ impl SpaceMonitor {
     }
 }
 
-/// Whether one of a node's `disks`, given by state and size, is lost, is read-only, or has returned after `capacity_bytes` was measured.
-fn omits_disk<'a>(capacity_bytes: u64, disks: impl Iterator<Item = (&'a str, u64)>) -> bool {
-    let mut active_bytes = 0_u64;
-    for (state, bytes) in disks {
-        if [DiskState::Missing, DiskState::Failed, DiskState::ReadOnly]
-            .map(DiskState::name)
-            .contains(&state)
-        {
-            return true;
-        } else if state == DiskState::Active.name() {
-            active_bytes = active_bytes.saturating_add(bytes);
-        }
-    }
-    active_bytes > capacity_bytes
+/// Whether one of a node's `disks` is lost, is read-only, or has returned after `capacity_bytes` was measured.
+fn omits_disk(capacity_bytes: u64, disks: &[DiskStatus]) -> bool {
+    let active = disks.iter().filter(|disk| disk.state == DiskState::Active);
+    let active_bytes = active.fold(0_u64, |sum, disk| sum.saturating_add(disk.capacity_bytes));
+    active_bytes > capacity_bytes || disks.iter().any(|disk| disk.state.is_unwritable())
 }
 
 /// Returns the bytes that new data leaves free on a disk of `capacity_bytes`.

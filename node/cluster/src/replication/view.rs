@@ -1,14 +1,19 @@
-//! What this node has observed of each other member, and how old that knowledge is. Polls and transfers write here; this module does no I/O.
+//! The member table: what this node has observed of each member, and how old that knowledge is. Probes, polls and transfers write
+//! here; this module does no I/O.
 //!
 //! Invariants: an observation is kept until a newer one replaces it or the member leaves, so silence never erases knowledge. A
 //! member that was never observed is unknown, which is neither silent nor full.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_planner::reports::NodeSpace;
 use quorumfs_proto::NodeId;
+
+use super::peer_health::PeerHealth;
+use super::report::MemberReport;
 
 /// Time for which transfers avoid a member after its latest [`Trouble`].
 const AVOID_TIME: Duration = Duration::from_secs(5);
@@ -25,10 +30,12 @@ pub enum Trouble {
 }
 
 /// The observations of one member.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub struct Observed {
-    /// Since when all probes have failed.
-    pub silent_since: Option<Instant>,
+    /// The results of the probes; `None` until the first has completed.
+    pub(crate) probes: Option<PeerHealth>,
+    /// The start and the result of the latest request for a full report.
+    pub status: Option<(Instant, Result<Arc<MemberReport>, String>)>,
     /// The latest report of its space and disks, and when that was requested.
     pub space: Option<(Instant, NodeSpace)>,
     /// The highest feature level that it supports, according to that report.
@@ -37,13 +44,21 @@ pub struct Observed {
     pub is_cluster_full: bool,
     /// When each kind of [`Trouble`] last occurred.
     troubles: [Option<Instant>; 3],
-    /// When the latest failed request for a report was sent.
-    pub unanswered_at: Option<Instant>,
     /// The progress of its log.
     pub log: IndexProgress,
 }
 
 impl Observed {
+    /// Returns its full report, unless the latest request for one has failed.
+    pub fn report(&self) -> Option<&Arc<MemberReport>> {
+        self.status.as_ref()?.1.as_ref().ok()
+    }
+
+    /// Whether a request for a full report has failed that was sent at or after `time`.
+    pub fn has_failed_since(&self, time: Instant) -> bool {
+        matches!(self.status, Some((at, Err(_))) if at >= time)
+    }
+
     /// Whether there is a report of its space that is younger than `age_max`.
     pub fn has_report(&self, age_max: Duration) -> bool {
         self.space.is_some_and(|(at, _)| at.elapsed() < age_max)
@@ -84,9 +99,28 @@ impl MemberView {
         observe(self.0.lock().entry(node).or_default())
     }
 
-    /// Returns the observations of `node`.
-    pub fn get(&self, node: NodeId) -> Observed {
-        self.0.lock().get(&node).copied().unwrap_or_default()
+    /// Returns what `read` finds in the observations of `node`, if there are any.
+    pub fn get<T>(&self, node: NodeId, read: impl FnOnce(&Observed) -> Option<T>) -> Option<T> {
+        read(self.0.lock().get(&node)?)
+    }
+
+    /// Returns what `read` finds in the observations of each member, all at one moment.
+    pub fn collect<T>(&self, read: impl Fn(&Observed) -> Option<T>) -> BTreeMap<NodeId, T> {
+        let all = self.0.lock();
+        all.iter()
+            .filter_map(|(node, known)| Some((*node, read(known)?)))
+            .collect()
+    }
+
+    /// Records the results of a round of status requests that `began` at one time. They appear together, because the leader compares
+    /// the members' applied indexes. Rounds can overlap.
+    pub fn publish(&self, began: Instant, round: Vec<(NodeId, Result<Arc<MemberReport>, String>)>) {
+        let mut all = self.0.lock();
+        for (node, result) in round {
+            let status = &mut all.entry(node).or_default().status;
+            status.take_if(|(requested, _)| *requested <= began);
+            status.get_or_insert((began, result));
+        }
     }
 
     /// Records that a transfer went wrong at `node`.
@@ -106,15 +140,15 @@ impl MemberView {
             .collect()
     }
 
-    /// Returns the observations of `members`, and forgets those of other nodes.
-    pub fn of(&self, members: &[NodeId]) -> BTreeMap<NodeId, Observed> {
-        let mut all = self.0.lock();
-        all.retain(|node, _| members.contains(node));
-        all.clone()
+    /// Forgets the nodes that are no longer `members`.
+    pub fn retain(&self, members: &BTreeSet<NodeId>) {
+        self.0.lock().retain(|node, _| members.contains(node));
     }
 
     /// Returns for how long all probes of `node` have failed, if the last one has. The node may be back since.
     pub fn silence_of(&self, node: NodeId) -> Option<Duration> {
-        Some(self.get(node).silent_since?.elapsed())
+        self.get(node, |known| {
+            Some(known.probes.as_ref()?.failing_since?.elapsed())
+        })
     }
 }

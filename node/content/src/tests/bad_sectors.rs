@@ -144,7 +144,9 @@ fn what_was_discarded_does_not_come_back_from_an_unreadable_segment() {
     let folder = tempfile::tempdir().unwrap();
     let (chunks, segment) = sealed(folder.path(), 40);
     let (store, _) = open(folder.path());
-    store.discard(&(10..20).map(id).collect::<Vec<_>>()).unwrap();
+    store
+        .discard(&permit(&(10..20).map(id).collect::<Vec<_>>()))
+        .unwrap();
     drop(store);
     let end = std::fs::metadata(&segment).unwrap().len();
     spoil(&segment, end - 1..end);

@@ -168,6 +168,47 @@ async fn a_damaged_block_is_never_served_and_the_others_are() {
 }
 
 #[tokio::test]
+async fn quarantined_replica_returns_once_readable() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, _) = open(folder.path());
+    let chunk = chunk(1, 5000);
+    store.put(chunk.clone()).await.unwrap();
+    let segment = &segment_files(folder.path())[0];
+    let at = find(segment, &chunk.payload()[..64]);
+    writable(segment)
+        .write_all_at(&[!chunk.payload()[0]], at)
+        .unwrap();
+    assert_eq!(store.quarantine(id(1), None).unwrap(), Quarantined::Quarantine);
+    assert!(!store.reinstate(id(1), None).unwrap());
+
+    writable(segment).write_all_at(&chunk.payload()[..1], at).unwrap();
+    assert!(
+        !store
+            .reinstate(id(1), Some(quorumfs_proto::Sha256::of(b"other")))
+            .unwrap()
+    );
+    assert!(store.reinstate(id(1), Some(chunk.sha256())).unwrap());
+    store.discard(&gate::replaced(vec![id(1)])).unwrap();
+    assert_served(&store, &chunk);
+    assert_eq!(store.counts(), (1, 5000));
+}
+
+#[tokio::test]
+async fn quarantined_file_is_searched_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, _) = open(folder.path());
+    for counter in [1, 2] {
+        store.put(chunk(counter, 5000)).await.unwrap();
+    }
+    drop(store);
+    super::super::quarantine::set_aside(&segment_files(folder.path())[0]).unwrap();
+    let (store, _) = open(folder.path());
+    assert_eq!(store.salvage_again(&[id(2)].into()).unwrap(), 1);
+    assert_served(&store, &chunk(2, 5000));
+    assert!(!store.contains(id(1)));
+}
+
+#[tokio::test]
 async fn any_damaged_byte_of_a_record_is_noticed() {
     let folder = tempfile::tempdir().unwrap();
     let (store, _) = open(folder.path());
@@ -222,7 +263,7 @@ fn a_sealed_segment_with_a_damaged_footer_is_scanned_and_the_dead_stay_dead() {
     {
         let (store, _) = open(folder.path());
         let dead: Vec<ChunkId> = (10..20).map(id).collect();
-        store.discard(&dead).unwrap();
+        store.discard(&permit(&dead)).unwrap();
     }
     let segment = &segment_files(folder.path())[0];
     // In the trailer, twice, and among the entries.
@@ -259,7 +300,7 @@ fn a_copy_of_a_segment_inside_a_chunk_is_not_mistaken_for_records() {
         let copy = Bytes::copy_from_slice(&segment[..4096]);
         store.append(&Chunk::new(id(2), copy).unwrap()).unwrap();
         store.append(&chunk(3, 3000)).unwrap();
-        store.discard(&[id(1)]).unwrap();
+        store.discard(&permit(&[id(1)])).unwrap();
     }
     // The chunk that contains the copy loses its header, so that the scan walks through its payload.
     let segment = &segment_files(folder.path())[0];

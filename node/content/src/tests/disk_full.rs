@@ -80,7 +80,7 @@ async fn a_full_disk_is_an_error_to_the_writer_and_the_store_goes_on() {
 
         // Deleting frees space.
         let dead: Vec<ChunkId> = stored.iter().step_by(2).map(|chunk| chunk.id()).collect();
-        let freed = store.discard(&dead).unwrap();
+        let freed = store.discard(&permit(&dead)).unwrap();
         assert!(freed > payload_bytes / 3, "{freed}");
         let more = put_until_full(&store, 100_000, length).await;
         assert!(more.len() * length > freed as usize / 2, "{} more", more.len());
@@ -113,7 +113,7 @@ async fn on_a_disk_without_a_free_byte_chunks_are_read_and_deleted_and_the_store
         store.put(chunk(100, 1 << 20)).await,
         Err(ContentError::NoSpace)
     ));
-    let freed = store.discard(&[id(0), id(5)]).unwrap();
+    let freed = store.discard(&permit(&[id(0), id(5)])).unwrap();
     assert!(freed >= 2 << 20, "{freed}");
     for at in [1, 11] {
         assert_served(&store, &chunks[at]);

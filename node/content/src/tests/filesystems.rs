@@ -64,7 +64,7 @@ fn fill(store: &ContentStore, counters: std::ops::Range<u64>) -> Vec<Chunk> {
 fn thin_out(store: &ContentStore, chunks: &mut Vec<Chunk>) -> u64 {
     let dead = chunks.extract_if(.., |chunk| chunk.id().counter % 3 == 0);
     let dead = Vec::from_iter(dead.map(|chunk| chunk.id()));
-    store.discard(&dead).unwrap();
+    store.discard(&permit(&dead)).unwrap();
     dead.len() as u64 * MIB / 4
 }
 
@@ -143,7 +143,7 @@ fn large_chunks_can_be_compacted_on_a_full_btrfs() {
             let step = store.rewrite_sparse(8 * MIB, Activity::Busy).unwrap();
             assert!(step.moved_bytes > 0, "stuck at {counter}: {:?}", store.space());
         }
-        store.discard(&[id(counter)]).unwrap();
+        store.discard(&permit(&[id(counter)])).unwrap();
     }
 }
 

@@ -14,6 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use quorumfs_planner::gate;
 use quorumfs_proto::{Chunk, ChunkId, SessionId};
 
 use super::{Activity, ContentError, ContentOptions, ContentStore, OpenReport, Unlisted};
@@ -41,6 +42,10 @@ fn chunk(counter: u64, length: usize) -> Chunk {
 }
 
 /// Small segments and almost no reserve.
+fn permit(ids: &[ChunkId]) -> gate::Discard {
+    gate::dead(ids.iter().map(|id| (*id, gate::Liveness::Dead)))
+}
+
 fn options() -> ContentOptions {
     ContentOptions {
         segment_bytes: 4 << 20,

@@ -50,7 +50,7 @@ proptest! {
                     prop_assert!(model.keys().all(|counter| store.holds(id(*counter))));
                 }
                 Step::Discard(counters) => {
-                    store.discard(&counters.iter().map(|counter| id(*counter)).collect::<Vec<_>>()).unwrap();
+                    store.discard(&permit(&counters.iter().map(|counter| id(*counter)).collect::<Vec<_>>())).unwrap();
                     model.retain(|counter, _| !counters.contains(counter));
                 }
                 Step::Rewrite => drop(store.rewrite_sparse(100_000, Activity::Quiet).unwrap()),

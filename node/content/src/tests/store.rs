@@ -225,7 +225,10 @@ async fn after_a_failed_flush_nothing_is_acknowledged_any_more() {
         Err(ContentError::Fatal { .. })
     ));
     assert!(matches!(store.sync(), Err(ContentError::Fatal { .. })));
-    assert!(matches!(store.discard(&[id(1)]), Err(ContentError::Fatal { .. })));
+    assert!(matches!(
+        store.discard(&permit(&[id(1)])),
+        Err(ContentError::Fatal { .. })
+    ));
     assert!(matches!(store.read_whole(id(1)), Err(ContentError::Fatal { .. })));
     assert!(!store.holds(id(2)) && !store.holds(id(3)));
     let reason = told.await.unwrap();
@@ -263,11 +266,11 @@ async fn discarded_chunks_are_gone_for_good_and_their_room_is_back() {
         }
         let before = disk_bytes(folder.path());
         let ids: Vec<ChunkId> = dead.iter().map(|chunk| chunk.id()).chain([id(999)]).collect();
-        let freed = store.discard(&ids).unwrap();
+        let freed = store.discard(&permit(&ids)).unwrap();
         let large = dead.iter().filter(|chunk| chunk.payload().len() > 4096).count() as u64;
         assert!(freed >= large * (700_000 / 4096 * 4096), "{freed}");
         assert!(disk_bytes(folder.path()) <= before - freed + 4096);
-        assert_eq!(store.discard(&ids).unwrap(), 0);
+        assert_eq!(store.discard(&permit(&ids)).unwrap(), 0);
         for chunk in &dead {
             assert!(!store.holds(chunk.id()));
             assert!(matches!(
@@ -289,7 +292,7 @@ async fn discarded_chunks_are_gone_for_good_and_their_room_is_back() {
     assert_served(&store, &chunks[0]);
     // Segments without a live record are removed.
     let all: Vec<ChunkId> = chunks.iter().map(|chunk| chunk.id()).collect();
-    store.discard(&all).unwrap();
+    store.discard(&permit(&all)).unwrap();
     assert_eq!(store.counts(), (0, 0));
     assert!(
         segment_files(folder.path()).len() <= 1,
@@ -317,7 +320,7 @@ async fn small_chunks_keep_their_room_until_their_segment_is_sealed() {
     append_small(500);
     store.sync().unwrap();
     let before = disk_bytes(folder.path());
-    assert_eq!(store.discard(&dead).unwrap(), 0);
+    assert_eq!(store.discard(&permit(&dead)).unwrap(), 0);
     assert!(matches!(
         store.read(id(0), 0, 1),
         Err(ContentError::NotFound { .. })
@@ -395,7 +398,7 @@ async fn sparse_segments_of_small_records_are_rewritten() {
     store.sync().unwrap();
     let (live, dead): (Vec<_>, Vec<_>) = chunks.iter().partition(|chunk| chunk.id().counter % 8 == 0);
     let dead: Vec<ChunkId> = dead.iter().map(|chunk| chunk.id()).collect();
-    store.discard(&dead).unwrap();
+    store.discard(&permit(&dead)).unwrap();
     let before = disk_bytes(folder.path());
     let rewritten = store.rewrite_sparse(64 << 20, Activity::Busy).unwrap();
     assert!(rewritten.segments >= 1, "{rewritten:?}");
@@ -447,7 +450,7 @@ async fn readers_are_not_disturbed_by_discards_and_rewriting() {
             .map(|chunk| chunk.id())
             .filter(|id| id.counter % 10 != 0)
             .collect();
-        store.discard(&dead).unwrap();
+        store.discard(&permit(&dead)).unwrap();
         store.rewrite_sparse(64 << 20, Activity::Busy).unwrap();
     }
     stop.store(true, Ordering::Relaxed);

@@ -31,7 +31,7 @@ async fn whole_chunks_have_segments_of_their_own_and_are_there_after_a_kill() {
     assert!((1..20).step_by(2).all(|small| segment_of(small) == segment_of(1)));
     assert!((0..20).step_by(2).all(|whole| segment_of(whole) != segment_of(1)));
     assert_eq!(segment_files(folder.path()).len(), 5);
-    store.discard(&[id(18)]).unwrap();
+    store.discard(&permit(&[id(18)])).unwrap();
     drop(store);
     let (store, report) = open(folder.path());
     assert_eq!(

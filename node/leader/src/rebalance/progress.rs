@@ -1,12 +1,12 @@
 //! Describes a rebalance and the absent members for administrators.
 //!
-//! Every node derives this from its own table and the members' reports, without asking the leader. No decision depends on it.
+//! Every node derives this from its own table and the members' reports, without asking the leader. No change of the table depends on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorumfs_api::membership::RebalanceProgress;
-use quorumfs_api::nodes::NodeView;
+use quorumfs_node_cluster::replication::report::MemberState;
 use quorumfs_planner::balance::{Conditions, lost_replicas, transfers};
 use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{GroupId, MemberRecord, Participation, Slot};
@@ -47,7 +47,7 @@ impl Meter {
                 .for_each(|(slot, gain)| *planned.entry(slot).or_default() += gain);
         }
         let arrived = planned.into_iter().filter_map(|(slot, planned)| {
-            let report = reports.get(&slot)?.as_ref()?;
+            let report = &reports.get(&slot)?.as_ref()?.said;
             if report.bytes_missing > 0 && report.applied_index >= table.epoch {
                 self.started.insert(slot);
             }
@@ -133,7 +133,7 @@ impl Rebalancer {
     pub fn notices(&self) -> Vec<String> {
         let Some(outlook) = self.latest_outlook().filter(|outlook| !outlook.table.is_paused()) else {
             let is_delayed =
-                self.changes.awaits_table() && self.health.members().iter().any(NodeView::is_unreachable);
+                self.changes.awaits_table() && self.health.members().iter().any(MemberState::is_unreachable);
             return Vec::from_iter(is_delayed.then(|| {
                 "zones and weights take effect once all initial members have responded: \
                  start the missing nodes"
@@ -188,7 +188,7 @@ fn obstacle(
         ));
     };
     Some(match reports.get(slot) {
-        Some(Some(report)) if report.has_space && report.not_participating.is_some() => {
+        Some(Some(report)) if report.space.has_space() && report.not_participating.is_some() => {
             format!("node {slot} does not follow the log yet")
         }
         Some(Some(_)) => format!(

@@ -86,8 +86,9 @@ impl Rebalancer {
     /// Returns the records that the members' settings call for in place of those of the `paused` table.
     fn configured_records(&self, paused: &LayoutTable) -> Result<BTreeMap<Slot, MemberRecord>, ChangeError> {
         let reports = self.reports().into_iter();
-        let mut members =
-            BTreeMap::from_iter(reports.filter_map(|(slot, report)| Some((slot, report?.first_record?))));
+        let mut members = BTreeMap::from_iter(
+            reports.filter_map(|(slot, report)| Some((slot, report?.first_record.clone()?))),
+        );
         let voters = self.context.consensus.voters();
         for (slot, old) in &paused.members {
             if old.participation != Participation::In {

@@ -213,7 +213,7 @@ impl Rebalancer {
                 .iter()
                 .filter(|slot| !survey.is_complete(**slot))
                 .flat_map(|slot| &reports[slot]);
-            let is_fetching = busy.any(|report| report.recovery_seconds_to_go.is_some());
+            let is_fetching = busy.any(|report| report.said.recovery_seconds_to_go.is_some());
             // Each commit makes members compare their chunks with the metadata, so the finished groups wait for the rest.
             if !steps.is_stalled(survey.missing_bytes(), is_fetching) {
                 return Ok(Step::IdleFor(POLL_INTERVAL));
@@ -244,7 +244,7 @@ impl Rebalancer {
         let can_receive = |slot: Slot| {
             table.members[&slot].takes_groups()
                 && match reports.get(&slot) {
-                    Some(Some(report)) => report.has_space,
+                    Some(Some(report)) => report.space.has_space(),
                     _ => self.absences.lock().silence(slot) < RECEIVER_PATIENCE,
                 }
         };

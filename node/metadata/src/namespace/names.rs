@@ -1,7 +1,7 @@
 //! Finds the paths of the files that reference given chunks, to tell administrators which files have corrupt or missing data.
 //!
-//! There is no index for this, so the search scans the extents and directory entries, within a budget set by the caller. Filesystem
-//! operations never use it.
+//! There is no index for this, so the search scans the extents and directory entries. It proceeds in steps of a bounded size, each on
+//! the newest state, so it works for a filesystem of any size. Filesystem operations never use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ const DEPTH_MAX: usize = 2048;
 pub struct NamedFile {
     /// Inode number of the file.
     pub inode: InodeNumber,
-    /// One of its paths from the root, names joined by `/`; `None` if it has none, or none was found within the budget.
+    /// One of its paths from the root, names joined by `/`; `None` if it has none.
     pub path: Option<Vec<u8>>,
 }
 
@@ -30,7 +30,7 @@ pub struct NamedFile {
 pub struct ChunkFiles {
     /// The files, by inode number.
     pub files: Vec<NamedFile>,
-    /// Whether all files were found; false if the search reached its limit on files or rows.
+    /// Whether all files were found; false if the search reached its limit on files.
     pub complete: bool,
 }
 
@@ -47,106 +47,186 @@ impl Budget {
     }
 }
 
+/// The table that a search scans, and the last key that it has seen there.
+enum Stage {
+    Extents(Option<(InodeNumber, u64)>),
+    /// The extents that only snapshots have.
+    History(Option<(InodeNumber, u64)>),
+    /// The entries of the live filesystem, or of a snapshot.
+    Names(Option<SnapshotId>, Option<DirentKey>),
+    Done,
+}
+
+/// A search for the files that reference some chunks. If no live file references a chunk, the file is reported in the newest snapshot
+/// that does.
+pub struct FileSearch {
+    chunks: BTreeSet<ChunkId>,
+    /// The chunks that no live file has referenced so far.
+    unseen: BTreeSet<ChunkId>,
+    files_max: usize,
+    paths: BTreeMap<InodeNumber, Option<Vec<u8>>>,
+    is_complete: bool,
+    stage: Stage,
+}
+
+impl FileSearch {
+    /// Prepares a search for up to `files_max` files.
+    pub fn new(chunks: BTreeSet<ChunkId>, files_max: usize) -> FileSearch {
+        FileSearch {
+            unseen: chunks.clone(),
+            chunks,
+            files_max,
+            paths: BTreeMap::new(),
+            is_complete: true,
+            stage: Stage::Extents(None),
+        }
+    }
+
+    /// Returns the chunks whose files are searched.
+    pub fn chunks(&self) -> &BTreeSet<ChunkId> {
+        &self.chunks
+    }
+
+    /// Scans about `rows_max` rows, and returns the result if the search is over. Blocks on disk I/O.
+    pub fn step(&mut self, view: &View, rows_max: u64) -> Result<Option<ChunkFiles>, StorageFault> {
+        let mut budget = Budget { rows: rows_max };
+        while budget.rows > 0 {
+            self.stage = match &self.stage {
+                Stage::Extents(after) => self.scan_extents(view, *after, &mut budget)?,
+                Stage::History(after) => self.scan_history(view, *after, &mut budget)?,
+                Stage::Names(snapshot, after) => {
+                    self.scan_names(view, *snapshot, after.clone(), &mut budget)?
+                }
+                Stage::Done => {
+                    let paths = std::mem::take(&mut self.paths).into_iter();
+                    return Ok(Some(ChunkFiles {
+                        files: paths.map(|(inode, path)| NamedFile { inode, path }).collect(),
+                        complete: self.is_complete,
+                    }));
+                }
+            };
+        }
+        Ok(None)
+    }
+
+    /// Adds a file to the result, and returns whether there was room for it.
+    fn add(&mut self, inode: InodeNumber) -> bool {
+        self.is_complete &= self.paths.len() < self.files_max || self.paths.contains_key(&inode);
+        if self.is_complete {
+            self.paths.insert(inode, None);
+        }
+        self.is_complete
+    }
+
+    fn scan_extents(
+        &mut self,
+        view: &View,
+        after: Option<(InodeNumber, u64)>,
+        budget: &mut Budget,
+    ) -> Result<Stage, StorageFault> {
+        for row in view.layers.scan::<Extents>(KeyRange::following(after))? {
+            let (key, extent) = row?;
+            if self.chunks.contains(&extent.chunk) {
+                self.unseen.remove(&extent.chunk);
+                if !self.add(key.0) {
+                    break;
+                }
+            }
+            if !budget.take() {
+                return Ok(Stage::Extents(Some(key)));
+            }
+        }
+        Ok(if self.is_complete && !self.unseen.is_empty() {
+            Stage::History(None)
+        } else {
+            Stage::Names(None, None)
+        })
+    }
+
+    fn scan_history(
+        &mut self,
+        view: &View,
+        after: Option<(InodeNumber, u64)>,
+        budget: &mut Budget,
+    ) -> Result<Stage, StorageFault> {
+        for history in view.histories(KeyRange::following(after).in_history(Table::Extents))? {
+            let (history, mut since) = (history?, SnapshotId(0));
+            let key = parse_key::<Extents>(&history.row)?;
+            for (until, value) in history.entries {
+                if let Some(snapshot) = view
+                    .summary
+                    .newest_between(std::mem::replace(&mut since, until), until)
+                    && let Some(value) = value
+                    && self.unseen.contains(&decode::<ExtentRecord>(&value)?.chunk)
+                    && !self.add(key.0.in_snapshot(snapshot.id))
+                {
+                    return Ok(Stage::Names(None, None));
+                }
+            }
+            if !budget.take() {
+                return Ok(Stage::History(Some(key)));
+            }
+        }
+        Ok(Stage::Names(None, None))
+    }
+
+    /// Finds the paths of the files in the snapshot `id`, or in the live filesystem if that is `None`.
+    fn scan_names(
+        &mut self,
+        view: &View,
+        id: Option<SnapshotId>,
+        after: Option<DirentKey>,
+        budget: &mut Budget,
+    ) -> Result<Stage, StorageFault> {
+        let later = self.paths.keys().filter_map(|inode| inode.snapshot());
+        let next = later.filter(|later| Some(*later) > id).min();
+        let next = next.map_or(Stage::Done, |next| Stage::Names(Some(next), None));
+        let snapshot = view
+            .snapshots()
+            .into_iter()
+            .find(|snapshot| Some(snapshot.id) == id);
+        let unnamed = self
+            .paths
+            .iter()
+            .filter(|(inode, path)| inode.snapshot() == id && path.is_none());
+        let mut unnamed = BTreeMap::from_iter(unnamed.map(|(inode, _)| (inode.in_present(), *inode)));
+        // The snapshot may have been deleted since the last step.
+        if unnamed.is_empty() || snapshot.is_some() != id.is_some() {
+            return Ok(next);
+        }
+        let (mut known, mut unlimited) = (BTreeMap::new(), Budget { rows: u64::MAX });
+        for row in view.scan_at::<Dirents>(snapshot, KeyRange::following(after))? {
+            let (key, entry) = row?;
+            if let Some(inode) = entry.and_then(|entry| unnamed.remove(&entry.inode)) {
+                let path = view.path_of_entry(snapshot, &key, &mut known, &mut unlimited)?;
+                self.paths.insert(inode, path);
+            }
+            if unnamed.is_empty() {
+                break;
+            }
+            if !budget.take() {
+                return Ok(Stage::Names(id, Some(key)));
+            }
+        }
+        Ok(next)
+    }
+}
+
 impl View {
-    /// Returns up to `files_max` files that reference any of `chunks`, reading at most `rows_max` rows. If no live file references
-    /// a chunk, the file is reported in the newest snapshot that does. Blocks on disk I/O.
-    pub fn files_of_chunks(
+    /// Completes a [`FileSearch`] in steps of `rows_max` rows.
+    #[cfg(test)]
+    pub(crate) fn files_of_chunks(
         &self,
         chunks: &BTreeSet<ChunkId>,
         files_max: usize,
         rows_max: u64,
     ) -> Result<ChunkFiles, StorageFault> {
-        let mut budget = Budget { rows: rows_max };
-        let (mut inodes, mut unseen) = (BTreeSet::new(), chunks.clone());
-        let mut complete = true;
-        if !chunks.is_empty() {
-            for row in self.layers.scan::<Extents>(KeyRange::ALL)? {
-                let ((inode, _), extent) = row?;
-                unseen.remove(&extent.chunk);
-                let wanted = chunks.contains(&extent.chunk) && !inodes.contains(&inode);
-                if !budget.take() || (wanted && inodes.len() == files_max) {
-                    complete = false;
-                    break;
-                }
-                if wanted {
-                    inodes.insert(inode);
-                }
+        let mut search = FileSearch::new(chunks.clone(), files_max);
+        loop {
+            if let Some(found) = search.step(self, rows_max)? {
+                return Ok(found);
             }
         }
-        if complete && !unseen.is_empty() {
-            complete = self.find_in_snapshots(&unseen, &mut inodes, files_max, &mut budget)?;
-        }
-        let mut names = self.names_of(None, &inodes, &mut budget)?;
-        for snapshot in self.snapshots() {
-            names.extend(self.names_of(Some(snapshot), &inodes, &mut budget)?);
-        }
-        let files = inodes.into_iter().map(|inode| NamedFile {
-            inode,
-            path: names.remove(&inode),
-        });
-        Ok(ChunkFiles {
-            files: files.collect(),
-            complete,
-        })
-    }
-
-    /// Adds the snapshot files that reference `chunks` to `inodes`. Returns whether the entire history was searched.
-    fn find_in_snapshots(
-        &self,
-        chunks: &BTreeSet<ChunkId>,
-        inodes: &mut BTreeSet<InodeNumber>,
-        files_max: usize,
-        budget: &mut Budget,
-    ) -> Result<bool, StorageFault> {
-        for history in self.histories(KeyRange::ALL.in_history(Table::Extents))? {
-            let (history, mut after) = (history?, SnapshotId(0));
-            for (until, value) in history.entries {
-                if !budget.take() || inodes.len() == files_max {
-                    return Ok(false);
-                }
-                if let Some(snapshot) = self
-                    .summary
-                    .newest_between(std::mem::replace(&mut after, until), until)
-                    && let Some(value) = value
-                    && chunks.contains(&decode::<ExtentRecord>(&value)?.chunk)
-                {
-                    inodes.insert(parse_key::<Extents>(&history.row)?.0.in_snapshot(snapshot.id));
-                }
-            }
-        }
-        Ok(true)
-    }
-
-    /// Returns the paths of the `inodes` that belong to `snapshot`, or to the live filesystem if it is `None`.
-    fn names_of(
-        &self,
-        snapshot: Option<&Snapshot>,
-        inodes: &BTreeSet<InodeNumber>,
-        budget: &mut Budget,
-    ) -> Result<BTreeMap<InodeNumber, Vec<u8>>, StorageFault> {
-        let own = inodes
-            .iter()
-            .filter(|inode| inode.snapshot() == snapshot.map(|snapshot| snapshot.id));
-        let inodes: BTreeMap<_, _> = own.map(|inode| (inode.in_present(), *inode)).collect();
-        let mut entries = BTreeMap::new();
-        if !inodes.is_empty() {
-            for row in self.scan_at::<Dirents>(snapshot, KeyRange::ALL)? {
-                if entries.len() == inodes.len() || !budget.take() {
-                    break;
-                }
-                let (key, entry) = row?;
-                if let Some(inode) = entry.and_then(|entry| inodes.get(&entry.inode)) {
-                    entries.entry(*inode).or_insert(key);
-                }
-            }
-        }
-        let (mut paths, mut known) = (BTreeMap::new(), BTreeMap::new());
-        for (inode, key) in entries {
-            if let Some(path) = self.path_of_entry(snapshot, &key, &mut known, budget)? {
-                paths.insert(inode, path);
-            }
-        }
-        Ok(paths)
     }
 
     /// Returns the path of an entry, which leads through `.snapshots` if it is in a snapshot.
@@ -255,7 +335,12 @@ mod tests {
         assert!(found.complete);
         let first = view.files_of_chunks(&bad, 1, 1000).unwrap();
         assert_eq!((first.files.len(), first.complete), (1, false));
-        assert!(!view.files_of_chunks(&bad, 10, 2).unwrap().complete);
+        assert_eq!(FileSearch::new(bad.clone(), 10).step(&view, 2).unwrap(), None);
+        assert_eq!(
+            view.files_of_chunks(&bad, 10, 1).unwrap(),
+            found,
+            "in small steps"
+        );
         assert_eq!(
             (view.named_change().chunks, view.named_change().bytes),
             (6, 6 * 4096)

@@ -38,6 +38,7 @@ use self::summary::Summary;
 use super::command::{Applied, LogCommand};
 use super::fault::StorageFault;
 use super::limits::level;
+use super::lineage::{EntryKind, LogPoint};
 use super::tables::{
     FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Position, Record as _, Replicas, Rows, Table,
 };
@@ -374,6 +375,12 @@ impl Batch<'_> {
     /// Applies one entry atomically. After a storage fault, the batch must be dropped and the node must stop.
     pub fn apply(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
         self.writer.apply(index, entry)
+    }
+
+    /// Adds the entry at `point` to the lineage, after it has been applied. Returns whether the later entries of its term may be
+    /// left out. After a storage fault, the batch must be dropped and the node must stop.
+    pub fn extend_lineage(&mut self, point: LogPoint, kind: EntryKind) -> Result<bool, StorageFault> {
+        self.writer.extend_lineage(point, kind)
     }
 
     /// Like [`MetadataStore::overlay_page_bytes`], including the changes of this batch.

@@ -62,6 +62,7 @@ macro_rules! single_layout {
 
 single_layout! {
     crate::identities::Identities,
+    Vec<crate::lineage::TermStart>,
     crate::sessions::mounts::AbsentMount,
     crate::snapshots::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,

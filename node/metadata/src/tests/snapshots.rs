@@ -387,7 +387,7 @@ fn a_chunk_that_only_snapshots_have_leads_to_its_file_in_the_last() {
     node.snapshot("without");
     let found = node
         .view()
-        .files_of_chunks(&[chunk(1, 1, 1).id].into(), 10, 1000)
+        .files_of_chunks(&[chunk(1, 1, 1).id].into(), 10, 1)
         .unwrap();
     let paths = Vec::from_iter(found.files.into_iter().map(|file| file.path));
     assert_eq!(paths, [Some(b".snapshots/last/gone/letter".to_vec())]);

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorumfs_flow::Activity;
-use quorumfs_node_cluster::health::encode_disk;
 use quorumfs_node_cluster::replication::ReplicaCheck;
 use quorumfs_node_cluster::replication::messages::{get_error, get_response, put_status, requested_range};
 use quorumfs_node_cluster::replication::peers::VERIFY_IDS_MAX;
+use quorumfs_node_cluster::replication::report::encode_disk;
 use quorumfs_node_leader::connection_info::reports_for;
 use quorumfs_node_leader::mounts;
 use quorumfs_node_leader::rebalance::{MemberChange, Rebalancer};
@@ -59,13 +59,31 @@ impl PeerService {
 
     /// Checks that the request is addressed to this cluster and node, and returns the node's components.
     fn admit<T>(&self, request: &Request<T>) -> Result<&Components, Status> {
+        let parts = self.admit_to_read(request)?;
+        // The cluster must not count on the replicas of a node that will discard them, or be recovered with another history.
+        if parts.context.consensus.has_diverged() {
+            return Err(Status::failed_precondition(
+                "the node has left the cluster to keep its history",
+            ));
+        }
+        Ok(parts)
+    }
+
+    /// Like [`PeerService::admit`], for the requests that a node with a diverged history still serves.
+    fn admit_to_read<T>(&self, request: &Request<T>) -> Result<&Components, Status> {
         let parts = self.node.parts().ok_or_else(|| Status::unavailable(NOT_READY))?;
-        self.admit_to_consensus(request)?;
+        self.check_address(request)?;
         Ok(parts)
     }
 
     /// Like [`PeerService::admit`], for Raft messages: a node that lost its state still votes with its log.
     fn admit_to_consensus<T>(&self, request: &Request<T>) -> Result<&Consensus, Status> {
+        let consensus = self.check_address(request)?;
+        consensus.check_lineage(request.metadata())?;
+        Ok(consensus)
+    }
+
+    fn check_address<T>(&self, request: &Request<T>) -> Result<&Consensus, Status> {
         let consensus = self
             .node
             .consensus()
@@ -212,10 +230,14 @@ impl Peer for PeerService {
             .ok_or_else(|| Status::unavailable("the node is not participating in consensus"))?;
         let request = request.into_inner();
         let of = ClusterId::from_bytes(&request.cluster_id);
-        // The caller belongs to the cluster that this node replaced in a manual recovery, so its state is no longer needed. Only this
+        // The caller belongs to the cluster that this node replaced in a manual recovery, so it needs no quorum. Only this
         // node knows that, and it might not be the leader any more.
         if of.is_some_and(|of| self.node.directory().replaces(of)) {
-            return Ok(Response::new(wire::MayRenounceResponse::default()));
+            return Ok(Response::new(wire::MayRenounceResponse {
+                lineage: codec::encode(&self.node.lineage()),
+                is_recovered: true,
+                ..Default::default()
+            }));
         }
         let cluster = parts.context.consensus.cluster();
         if of != Some(cluster) {
@@ -224,7 +246,12 @@ impl Peer for PeerService {
         let node = member_of(request.node)?.id;
         let (not_leader, leader, _) =
             changed_here(parts.membership_changes.permit_rejoin(node, request.entry).await)?;
-        Ok(Response::new(wire::MayRenounceResponse { not_leader, leader }))
+        Ok(Response::new(wire::MayRenounceResponse {
+            not_leader,
+            leader,
+            lineage: codec::encode(&self.node.lineage()),
+            is_recovered: false,
+        }))
     }
 
     async fn invite(&self, request: Request<wire::InviteRequest>) -> Rpc<wire::InviteResponse> {
@@ -493,7 +520,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<wire::GetChunkRequest>>,
     ) -> Rpc<Self::FetchChunksStream> {
-        let parts = self.admit(&request)?;
+        let parts = self.admit_to_read(&request)?;
         let (content, repair) = (parts.context.content.clone(), parts.repair.clone());
         let peers = parts.context.peers.clone();
         let answer = move |request: wire::GetChunkRequest| {
@@ -632,7 +659,7 @@ impl Peer for PeerService {
     }
 
     async fn node_status(&self, request: Request<wire::NodeStatusRequest>) -> Rpc<wire::NodeStatusResponse> {
-        let parts = self.admit(&request)?;
+        let parts = self.admit_to_read(&request)?;
         let space = parts.space.own();
         let disks = || Vec::from_iter(parts.context.content.list().into_iter().map(encode_disk));
         // Omit the field `node`: no version reads it, and it would make up a third of this frequent message.
@@ -661,6 +688,8 @@ impl Peer for PeerService {
             .node
             .trouble()
             .or_else(|| parts.context.consensus.why_not_participating());
+        let bad_replicas = parts.repair.unrepaired_count();
+        let (ending_certificates, certificate_ends) = self.node.expiring_certificates().into_iter().unzip();
         let is_counting_missing = !parts.recovery.knows_what_is_missing();
         let (recovery, metrics) = (parts.recovery.status(), self.node.metrics());
         let (now, mounts) = (throughput(metrics), metrics.mounts.rows());
@@ -687,7 +716,10 @@ impl Peer for PeerService {
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: self.node.outdated_settings(parts),
             profile: Some(self.node.profile().get().into()),
-            ending_certificates: self.node.expiring_certificates(),
+            ending_certificates,
+            certificate_ends,
+            has_diverged: parts.context.consensus.has_diverged(),
+            bad_replicas,
             candidacy: Some(parts.leadership.candidacy()),
             misses_only_new: parts.recovery.misses_only_new() || parts.recovery.misses_only_planned(),
             is_counting_missing,
@@ -701,7 +733,7 @@ impl Peer for PeerService {
     }
 
     async fn probe(&self, request: Request<wire::ProbeRequest>) -> Rpc<wire::ProbeResponse> {
-        let health = &self.admit(&request)?.health;
+        let health = &self.admit_to_read(&request)?.health;
         Ok(Response::new(health.answer(request.into_inner()).await))
     }
 }

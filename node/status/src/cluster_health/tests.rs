@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use quorumfs_node_storage::DiskState;
 use quorumfs_planner::quorum::ContentQuorum;
+use quorumfs_planner::reports::NodeSpace;
 use quorumfs_planner::spread::Spread;
 
 use super::*;
@@ -14,25 +16,42 @@ fn node(slot: u16) -> quorumfs_proto::NodeId {
     }
 }
 
+fn health_of(facts: Facts) -> ClusterHealth {
+    assess(facts).health
+}
+
+fn report_of(member: &mut MemberState) -> &mut MemberReport {
+    Arc::make_mut(member.report.as_mut().unwrap())
+}
+
+/// Returns the code and the node of each problem.
+fn codes(facts: Facts) -> Vec<(String, Option<u16>)> {
+    let problems = health_of(facts).problems.into_iter();
+    problems.map(|problem| (problem.code, problem.node)).collect()
+}
+
 /// Creates one voter per letter: `p` participates, `a` responds but does not participate, and `s` is silent.
 fn facts(letters: &str) -> Facts {
-    let member = |(slot, letter)| NodeView {
+    let member = |(slot, letter)| MemberState {
         id: node(slot),
-        slot,
-        http_address: String::new(),
         voter: true,
         leader: slot == 1,
-        replaced: false,
-        report: (letter != 's').then(|| NodeSummary {
-            has_space: true,
-            has_content_space: true,
-            usable_bytes: 1000,
-            not_participating: (letter == 'a').then(|| "damaged".to_string()),
-            ..NodeSummary::default()
+        report: (letter != 's').then(|| {
+            Arc::new(MemberReport {
+                space: NodeSpace {
+                    has_content_space: true,
+                    has_log_space: true,
+                    ..NodeSpace::default()
+                },
+                usable_bytes: 1000,
+                not_participating: (letter == 'a').then(|| "damaged".to_string()),
+                ..MemberReport::default()
+            })
         }),
-        problem: (letter == 's').then(|| "refused".to_string()),
+        failure: (letter == 's').then(|| "refused".to_string()),
+        ..MemberState::default()
     };
-    let members: Vec<NodeView> = (1..).zip(letters.chars()).map(member).collect();
+    let members: Vec<MemberState> = (1..).zip(letters.chars()).map(member).collect();
     let ids = || members.iter().map(|member| member.id);
     Facts {
         hardware: Some(Hardware {
@@ -64,12 +83,12 @@ fn only_nodes_that_take_part_may_fail() {
         (
             "psp",
             ClusterState::Degraded,
-            "Degraded: 2 of 3 nodes are reachable; the cluster cannot lose a node.",
+            "Degraded: 2 of 3 nodes are reachable; warning: the next node failure may stop the cluster.",
         ),
         (
             "pap",
             ClusterState::Degraded,
-            "Degraded: 3 of 3 nodes are reachable; the cluster cannot lose a node.",
+            "Degraded: 3 of 3 nodes are reachable; warning: the next node failure may stop the cluster.",
         ),
         (
             "ppppp",
@@ -77,7 +96,7 @@ fn only_nodes_that_take_part_may_fail() {
             "Healthy: 5 of 5 nodes are reachable; the cluster can lose 2 nodes.",
         ),
     ] {
-        let health = assess(facts(letters));
+        let health = health_of(facts(letters));
         assert_eq!((health.state, health.sentence.as_str()), (state, sentence));
     }
 }
@@ -88,11 +107,11 @@ fn a_node_that_is_rebuilt_counts_once_and_not_yet() {
     facts.voters = self::facts("pps").voters;
     facts.hardware = self::facts("pps").hardware;
     facts.members[2].replaced = true;
-    (facts.members[3].slot, facts.members[3].voter) = (3, false);
-    let health = assess(facts);
+    (facts.members[3].id.slot, facts.members[3].voter) = (3, false);
+    let health = health_of(facts);
     assert_eq!(
         health.sentence,
-        "Degraded: 3 of 3 nodes are reachable; the cluster cannot lose a node."
+        "Degraded: 3 of 3 nodes are reachable; warning: the next node failure may stop the cluster."
     );
     assert!(
         matches!(&health.reasons[..], [one] if one.contains("rebuilt")),
@@ -110,9 +129,19 @@ fn an_obstacle_stops_whoever_answers() {
             "Unavailable: 2 of 5 nodes are reachable, which is not a majority. Applications wait",
         ),
         ("aaa", undecided(), "Unavailable: this node cannot find a leader"),
-        ("ppppp", Obstacle::Removed, "Unavailable: this node was removed"),
+        (
+            "ppppp",
+            Obstacle::Removed(String::new()),
+            "Unavailable: this node was removed",
+        ),
+        ("ppp", Obstacle::Diverged(1), "Unavailable: this node has left"),
+        (
+            "paa",
+            Obstacle::CommitsStuck(String::new()),
+            "Unavailable: 3 of 3 nodes are reachable, but too few",
+        ),
     ] {
-        let health = assess(Facts {
+        let health = health_of(Facts {
             obstacle: Some(obstacle),
             ..facts(letters)
         });
@@ -125,7 +154,7 @@ fn an_obstacle_stops_whoever_answers() {
 fn a_lost_majority_is_reported_with_its_remedy() {
     let reasons = |letters| {
         let obstacle = Some(Obstacle::NoLeader("Broken pipe (os error 32)".to_string()));
-        assess(Facts {
+        health_of(Facts {
             obstacle,
             ..facts(letters)
         })
@@ -135,9 +164,9 @@ fn a_lost_majority_is_reported_with_its_remedy() {
         reasons("pss"),
         [
             "broken pipe",
-            "node 2 is unreachable: refused",
-            "node 3 is unreachable: refused",
-            NO_MAJORITY_REMEDY
+            "node 2 is unreachable: refused; start it, or run `quorumfs doctor` there",
+            "node 3 is unreachable: refused; start it, or run `quorumfs doctor` there",
+            &Finding::NoMajority.text()
         ]
     );
     assert_eq!(reasons("aaa"), ["broken pipe"], "an election needs no remedy");
@@ -147,25 +176,25 @@ fn a_lost_majority_is_reported_with_its_remedy() {
 fn what_is_on_its_way_to_a_node_is_no_reason() {
     for (seconds, state) in [(0, ClusterState::Healthy), (6, ClusterState::Degraded)] {
         let mut facts = facts("ppp");
-        let report = facts.members[1].report.as_mut().unwrap();
-        report.chunks_missing = 3;
+        let report = report_of(&mut facts.members[1]);
+        report.said.chunks_missing = 3;
         report.lacks_since = Some(std::time::Instant::now() - std::time::Duration::from_secs(seconds));
-        assert_eq!(assess(facts).state, state);
+        assert_eq!(health_of(facts).state, state);
     }
 }
 
 #[test]
 fn stalled_member_holds_no_replicas() {
     let mut facts = facts("ppspp");
-    assert_eq!(assess(facts.clone()).may_fail, 1);
-    facts.members[4].report.as_mut().unwrap().is_stalled = true;
-    assert_eq!(assess(facts).may_fail, 0);
+    assert_eq!(health_of(facts.clone()).may_fail, 1);
+    report_of(&mut facts.members[4]).is_stalled = true;
+    assert_eq!(health_of(facts).may_fail, 0);
 }
 
 #[test]
 fn recovered_files_are_reported_and_leave_the_cluster_well() {
-    assert!(assess(facts("ppp")).notices.is_empty());
-    let health = assess(Facts {
+    assert!(health_of(facts("ppp")).notices.is_empty());
+    let health = health_of(Facts {
         recovered_incidents: 2,
         ..facts("ppp")
     });
@@ -179,17 +208,17 @@ fn recovered_files_are_reported_and_leave_the_cluster_well() {
 #[test]
 fn a_full_node_is_not_healing_and_a_table_is_recommended() {
     let mut facts = facts("ppppp");
-    facts.members[1].report = Some(NodeSummary {
-        usable_bytes: 300,
-        chunks_missing: 3,
-        bytes_missing: 3 << 20,
-        catches_up_since: Some(std::time::Instant::now()),
-        ..NodeSummary::default()
-    });
-    let health = assess(facts);
+    let report = report_of(&mut facts.members[1]);
+    (report.usable_bytes, report.space) = (300, NodeSpace::default());
+    (report.said.chunks_missing, report.said.bytes_missing) = (3, 3 << 20);
+    report.catches_up_since = Some(std::time::Instant::now());
+    let health = health_of(facts);
     assert_eq!(
         health.reasons,
-        ["the disk of node 2 is full, so 3.0 MiB of its data stay on other nodes until it has more space"]
+        [
+            "the disk of node 2 is full, so 3.0 MiB of its data stay on other nodes until it has more space; \
+          free space there, or run `quorumfs disk add`"
+        ]
     );
     assert_eq!(health.may_fail, 1);
     assert!(health.notices[0].contains("unequal disks"), "{health:?}");
@@ -198,19 +227,19 @@ fn a_full_node_is_not_healing_and_a_table_is_recommended() {
 #[test]
 fn a_lost_disk_is_named() {
     let mut facts = facts("ppp");
-    let lost = DiskSummary {
+    let lost = DiskStatus {
         path: "/b".into(),
-        state: "missing".into(),
+        state: DiskState::Missing,
         problem: Some("mount it".into()),
-        ..DiskSummary::default()
+        ..DiskStatus::default()
     };
-    facts.members[1].report.as_mut().unwrap().disks = vec![DiskSummary::default(), lost];
-    let with_loss = assess(Facts {
+    report_of(&mut facts.members[1]).disks = vec![DiskStatus::default(), lost];
+    let with_loss = health_of(Facts {
         lost_chunks: 1,
         ..facts.clone()
     });
     assert!(with_loss.reasons[0].contains("bring back"), "{with_loss:?}");
-    let health = assess(facts);
+    let health = health_of(facts);
     assert_eq!(health.reasons, ["the disk /b of node 2 is missing: mount it"]);
     assert_eq!(health.survives.unwrap().added_disks, Some(1));
 }
@@ -220,17 +249,20 @@ fn a_node_that_lacks_only_lost_chunks_is_not_healing() {
     for (missing, is_healing) in [(2, false), (3, true)] {
         let mut facts = facts("ppp");
         facts.lost_chunks = 2;
-        let report = facts.members[2].report.as_mut().unwrap();
-        report.chunks_missing = missing;
+        let report = report_of(&mut facts.members[2]);
+        report.said.chunks_missing = missing;
         report.catches_up_since = Some(std::time::Instant::now());
-        assert_eq!(assess(facts).reasons.concat().contains("is healing"), is_healing);
+        assert_eq!(
+            health_of(facts).reasons.concat().contains("is healing"),
+            is_healing
+        );
     }
 }
 
 #[test]
 fn five_wrong_clocks_are_one_notice() {
     let clock_problems = vec!["unsynchronized".to_string(); 5];
-    let health = assess(Facts {
+    let health = health_of(Facts {
         clock_problems,
         ..facts("ppppp")
     });
@@ -244,7 +276,7 @@ fn low_space_is_a_problem_of_a_healthy_cluster() {
         let mut facts = facts("ppp");
         let space = &mut facts.hardware.as_mut().unwrap().space;
         (space.capacity_bytes, space.fully_replicated_bytes) = (1000, free_bytes);
-        let health = assess(facts);
+        let health = health_of(facts);
         assert_eq!(
             (health.state, health.problems.len()),
             (ClusterState::Healthy, count)
@@ -254,11 +286,10 @@ fn low_space_is_a_problem_of_a_healthy_cluster() {
 
 #[test]
 fn a_certificate_keeps_its_topic() {
-    let [early, late] = ["(process 1) expires within 9 days", "(process 2) has expired"].map(|end| {
-        problem::certificate(
-            1,
-            &format!("the certificate of the mount on a:/m {end}: renew it"),
-        )
+    let [early, late] = [("in some days", 800_000), ("soon", 5)].map(|(text, seconds_left)| {
+        let holder = "the mount on a:/m".to_string();
+        let end = quorumfs_wire::EndingCertificate { holder, seconds_left };
+        Finding::CertificateExpiring(1, text, Some(&end)).alert()
     });
     assert_eq!(early.topic, late.topic);
     assert!(late.is_severe && !early.is_severe);
@@ -268,11 +299,44 @@ fn a_certificate_keeps_its_topic() {
 fn hung_draining_disk_does_not_count() {
     let mut facts = facts("ppp");
     for member in &mut facts.members[1..] {
-        member.report.as_mut().unwrap().disks = vec![DiskSummary {
-            state: "draining".into(),
+        report_of(member).disks = vec![DiskStatus {
+            state: DiskState::Draining,
             is_silent: true,
-            ..DiskSummary::default()
+            ..DiskStatus::default()
         }];
     }
-    assert_eq!(assess(facts).survives.unwrap().nodes, 0);
+    assert_eq!(health_of(facts).survives.unwrap().nodes, 0);
+}
+
+#[test]
+fn known_damage_is_not_healthy() {
+    let mut facts = facts("ppp");
+    report_of(&mut facts.members[0]).said.bad_replicas = 1;
+    report_of(&mut facts.members[1]).disks = vec![DiskStatus {
+        is_failing: true,
+        ..DiskStatus::default()
+    }];
+    report_of(&mut facts.members[2]).said.has_diverged = true;
+    facts.rebalance = Some(RebalanceProgress {
+        groups_degraded: 1,
+        ..RebalanceProgress::default()
+    });
+    assert_eq!(health_of(facts.clone()).reasons.len(), 4);
+    let expected = [
+        ("replicas_missing", None),
+        ("replicas_corrupt", Some(1)),
+        ("disk_errors", Some(2)),
+        ("history_diverged", Some(3)),
+    ];
+    assert_eq!(
+        codes(facts),
+        expected.map(|(code, node)| (code.to_string(), node))
+    );
+}
+
+#[test]
+fn alert_of_older_release_is_read() {
+    let stored = r#"{"topic": "node 2 absent", "text": "gone", "is_severe": false, "sources": [2]}"#;
+    let alert: Alert = serde_json::from_str(stored).unwrap();
+    assert_eq!(alert.topic, Finding::NodeUnreachable(2, "").alert().topic);
 }

@@ -6,6 +6,8 @@
 //! The crate's own counters and registry are not used: the same numbers are shown as JSON with quantiles, which its histograms do not
 //! keep, so the values are converted on each scrape.
 
+use std::collections::BTreeSet;
+
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use quorumfs_api::health::ClusterState;
@@ -113,6 +115,17 @@ fn indicators(families: &mut Families, report: &ClusterIndicators) {
         "quorumfs_sessions" "Mounts, and nodes that serve REST." report.sessions as f64,
         "quorumfs_locked_files" "Files with locks recorded in the cluster." report.locked_files as f64,
         "quorumfs_leases" "Leases that this node has granted, as the leader." report.leases as f64,
+    }
+    // Several problems may have the same labels.
+    let labels = BTreeSet::from_iter(report.problems.iter().map(|problem| {
+        let node = problem.node.map(|slot| slot.to_string()).unwrap_or_default();
+        (&problem.code, node, problem.disk.as_deref().unwrap_or_default())
+    }));
+    let problems = labels
+        .iter()
+        .map(|(code, node, disk)| gauge(&[("code", code), ("disk", disk), ("node", node)], 1.0));
+    table! { families.add_gauges:
+        "quorumfs_problem" "1 for each current problem, by its code and the node and disk that it concerns." problems.collect(),
     }
     if let Some(offset) = report.clock_offset_s {
         table! { families.add_gauge:
@@ -292,6 +305,7 @@ fn hardware(families: &mut Families, report: &HardwareReport) {
     );
     table! { families.add_gauges:
         "quorumfs_disk_lost" "1 if this disk is failed, missing or read-only, else 0." disks(|disk| disk.is_lost().into()),
+        "quorumfs_disk_errors" "Replicas on the disk that have failed their check in the last months." disks(|disk| disk.errors),
         "quorumfs_disk_capacity_bytes" "Size of the disk's filesystem." disks(|disk| disk.capacity_bytes),
         "quorumfs_disk_available_bytes" "Bytes of file data that the disk still accepts." disks(|disk| disk.available_bytes),
         "quorumfs_disk_stored_bytes" "Bytes of the replicas on the disk." disks(|disk| disk.stored_bytes),

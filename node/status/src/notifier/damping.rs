@@ -6,9 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use quorumfs_api::health::Problem;
-
-use super::message::Changes;
+use super::message::{Change, Changes};
+use crate::cluster_health::Alert;
 
 /// Long enough for a restart or an election to pass unannounced, and for the nodes to agree on the sender.
 pub(super) const SETTLE_TICKS: u32 = 30;
@@ -32,17 +31,12 @@ struct Topic {
 #[derive(Default)]
 pub(super) struct Damping {
     topics: BTreeMap<String, Topic>,
-    current: Vec<Problem>,
+    current: Vec<Alert>,
 }
 
 impl Damping {
     /// Records one tick. `is_visible` tells whether this node would see a problem if it still existed.
-    pub fn observe(
-        &mut self,
-        problems: &[Problem],
-        announced: &[Problem],
-        is_visible: impl Fn(&Problem) -> bool,
-    ) {
+    pub fn observe(&mut self, problems: &[Alert], announced: &[Alert], is_visible: impl Fn(&Alert) -> bool) {
         self.current.clear();
         for problem in problems.iter().take(PROBLEMS_MAX) {
             match self.current.iter_mut().find(|other| other.topic == problem.topic) {
@@ -74,12 +68,12 @@ impl Damping {
     }
 
     /// If a message is due, applies its changes to `announced` and returns them.
-    pub fn announce(&self, announced: &mut Vec<Problem>) -> Option<Changes> {
-        let has_begun = |problem: &Problem| {
+    pub fn announce(&self, announced: &mut Vec<Alert>) -> Option<Changes> {
+        let has_begun = |problem: &Alert| {
             let topic = self.topics.get(&problem.topic);
             is_news(problem, announced) && topic.is_some_and(|topic| topic.new_ticks >= SETTLE_TICKS)
         };
-        let has_ended = |problem: &Problem, early_ticks: u32| {
+        let has_ended = |problem: &Alert, early_ticks: u32| {
             self.topics.get(&problem.topic).is_some_and(|topic| {
                 topic.absent_ticks + early_ticks >= END_TICKS[topic.endings.min(END_TICKS.len() - 1)]
             })
@@ -93,17 +87,19 @@ impl Damping {
         let mut next = self.current.clone();
         next.retain(|problem| is_news(problem, announced));
         let mut changes = Changes::default();
-        changes
-            .new
-            .extend(next.iter().map(|problem| problem.text.clone()));
+        for problem in &next {
+            changes.add(Change::New, problem.problem());
+        }
         for problem in announced.iter() {
             if has_ended(problem, early_ticks) {
-                changes.ended.push(problem.text.clone());
+                changes.add(Change::Ended, problem.problem());
             } else if find(&next, &problem.topic).is_none() {
-                changes.ongoing.push(match find(&self.current, &problem.topic) {
-                    Some(now) => now.text.clone(),
-                    None => format!("{} (not seen at present)", problem.text),
-                });
+                let now = find(&self.current, &problem.topic);
+                let mut ongoing = now.unwrap_or(problem).problem();
+                if now.is_none() {
+                    ongoing.text += " (not seen at present)";
+                }
+                changes.add(Change::Ongoing, ongoing);
                 next.push(problem.clone());
             }
         }
@@ -113,11 +109,11 @@ impl Damping {
     }
 }
 
-fn find<'a>(problems: &'a [Problem], topic: &str) -> Option<&'a Problem> {
+fn find<'a>(problems: &'a [Alert], topic: &str) -> Option<&'a Alert> {
     problems.iter().find(|problem| problem.topic == topic)
 }
 
-fn is_news(problem: &Problem, announced: &[Problem]) -> bool {
+fn is_news(problem: &Alert, announced: &[Alert]) -> bool {
     find(announced, &problem.topic).is_none_or(|before| problem.is_severe && !before.is_severe)
 }
 
@@ -129,9 +125,10 @@ mod tests {
     fn messages(severity: fn(u32) -> Option<bool>, is_visible: fn(u32) -> bool) -> Vec<u32> {
         let (mut damping, mut announced) = (Damping::default(), Vec::new());
         let is_due = |tick: &u32| {
-            let problem = severity(*tick).map(|is_severe| Problem {
+            let problem = severity(*tick).map(|is_severe| Alert {
                 is_severe,
-                ..crate::cluster_health::problem::about("disk", tick.to_string())
+                text: tick.to_string(),
+                ..Alert::default()
             });
             damping.observe(problem.as_slice(), &announced, |_| is_visible(*tick));
             damping.announce(&mut announced).is_some()

@@ -5,10 +5,10 @@
 
 use std::collections::VecDeque;
 
-use quorumfs_api::health::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::message::Message;
+use crate::cluster_health::Alert;
 
 /// Maximum number of messages that wait for the receiver. The oldest is dropped, because each lists the ongoing problems.
 const UNSENT_MAX: usize = 8;
@@ -22,7 +22,7 @@ pub(super) struct Ledger {
     /// The number of deliveries, the number of changes, and the last author. Deliveries come first, so that a node that was cut off
     /// from everything does not overrule the others when it returns.
     pub version: (u64, u64, u16),
-    pub announced: Vec<Problem>,
+    pub announced: Vec<Alert>,
     pub unsent: VecDeque<Message>,
     /// The number of consecutive failed deliveries.
     pub failures: u32,

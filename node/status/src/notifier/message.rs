@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use quorumfs_api::health::ClusterState;
+use quorumfs_api::health::{ClusterState, Problem};
 use quorumfs_flow::RESOLVER;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, RequestBuilder};
@@ -32,6 +32,37 @@ pub(super) struct Changes {
     pub new: Vec<String>,
     pub ongoing: Vec<String>,
     pub ended: Vec<String>,
+    /// The same problems with their codes.
+    #[serde(default)]
+    pub problems: Vec<ChangedProblem>,
+}
+
+/// What a message says about a problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Change {
+    New,
+    Ongoing,
+    Ended,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ChangedProblem {
+    change: Change,
+    #[serde(flatten)]
+    problem: Problem,
+}
+
+impl Changes {
+    pub fn add(&mut self, change: Change, problem: Problem) {
+        let texts = match change {
+            Change::New => &mut self.new,
+            Change::Ongoing => &mut self.ongoing,
+            Change::Ended => &mut self.ended,
+        };
+        texts.push(problem.text.clone());
+        self.problems.push(ChangedProblem { change, problem });
+    }
 }
 
 /// A notification. Its fields are the plain JSON format, on which receivers rely.
@@ -62,7 +93,9 @@ impl Message {
     }
 
     fn text(&self) -> String {
-        let Changes { new, ongoing, ended } = &self.changes;
+        let Changes {
+            new, ongoing, ended, ..
+        } = &self.changes;
         let mut text = self.summary.clone();
         for (label, problems) in [("New", new), ("Ongoing", ongoing), ("Ended", ended)] {
             text.extend(problems.iter().map(|problem| format!("\n{label}: {problem}")));

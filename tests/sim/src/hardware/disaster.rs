@@ -3,7 +3,7 @@
 //! The cluster is idle, and fewer machines are destroyed than each chunk has replicas. The recovery must therefore lose nothing.
 
 use anyhow::{Context as _, ensure};
-use quorumfs_node_cluster::membership::recover::{Consent, recover, rejoin};
+use quorumfs_node_cluster::membership::recover::{Consent, NewerHistory, recover, rejoin};
 use rand::seq::SliceRandom as _;
 use rand::{random_bool, random_range};
 use serde_json::json;
@@ -81,7 +81,9 @@ pub async fn strike_and_recover(site: &Site) {
         }
         if !destroyed.contains(&host.node.slot) {
             wait_until("recover --rejoin succeeds", async || {
-                host.node.run_command(|config| block_on(rejoin(&config))).await
+                host.node
+                    .run_command(|config| block_on(rejoin(&config, NewerHistory::Keep)))
+                    .await
             })
             .await;
         }

@@ -4,13 +4,15 @@
 //! is also detected by reads from clients and peers ([`Repair::report_corrupt`]), and by requests to verify a file ([`verify`]).
 //!
 //! A reported replica is checked again. If it is corrupt, it immediately stops counting as held, and recovery fetches a replacement.
-//! The corrupt replica is deleted once the replacement is on disk. Each corrupt replica is thus counted once, however it was found,
-//! and is in exactly one state: repaired, obsolete (unreferenced or assigned to other nodes), or under repair. A chunk under repair
+//! `bad_replicas` follows it from then on, and `damage_file` remembers it across restarts. Each is counted once, however it was found,
+//! and is in exactly one state: repaired, obsolete (dead or intact on its assigned nodes), or under repair. A chunk under repair
 //! is reported as unrepairable if every node has responded and none has an intact replica.
 //!
 //! The metadata is scrubbed at startup and then hourly, at the same rate. The aim is to find corruption before a query does, so that
 //! the node can be rebuilt while its peers are still intact.
 
+mod bad_replicas;
+mod damage_file;
 pub mod scrub_pass;
 pub mod verify;
 
@@ -21,14 +23,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use quorumfs_api::healing::{LastError, MetadataCheck, RepairStatus, WalkReason};
+use quorumfs_api::healing::{LastError, MetadataCheck, RepairStatus};
 use quorumfs_node_storage::pacer::{Pace, RateLimit};
 use quorumfs_proto::ChunkId;
 use quorumfs_runtime::atomic_file::Flush;
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Notify;
-use tracing::{debug, error, info, warn};
+use tracing::{debug, warn};
 
+use self::bad_replicas::BadReplica;
+use self::damage_file::Damage;
 use self::scrub_pass::ScrubPass;
 use crate::clock::uptime;
 use crate::config::{Config, ScrubPolicy};
@@ -41,9 +45,6 @@ use quorumfs_content::{ContentError, Quarantined};
 use quorumfs_metadata::ChunkRecord;
 use quorumfs_runtime::wall_clock::unix_ms;
 
-/// Maximum number of corrupt replicas tracked until their replacement. Replicas beyond this limit are still repaired, by a full
-/// recovery pass.
-const UNDER_REPAIR_MAX: usize = 64 << 10;
 /// Number of attempts to read a replica before the scrub skips it for the rest of the pass.
 const READ_ATTEMPTS_MAX: u32 = 3;
 /// The number of chunks that fill a slice however small they are.
@@ -57,8 +58,10 @@ const SLICE_BYTES: u64 = 4 << 20;
 const SAVE_INTERVAL_MS: u64 = 5_000;
 /// The factor by which the scrub slows down while this node transfers bulk data for clients.
 const BUSY_SLOWDOWN: u64 = 4;
-/// Interval between checks for replacement replicas.
-const SETTLE_TICK: Duration = Duration::from_millis(100);
+/// Maximum interval between scrub passes while a disk keeps producing errors, so that its damage is found and its recovery is seen.
+const FAILING_DISK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between checks for lost chunks that quarantined files may have.
+const SALVAGE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time from the end of one check of the metadata to the start of the next.
 const METADATA_INTERVAL: Duration = Duration::from_secs(3600);
 /// Bytes of rows read between two checks of the rate.
@@ -72,9 +75,13 @@ pub struct Repair {
     /// If a pass takes longer than its interval, the next one starts as soon as it ends.
     policy: ScrubPolicy,
     cursor_file: PathBuf,
+    damage_file: PathBuf,
     // Locked to change a few numbers; never during I/O.
     state: Mutex<RepairState>,
     settle_soon: Notify,
+    scrub_soon: Notify,
+    damage_changed: Notify,
+    names_wanted: Notify,
     names: FileNameCache,
 }
 
@@ -88,8 +95,8 @@ struct RepairState {
     pass: ScrubPass,
     /// The machine's uptime when the age of `pass` was last updated.
     aged_at: Duration,
-    /// Corrupt replicas without a replacement, and why they are corrupt.
-    under_repair: BTreeMap<ChunkId, String>,
+    /// The bad replicas that are neither repaired nor obsolete.
+    under_repair: BTreeMap<ChunkId, BadReplica>,
     found_corrupt: u64,
     repaired: u64,
     obsolete: u64,
@@ -122,7 +129,18 @@ impl Repair {
         let cursor_file = config.data.join("scrub");
         let mut pass = ScrubPass::load(&cursor_file);
         pass.add_downtime(unix_ms());
+        let damage_file = config.data.join("damage");
+        let damage = Damage::load(&damage_file).unwrap_or_else(|error| {
+            warn!(%error, "cannot read the list of bad replicas; a scrub pass begins now to find them again");
+            pass.begin(unix_ms());
+            Damage::default()
+        });
+        *context.content.errors.lock() = damage.disks;
+        let under_repair =
+            BTreeMap::from_iter(damage.replicas.into_iter().map(|id| (id, BadReplica::default())));
         let state = RepairState {
+            found_corrupt: under_repair.len() as u64,
+            under_repair,
             pass,
             aged_at: uptime(),
             ..RepairState::default()
@@ -133,19 +151,41 @@ impl Repair {
             recovery: recovery.clone(),
             policy: config.scrub,
             cursor_file,
+            damage_file,
             state: Mutex::new(state),
             settle_soon: Notify::new(),
+            scrub_soon: Notify::new(),
+            damage_changed: Notify::new(),
+            names_wanted: Notify::new(),
         });
+        repair.settle_soon.notify_one();
+        context
+            .tasks
+            .worker("repair-record", &repair)
+            .on_notify(|repair| &repair.damage_changed)
+            .logging(|line| warn!("{line}"))
+            .start_with_state(Self::save_damage);
+        context
+            .tasks
+            .worker("repair-salvage", &repair)
+            .every(SALVAGE_INTERVAL)
+            .start_with_state(Self::salvage_lost);
+        context
+            .tasks
+            .worker("repair-names", &repair)
+            .on_notify(|repair| &repair.names_wanted)
+            .start(Self::find_lost_files);
         context
             .tasks
             .worker("repair-settling", &repair)
             .on_notify(|repair| &repair.settle_soon)
             .logging(|line| warn!("{line}"))
-            .start(Self::count_repairs);
+            .start(Self::settle);
         context
             .tasks
             .worker("scrub", &repair)
             .now_and_every(repair.interval().min(ScrubPolicy::SHORT_INTERVAL))
+            .on_notify(|repair| &repair.scrub_soon)
             .logging(|line| warn!("{line}"))
             .start_with_state(Self::scrub_if_due);
         context
@@ -179,30 +219,11 @@ impl Repair {
         }
     }
 
-    /// Records replicas that segment compaction found to be corrupt and dropped. Blocking.
+    /// Records replicas that segment compaction found to be corrupt and quarantined. Blocking.
     pub fn dropped(&self, ids: &[ChunkId]) {
         for id in ids {
             self.count_corrupt(*id, "found while its segment was rewritten");
         }
-    }
-
-    fn count_corrupt(&self, id: ChunkId, reason: &str) {
-        error!(chunk = %id, reason, "a replica failed its check; it is quarantined and will be replaced");
-        let fits = {
-            let mut state = self.state.lock();
-            state.found_corrupt += 1;
-            state.note_error(format!("chunk {id}: {reason}"));
-            let fits = state.under_repair.len() < UNDER_REPAIR_MAX;
-            if fits {
-                state.under_repair.insert(id, reason.to_string());
-            }
-            fits
-        };
-        self.recovery.request_fetch(id);
-        if !fits {
-            self.recovery.request_comparison(WalkReason::ContentLost);
-        }
-        self.settle_soon.notify_one();
     }
 
     /// Returns the [`cost_bytes`] of a pass over all held chunks.
@@ -216,7 +237,12 @@ impl Repair {
     }
 
     fn interval(&self) -> Duration {
-        self.policy.interval(self.pass_bytes())
+        let interval = self.policy.interval(self.pass_bytes());
+        if self.context.content.list().iter().any(|disk| disk.is_failing) {
+            interval.min(FAILING_DISK_INTERVAL)
+        } else {
+            interval
+        }
     }
 
     /// Returns the time until the scrub has work.
@@ -228,19 +254,22 @@ impl Repair {
         self.interval().saturating_sub(Duration::from_millis(pass.age_ms))
     }
 
-    async fn scrub_if_due(self: Arc<Self>, has_begun: &mut bool) -> StepResult {
-        let is_first = !std::mem::replace(has_begun, true);
+    async fn scrub_if_due(self: Arc<Self>, saved_at: &mut Option<Instant>) -> StepResult {
+        let is_first = saved_at.is_none();
         let mut outcome = Ok(());
         // Where passes are frequent anyway, one at startup finds the corruption from a crash without delay.
         if self.due_in().is_zero() || (is_first && self.interval() <= ScrubPolicy::SHORT_INTERVAL) {
             self.state.lock().is_scrubbing = true;
             outcome = self.scrub().await;
             self.state.lock().is_scrubbing = false;
+        } else if saved_at.is_some_and(|at| at.elapsed() < Duration::from_millis(SAVE_INTERVAL_MS)) {
+            return Ok(Step::IdleFor(self.due_in().min(ScrubPolicy::SHORT_INTERVAL)));
         }
         self.save().await;
+        *saved_at = Some(Instant::now());
         outcome.context("the scrub pass is interrupted")?;
         // The wait has steps, because the interval changes with the data, and a restart must find the time that has passed.
-        Ok(Step::Rest(self.due_in().min(ScrubPolicy::SHORT_INTERVAL)))
+        Ok(Step::IdleFor(self.due_in().min(ScrubPolicy::SHORT_INTERVAL)))
     }
 
     /// Verifies held chunks from the cursor to the end of the scrub pass.
@@ -318,12 +347,22 @@ impl Repair {
                 self.state.lock().verified.add(length);
                 return ReplicaCheck::Healthy;
             }
-            Err(ContentError::NotFound { .. }) => return ReplicaCheck::Missing,
+            Err(ContentError::NotFound { .. }) => return self.check_quarantined(id),
             Err(error) if error.is_corruption() => error.to_string(),
             Err(error) => return ReplicaCheck::Unknown(error.to_string()),
         };
         self.quarantine(id, &reason);
         ReplicaCheck::Corrupt(reason)
+    }
+
+    /// Reads a quarantined replica of `id` now, because somebody needs to know. Blocking.
+    fn check_quarantined(&self, id: ChunkId) -> ReplicaCheck {
+        let named = self.named(id).map(|record| record.sha256);
+        if !self.context.content.reinstate(id, named) {
+            return ReplicaCheck::Missing;
+        }
+        self.recovery.note_returned(id);
+        ReplicaCheck::Healthy
     }
 
     fn named(&self, id: ChunkId) -> Option<ChunkRecord> {
@@ -332,6 +371,9 @@ impl Repair {
     }
 
     fn end_scrub_pass(&self) {
+        let disks = self.context.content.list();
+        self.context.content.errors.lock().end_pass(&disks, unix_ms());
+        self.damage_changed.notify_one();
         let pass = {
             let mut state = self.state.lock();
             state.aged_pass().complete(unix_ms());
@@ -359,47 +401,20 @@ impl Repair {
         }
     }
 
-    async fn count_repairs(self: Arc<Self>) -> StepResult {
-        if self.state.lock().under_repair.is_empty() {
+    /// Completes the search for the files of lost chunks that a status request has begun.
+    async fn find_lost_files(self: Arc<Self>) -> StepResult {
+        let (began, repair) = (Instant::now(), self.clone());
+        let searching =
+            quorumfs_runtime::blocking(move || repair.names.continue_search(&repair.context.metadata));
+        if !searching.await? {
             return Ok(Step::Idle);
         }
-        let settled = quorumfs_runtime::blocking(move || self.settle()).await;
-        settled.context("cannot count the repaired replicas")?;
-        Ok(Step::Rest(SETTLE_TICK))
-    }
-
-    /// Counts and deletes the quarantined replicas that have been replaced or are no longer needed. Blocking.
-    fn settle(&self) {
-        let waiting: Vec<ChunkId> = self.state.lock().under_repair.keys().copied().collect();
-        let mut repaired = Vec::new();
-        let mut obsolete = Vec::new();
-        for id in waiting {
-            if self.context.content.holds(id) {
-                repaired.push(id);
-            } else if matches!(self.context.view().chunk(id), Ok(None))
-                || !self.context.placement.should_hold(id)
-            {
-                obsolete.push(id);
-            }
-        }
-        if repaired.is_empty() && obsolete.is_empty() {
-            return;
-        }
-        for ids in [&repaired, &obsolete] {
-            if let Err(error) = self.context.content.discard_quarantined(ids) {
-                debug!(%error, "cannot free the space of corrupt replicas");
-            }
-        }
-        let mut state = self.state.lock();
-        for id in repaired.iter().chain(&obsolete) {
-            state.under_repair.remove(id);
-        }
-        state.repaired += repaired.len() as u64;
-        state.obsolete += obsolete.len() as u64;
-        drop(state);
-        for id in repaired {
-            info!(chunk = %id, "a corrupt replica was replaced by an intact one");
-        }
+        self.context
+            .content
+            .home_pacer()
+            .rest(began.elapsed(), Pace::Share(2))
+            .await;
+        Ok(Step::Busy)
     }
 
     /// Checks the metadata, and records the result for the status.
@@ -450,6 +465,9 @@ impl Repair {
     pub fn status(self: &Arc<Self>, lost: LostChunks) -> RepairStatus {
         let lost_chunks = lost.ids.len() as u64;
         let files = self.names.files_of(&self.context.metadata, lost.ids);
+        if lost_chunks > 0 {
+            self.names_wanted.notify_one();
+        }
         let (held_chunks, held_bytes) = self.context.content.counts();
         let whole = cost_bytes(held_chunks, held_bytes);
         let (rate, interval, due_in) = (self.bytes_per_s(), self.interval(), self.due_in());

@@ -74,7 +74,7 @@ impl MembershipChanges {
         self.health
             .members()
             .iter()
-            .any(|view| view.slot == slot && view.report.is_some())
+            .any(|view| view.id.slot == slot && view.report.is_some())
     }
 
     /// Whether that request has failed. Neither holds for a member that has not been asked yet.
@@ -82,7 +82,7 @@ impl MembershipChanges {
         self.health
             .members()
             .iter()
-            .all(|view| view.slot != slot || view.is_unreachable())
+            .all(|view| view.id.slot != slot || view.is_unreachable())
     }
 
     pub(super) fn member_slots(&self) -> BTreeSet<Slot> {

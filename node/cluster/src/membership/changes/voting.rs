@@ -101,7 +101,7 @@ impl MembershipChanges {
         };
         let mut others = self.health.members();
         others.retain(|view| view.id != own && view.participates() && keeps_up(view.id));
-        others.sort_by_key(|view| Reverse(view.report.as_ref().and_then(|report| report.leader_priority)));
+        others.sort_by_key(|view| Reverse(view.report.as_ref().and_then(|report| report.leader_priority())));
         [own]
             .into_iter()
             .chain(others.iter().map(|view| view.id))

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quorumfs_planner::gate::{self, ReplicaDrop};
+use quorumfs_planner::gate;
 use quorumfs_proto::{ChunkId, Member, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Notify;
@@ -187,6 +187,10 @@ impl Recovery {
     ) -> anyhow::Result<u64> {
         let placement = &self.context.placement;
         let snapshot = placement.snapshot();
+        anyhow::ensure!(
+            !self.context.consensus.has_diverged(),
+            "this node has left the cluster"
+        );
         *batch = self.still_excess(batch, &snapshot)?;
         // Without a table, all replicas are kept while voters change, and on a node that is not a voter.
         let (own, epoch) = (self.context.consensus.id(), snapshot.epoch);
@@ -208,15 +212,14 @@ impl Recovery {
             .collect();
         let verified = self.verified(candidates, epoch, silent, are_enough).await;
         let permits = verified.iter().filter_map(|(id, holders)| permit(*id, holders));
-        let confirmed = Vec::from_iter(permits.map(|ReplicaDrop { chunk, holders, .. }| {
-            debug!(target: "chunks", %chunk, ?holders, "the holders have verified the chunk of an excess replica");
-            chunk
+        let confirmed = gate::excess(permits.inspect(|permit| {
+            debug!(target: "chunks", chunk = %permit.chunk, holders = ?permit.holders, "the holders have verified the chunk of an excess replica");
         }));
         let recovery = Arc::clone(self);
         let dropping = quorumfs_runtime::blocking(move || {
             recovery.context.placement.drop_replicas_at(epoch, || {
                 let dropped = match recovery.context.content.discard(&confirmed) {
-                    Ok(_) => confirmed,
+                    Ok(_) => confirmed.chunks().to_vec(),
                     Err(error) => {
                         warn!(%error, "cannot delete excess replicas; trying again");
                         Vec::new()

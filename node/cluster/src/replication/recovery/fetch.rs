@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use quorumfs_flow::Window;
 use quorumfs_node_storage::pacer::RateLimit;
-use quorumfs_planner::gate::Whereabouts;
+use quorumfs_planner::gate::{self, Whereabouts};
 use quorumfs_proto::{ChunkId, Member, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::Semaphore;
@@ -186,6 +186,9 @@ impl Recovery {
         };
         debug_assert_eq!(record.length, length, "a chunk never changes");
         let mut reasons = Vec::new();
+        if !self.context.content.has_room_to_recover(length.into()) {
+            return self.locate(id).await;
+        }
         let mut responses = BTreeSet::new();
         let mut asked = BTreeSet::from([self.context.consensus.id()]);
         for member in self.fetch_order(id) {
@@ -219,9 +222,27 @@ impl Recovery {
         FetchOutcome::NotFound(responses.pop_last().unwrap_or(Whereabouts::Nowhere), asked)
     }
 
+    /// Finds out whether `id` is lost, without fetching it, because there is no room for it.
+    async fn locate(&self, id: ChunkId) -> FetchOutcome {
+        let mut asked = BTreeSet::from([self.context.consensus.id()]);
+        for member in self.fetch_order(id) {
+            if !self
+                .context
+                .peers
+                .held(&member, &[id])
+                .await
+                .is_ok_and(|held| held == [false])
+            {
+                return FetchOutcome::Failed;
+            }
+            asked.insert(member.id);
+        }
+        FetchOutcome::NotFound(Whereabouts::AbsentDisk, asked)
+    }
+
     async fn store(&self, chunk: quorumfs_proto::Chunk) -> FetchOutcome {
         let (id, length, began) = (chunk.id(), chunk.length(), Instant::now());
-        match self.context.content.put(chunk).await {
+        match self.context.content.put_recovered(chunk).await {
             Ok(()) => {
                 debug!(target: "chunks", chunk = %id, "the missing replica was fetched");
                 let now = Instant::now();
@@ -237,10 +258,10 @@ impl Recovery {
                 FetchOutcome::Stored
             }
             Err(ContentError::NoSpace) => {
-                // A quarantined replica of this chunk may be occupying the space.
+                // A quarantined replica may be occupying the space, and another member has just sent an intact one.
                 let content = self.context.content.clone();
                 if let Ok(Err(error)) =
-                    quorumfs_runtime::blocking(move || content.discard_quarantined(&[id])).await
+                    quorumfs_runtime::blocking(move || content.discard(&gate::replaced(vec![id]))).await
                 {
                     warn!(chunk = %id, %error, "cannot free the space of a corrupt replica");
                 }

@@ -153,6 +153,14 @@ impl Recovery {
         }
     }
 
+    /// Records that a replica of `id` is held again without having been fetched.
+    pub fn note_returned(&self, id: ChunkId) {
+        self.ledger.lock().remove(id);
+        if !self.context.placement.should_hold(id) {
+            self.excess.add(id);
+        }
+    }
+
     /// Schedules the fetch of `id` if a file refers to it. If that is unknown, requests a comparison for `reason`.
     fn schedule_fetch(&self, id: ChunkId, time: FetchTime, reason: WalkReason) {
         match self.record_of(id) {

@@ -40,6 +40,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisk
             available_bytes: disk.free_bytes,
             stored_bytes: disk.used_bytes,
             chunks: disk.chunks,
+            errors: disk.errors,
         });
     Ok(Json(LocalDisks {
         slot: node.own().id.slot,

@@ -18,6 +18,7 @@ use super::parts;
 use crate::node::Node;
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_status::members::node_view;
 
 /// Returns reachability, response times and clocks of the nodes, with a list of problems.
 #[utoipa::path(
@@ -91,7 +92,7 @@ pub(super) async fn ready(
 pub(super) async fn nodes(State(node): State<Arc<Node>>) -> Result<Json<Vec<NodeView>>, ApiError> {
     let health = &parts(&node)?.health;
     health.refresh().await;
-    Ok(Json(health.members()))
+    Ok(Json(health.members().iter().map(node_view).collect()))
 }
 
 /// Returns the last hour of activity rates, and recent events.

@@ -21,9 +21,10 @@ use super::{RequestBody, parts};
 use crate::node::{Components, Node};
 use quorumfs_consensus::transport::Peer;
 use quorumfs_node_cluster::config::{check_weight, check_zone};
-use quorumfs_node_cluster::health::{decode_disk, encode_disk};
+use quorumfs_node_cluster::replication::report::encode_disk;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
+use quorumfs_node_status::members::disk_summary;
 
 /// Returns the members' zones, weights and shares of the data, and the progress of a rebalance.
 #[utoipa::path(
@@ -200,7 +201,7 @@ fn members(parts: &Components, table: &LayoutTable) -> Vec<LayoutMember> {
         witness: record.is_witness(),
         reachable: views
             .iter()
-            .any(|view| view.slot == slot && view.report.is_some()),
+            .any(|view| view.id.slot == slot && view.report.is_some()),
         state: match record.participation {
             Participation::In => "in",
             Participation::Out => "out",
@@ -231,7 +232,7 @@ pub(super) fn hardware_report(node: &Node, parts: &Components) -> HardwareReport
             .list()
             .into_iter()
             .map(encode_disk)
-            .map(decode_disk)
+            .map(disk_summary)
             .collect(),
         zone: own.and_then(|own| own.zone.clone()),
         weight_bytes: own.map_or(0, |own| own.weight_bytes),

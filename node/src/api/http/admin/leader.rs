@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use quorumfs_consensus::transport::{Peer, Purpose};
 use quorumfs_metadata::{ClusterKey, View, level};
+use quorumfs_node_cluster::health::Outage;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_proto::{FsError, codec};
 use quorumfs_runtime::Retry;
@@ -97,10 +98,10 @@ pub(super) async fn confirmed_view(parts: &Components) -> Result<View, ApiError>
             return Ok(view);
         }
         if !retry.again().await {
-            let reason = parts.health.why_no_leader();
-            return Err(ApiError::unavailable(reason.unwrap_or_else(|| {
-                "this node cannot catch up with a leader".to_string()
-            })));
+            return Err(ApiError::unavailable(match parts.health.why_no_leader() {
+                Some(Outage::NoLeader(reason) | Outage::CommitsStuck(reason)) => reason,
+                None => "this node cannot catch up with a leader".to_string(),
+            }));
         }
     }
 }

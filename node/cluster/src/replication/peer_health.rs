@@ -31,11 +31,13 @@ pub enum Change {
 
 /// The probe statistics and health state of one peer.
 #[derive(Clone, Debug)]
-pub(super) struct PeerHealth {
+pub(crate) struct PeerHealth {
     pub state: HealthState,
     /// When the peer entered that state.
     pub since: Instant,
     pub failures_in_row: u32,
+    /// When the first of these failures ended.
+    pub failing_since: Option<Instant>,
     pub probes: u64,
     pub failures: u64,
     pub last_success: Option<Instant>,
@@ -51,6 +53,7 @@ impl PeerHealth {
             state: HealthState::Unknown,
             since: now,
             failures_in_row: 0,
+            failing_since: None,
             probes: 0,
             failures: 0,
             last_success: None,
@@ -63,6 +66,7 @@ impl PeerHealth {
     pub fn record(&mut self, now: Instant, outcome: Result<Duration, String>) -> Option<Change> {
         self.probes += 1;
         let before = self.state;
+        self.failing_since = outcome.is_err().then(|| self.failing_since.unwrap_or(now));
         match outcome {
             Ok(time) => {
                 self.failures_in_row = 0;
@@ -98,7 +102,7 @@ impl PeerHealth {
 
 /// A bounded window of the latest response times of one peer.
 #[derive(Clone, Debug, Default)]
-pub struct ResponseTimes {
+pub(crate) struct ResponseTimes {
     latest_us: VecDeque<u64>,
 }
 

@@ -1,0 +1,244 @@
+//! Follows each bad replica of this node until it is repaired or no longer needed.
+//!
+//! Invariants:
+//! - Unreadable is not corrupt. A quarantined replica is read again with growing pauses, and returns to service if it verifies.
+//! - It is freed here only when an intact replica has just been verified, on this node or another. The sweep frees those of dead
+//!   chunks.
+//! - A replica counts as repaired only after a check, also if it is held again because the node has restarted or a disk has returned.
+
+use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use quorumfs_content::Quarantined;
+use quorumfs_planner::gate;
+use quorumfs_proto::ChunkId;
+use quorumfs_runtime::wall_clock::unix_ms;
+use quorumfs_runtime::{Step, StepResult};
+use tracing::{debug, error, info};
+
+use super::Repair;
+use super::damage_file::Damage;
+use crate::replication::ReplicaCheck;
+use crate::replication::peers::VERIFY_IDS_MAX;
+
+/// Interval between checks for replacement replicas.
+const SETTLE_TICK: Duration = Duration::from_millis(100);
+/// The pause after a round of these checks, or after saving the list, as a multiple of its duration.
+const REST_FACTOR: u32 = 4;
+/// The first pause before something that could not be read is tried again. It doubles with each attempt.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_mins(10);
+/// Maximum number of bad replicas that are stored. The scrub finds the others again, because their disk counts as failing.
+const STORED_MAX: usize = 64 << 10;
+
+/// Spaces attempts by growing pauses.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Attempts {
+    count: u32,
+    next: Option<Instant>,
+}
+
+impl Attempts {
+    /// Returns whether an attempt is due, and counts it if so.
+    fn take(&mut self) -> bool {
+        let now = Instant::now();
+        let is_due = self.next.is_none_or(|next| next <= now);
+        if is_due {
+            self.next = Some(now + (PAUSE_MIN * (1 << self.count.min(16))).min(PAUSE_MAX));
+            self.count += 1;
+        }
+        is_due
+    }
+}
+
+/// A replica that has failed its check.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BadReplica {
+    /// The reads of the quarantined replica.
+    rereads: Attempts,
+    /// The checks of a held replica of the same chunk, which fail again and again on a broken disk.
+    checks: Attempts,
+    is_unreferenced: bool,
+}
+
+/// The result of one round over the bad replicas.
+#[derive(Default)]
+struct Round {
+    /// An intact replica is held here.
+    repaired: Vec<ChunkId>,
+    /// The replica is gone, and this node needs no other.
+    obsolete: Vec<ChunkId>,
+    /// The chunk belongs on other nodes, so nothing will replace the quarantined replica.
+    elsewhere: Vec<ChunkId>,
+}
+
+impl Repair {
+    /// Records that the replica of `id` has been quarantined.
+    pub(super) fn count_corrupt(&self, id: ChunkId, reason: &str) {
+        let mut state = self.state.lock();
+        if let Entry::Vacant(vacant) = state.under_repair.entry(id) {
+            error!(chunk = %id, reason, "a replica failed its check; it is quarantined and will be replaced");
+            let mut replica = BadReplica::default();
+            // It has just been read twice.
+            replica.rereads.take();
+            vacant.insert(replica);
+            state.found_corrupt += 1;
+            state.note_error(format!("chunk {id}: {reason}"));
+            drop(state);
+            if let Some(disk) = self.context.content.quarantined_on(id) {
+                self.context.content.errors.lock().add(&disk, unix_ms());
+            }
+            self.damage_changed.notify_one();
+            self.scrub_soon.notify_one();
+        } else {
+            drop(state);
+        }
+        self.recovery.request_fetch(id);
+        self.settle_soon.notify_one();
+    }
+
+    /// Returns the number of bad replicas of referenced chunks that are not repaired yet.
+    pub fn unrepaired_count(&self) -> u64 {
+        let state = self.state.lock();
+        state
+            .under_repair
+            .values()
+            .filter(|bad| !bad.is_unreferenced)
+            .count() as u64
+    }
+
+    /// Returns the chunks of the other bad replicas, which the sweep frees once they are dead.
+    pub fn unreferenced(&self) -> Vec<ChunkId> {
+        let state = self.state.lock();
+        let unreferenced = state.under_repair.iter().filter(|(_, bad)| bad.is_unreferenced);
+        unreferenced.map(|(id, _)| *id).collect()
+    }
+
+    /// Stores the bad replicas and the disks' errors, if they differ from those that were `saved` last.
+    pub(super) async fn save_damage(self: Arc<Self>, saved: &mut Option<Damage>) -> StepResult {
+        let began = Instant::now();
+        let replicas = self
+            .state
+            .lock()
+            .under_repair
+            .keys()
+            .take(STORED_MAX)
+            .copied()
+            .collect();
+        let disks = self.context.content.errors.lock().clone();
+        let damage = Damage { replicas, disks };
+        if saved.as_ref() == Some(&damage) {
+            return Ok(Step::Idle);
+        }
+        let saving = quorumfs_runtime::blocking(move || damage.save(&self.damage_file).map(|()| damage));
+        *saved = Some(saving.await?.context("cannot store the list of bad replicas")?);
+        Ok(Step::Rest(SETTLE_TICK.min(began.elapsed() * REST_FACTOR)))
+    }
+
+    /// Makes one round over the bad replicas.
+    pub(super) async fn settle(self: Arc<Self>) -> StepResult {
+        if self.state.lock().under_repair.is_empty() {
+            return Ok(Step::Idle);
+        }
+        let (began, repair) = (Instant::now(), self.clone());
+        let round = quorumfs_runtime::blocking(move || repair.examine_bad_replicas()).await;
+        let mut round = round.context("cannot examine the bad replicas")?;
+        let rest = SETTLE_TICK.max(began.elapsed().min(PAUSE_MIN) * REST_FACTOR);
+        round
+            .obsolete
+            .extend(self.verified_elsewhere(round.elsewhere).await);
+        if round.repaired.is_empty() && round.obsolete.is_empty() {
+            return Ok(Step::Rest(rest));
+        }
+        // The chunks that are obsolete for another reason have no replica here.
+        let permit = gate::replaced([&round.repaired[..], &round.obsolete].concat());
+        let content = self.context.content.clone();
+        if let Err(error) = quorumfs_runtime::blocking(move || content.discard(&permit)).await? {
+            debug!(%error, "cannot free the space of corrupt replicas");
+        }
+        let mut state = self.state.lock();
+        for id in round.repaired.iter().chain(&round.obsolete) {
+            state.under_repair.remove(id);
+        }
+        state.repaired += round.repaired.len() as u64;
+        state.obsolete += round.obsolete.len() as u64;
+        drop(state);
+        self.damage_changed.notify_one();
+        for id in round.repaired {
+            info!(chunk = %id, "a corrupt replica was replaced by an intact one");
+        }
+        Ok(Step::Rest(rest))
+    }
+
+    /// Blocking.
+    fn examine_bad_replicas(&self) -> Round {
+        let (content, mut round) = (&self.context.content, Round::default());
+        let all = self.state.lock().under_repair.clone();
+        for (id, mut bad) in all {
+            let Ok(record) = self.context.view().chunk(id) else {
+                continue;
+            };
+            let named = record.map(|record| record.sha256);
+            let belongs_here = named.is_some() && self.context.placement.should_hold(id);
+            bad.is_unreferenced = named.is_none();
+            if content.contains(id) {
+                if content.holds(id) && bad.checks.take() {
+                    match content.quarantine(id, named) {
+                        Ok(Quarantined::Healthy) => round.repaired.push(id),
+                        _ => self.recovery.request_fetch(id),
+                    }
+                }
+            } else if content.quarantined_on(id).is_none() {
+                round.obsolete.extend((!belongs_here).then_some(id));
+            } else if bad.rereads.take() {
+                if content.reinstate(id, named) {
+                    info!(chunk = %id, "a quarantined replica is readable again, and has returned to service");
+                    bad.checks = Attempts::default();
+                    self.recovery.note_returned(id);
+                } else if named.is_some() && !belongs_here {
+                    round.elsewhere.push(id);
+                }
+            }
+            self.state.lock().under_repair.insert(id, bad);
+        }
+        round
+    }
+
+    /// Returns those of `ids` of which another member has verified an intact replica.
+    async fn verified_elsewhere(&self, mut ids: Vec<ChunkId>) -> BTreeSet<ChunkId> {
+        let mut verified = BTreeSet::new();
+        for member in self.context.others() {
+            for batch in ids.chunks(VERIFY_IDS_MAX) {
+                let Ok(checks) = self.context.peers.verify(&member, batch).await else {
+                    break;
+                };
+                let intact = batch
+                    .iter()
+                    .zip(checks)
+                    .filter(|(_, check)| *check == ReplicaCheck::Healthy);
+                verified.extend(intact.map(|(id, _)| *id));
+            }
+            ids.retain(|id| !verified.contains(id));
+        }
+        verified
+    }
+
+    /// Searches the files that could not be read at some start for the chunks that no node has.
+    pub(super) async fn salvage_lost(self: Arc<Self>, attempts: &mut Attempts) -> StepResult {
+        let lost = self.recovery.lost();
+        if lost.is_empty() {
+            *attempts = Attempts::default();
+        } else if attempts.take() {
+            let content = self.context.content.clone();
+            let chunks = quorumfs_runtime::blocking(move || content.salvage_again(&lost)).await?;
+            if chunks > 0 {
+                info!(chunks, "lost chunks are readable again in a quarantined file");
+                *attempts = Attempts::default();
+            }
+        }
+        Ok(Step::Idle)
+    }
+}

@@ -1,0 +1,124 @@
+//! What the layout and the free space mean for the cluster's health: the failures that it survives, and the shortages that it has.
+
+use std::sync::Arc;
+
+use quorumfs_api::health::Survival;
+use quorumfs_api::status::ClusterSpace;
+use quorumfs_node_cluster::replication::report::MemberState;
+use quorumfs_planner::quorum::ContentQuorum;
+use quorumfs_planner::spread::Spread;
+use quorumfs_planner::survival::{Working, tolerance};
+use quorumfs_proto::layout::Zone;
+
+use super::problem::{Finding, Shortage};
+use crate::members::reports;
+
+/// Space is low below this part of the capacity, as in the alert rules. That is before snapshots are deleted to free space.
+const LOW_SPACE_PART: u64 = 10;
+
+/// The layout and the space of the cluster.
+#[derive(Clone, Debug)]
+pub struct Hardware {
+    /// The voters and the layout table.
+    pub quorum: ContentQuorum,
+    /// The holders of the chunks.
+    pub spread: Arc<Spread>,
+    /// The free space.
+    pub space: ClusterSpace,
+    /// Whether all members support a layout table.
+    pub supports_table: bool,
+}
+
+impl Hardware {
+    /// Whether weights and zones are in effect.
+    pub(super) fn is_layout_enabled(&self) -> bool {
+        self.quorum.table.as_ref().is_some_and(|table| !table.is_paused())
+    }
+
+    /// Returns what the cluster survives if at most `members` work.
+    pub(super) fn survival(&self, members: &[MemberState]) -> Survival {
+        let participating = || members.iter().filter(|member| member.participates());
+        let is_complete = |member: &&MemberState| {
+            member.report.as_ref().is_some_and(|report| {
+                !report.is_healing() && !report.is_stalled && !report.disks.iter().any(|disk| disk.is_silent)
+            })
+        };
+        let working = Working {
+            participating: participating().map(|member| member.id).collect(),
+            complete: participating()
+                .filter(is_complete)
+                .map(|member| member.id.slot)
+                .collect(),
+        };
+        let found = tolerance(&self.quorum, &self.spread, &working);
+
+        let name = |zone: Zone| match zone {
+            Zone::Named(name) => name.to_string(),
+            Zone::Alone(slot) => format!("node {slot}"),
+        };
+        Survival {
+            disks: found.nodes,
+            added_disks: reports(members)
+                .any(|report| report.disks.len() > 1)
+                .then_some(found.added_disks),
+            nodes: found.nodes,
+            zone: found.critical_zones.as_ref().map(|zones| zones.is_empty()),
+            critical_zones: found.critical_zones.into_iter().flatten().map(name).collect(),
+        }
+    }
+
+    /// Describes what a shortage of space means for new data, while writes still succeed.
+    pub(super) fn shortage(&self, members: &[MemberState]) -> Option<Shortage> {
+        let space = &self.space;
+        let is_any_full = reports(members).any(|report| !report.space.has_content_space);
+        if space.available_bytes == 0 {
+            None
+        } else if space.needs_witness {
+            Some(Shortage::WitnessStandsIn(space.available_bytes))
+        } else if is_any_full && space.fully_replicated_bytes == 0 {
+            Some(Shortage::TooFewReplicas(space.available_bytes))
+        } else {
+            (is_any_full && space.witness_available_bytes == Some(0)).then_some(Shortage::WitnessFull)
+        }
+    }
+
+    /// Warns before the disks are full. There is `advice` once the cluster is short of space.
+    pub(super) fn low_space<'a>(
+        &self,
+        members: &[MemberState],
+        advice: Option<&'a str>,
+    ) -> Option<Finding<'a>> {
+        let (free_bytes, capacity_bytes) = (self.space.fully_replicated_bytes, self.space.capacity_bytes);
+        // The absence of a node lowers the numbers, and is reported by itself.
+        let is_low =
+            free_bytes < capacity_bytes / LOW_SPACE_PART && members.iter().all(MemberState::participates);
+        (is_low || advice.is_some()).then(|| Finding::SpaceLow {
+            free_bytes,
+            capacity_bytes,
+            advice,
+            members: members.iter().map(|member| member.id.slot).collect(),
+        })
+    }
+
+    /// Recommends a layout table if the cluster has none and would gain space from one.
+    pub(super) fn recommendation(&self, members: &[MemberState]) -> Option<String> {
+        if !self.supports_table || self.is_layout_enabled() {
+            return None;
+        }
+        let sizes = || reports(members).map(|report| report.usable_bytes);
+        let (smallest, largest) = (sizes().min()?, sizes().max()?);
+        let is_spread = members.len() > self.spread.copies().max(2);
+        let gain = if is_spread && members.len().is_multiple_of(2) {
+            "use the space of every node, whether or not it votes"
+        } else if is_spread && smallest < largest / 5 * 4 {
+            "fill unequal disks in proportion to their sizes"
+        } else if members.len() == 3 && sizes().filter(|size| smallest < size / 4).count() == 2 {
+            "let the smallest node be a witness, so that it does not limit the capacity"
+        } else {
+            return None;
+        };
+        Some(format!(
+            "a layout table would {gain}: run `quorumfs layout enable`"
+        ))
+    }
+}

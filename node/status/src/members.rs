@@ -1,0 +1,76 @@
+//! Describes the members and their disks for the REST API.
+
+use quorumfs_api::nodes::{DiskSummary, NodeSummary, NodeView};
+use quorumfs_node_cluster::replication::report::{MemberReport, MemberState};
+use quorumfs_wire as wire;
+
+/// Returns the reports of the reachable members.
+pub(crate) fn reports(members: &[MemberState]) -> impl Iterator<Item = &MemberReport> {
+    members.iter().filter_map(|member| member.report.as_deref())
+}
+
+/// Returns why there is no report from `member`.
+pub(crate) fn why_no_report(member: &MemberState) -> Option<&str> {
+    let failure = member.failure.as_deref().unwrap_or("it has not been polled yet");
+    member.report.is_none().then_some(failure)
+}
+
+/// Describes a member.
+pub fn node_view(member: &MemberState) -> NodeView {
+    NodeView {
+        slot: member.id.slot,
+        http_address: member.http_address.clone(),
+        voter: member.voter,
+        leader: member.leader,
+        replaced: member.replaced,
+        report: member.report.as_deref().map(node_summary),
+        problem: why_no_report(member).map(String::from),
+    }
+}
+
+fn node_summary(report: &MemberReport) -> NodeSummary {
+    let (said, space) = (report.said.clone(), report.space);
+    NodeSummary {
+        capacity_bytes: space.capacity_bytes,
+        usable_bytes: report.usable_bytes,
+        available_bytes: space.available_bytes,
+        has_space: space.has_space(),
+        has_content_space: space.has_content_space,
+        has_log_space: space.has_log_space,
+        disks: said.disks.into_iter().map(disk_summary).collect(),
+        chunks_held: said.chunks_held,
+        chunk_bytes_held: said.chunk_bytes_held,
+        chunks_missing: said.chunks_missing,
+        applied_index: said.applied_index,
+        operations_per_s: said.operations_per_s,
+        read_bytes_per_s: said.read_bytes_per_s,
+        written_bytes_per_s: said.written_bytes_per_s,
+        commit_p50_us: said.commit_p50_us,
+        commit_p99_us: said.commit_p99_us,
+        mounts: said.mounts,
+        bytes_missing: said.bytes_missing,
+        recovery_seconds_to_go: said.recovery_seconds_to_go,
+        version: said.version,
+        outdated_settings: (!said.outdated_settings.is_empty()).then_some(said.outdated_settings),
+        not_participating: report.not_participating.clone(),
+        expiring_certificates: said.ending_certificates,
+        leader_priority: report.leader_priority(),
+        majority_round_trip_us: said.candidacy.and_then(|own| own.majority_round_trip_us),
+        slow_disk: said.candidacy.is_some_and(|own| own.slow_disk),
+        slow_links: said.slow_links,
+    }
+}
+
+/// Describes a disk.
+pub fn disk_summary(disk: wire::MemberDisk) -> DiskSummary {
+    DiskSummary {
+        path: disk.path,
+        home: disk.home,
+        state: disk.state,
+        problem: disk.problem,
+        capacity_bytes: disk.capacity_bytes,
+        available_bytes: disk.available_bytes,
+        stored_bytes: disk.stored_bytes,
+        errors: disk.errors,
+    }
+}

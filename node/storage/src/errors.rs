@@ -1,0 +1,93 @@
+//! Counts the bad replicas of each disk, and tells a disk that keeps producing them from an accident. Does no I/O.
+//!
+//! Invariant: a disk stops counting as failing only on evidence, which is one clean scrub pass for each pass that found errors.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::status::{DiskStatus, MANY_ERRORS};
+
+/// Maximum number of clean passes that a disk must show.
+const DOUBT_MAX: u32 = 8;
+/// The time after its last error for which a disk's count is kept. It spans three monthly passes.
+const KEPT_MS: u64 = 90 * 24 * 3600 * 1000;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Errors {
+    count: u64,
+    last_unix_ms: u64,
+    /// Whether there was an error since the last pass ended.
+    is_recent: bool,
+    /// The number of passes with errors, less the clean passes since.
+    doubt: u32,
+}
+
+impl Errors {
+    fn is_failing(&self) -> bool {
+        self.count >= MANY_ERRORS && (self.is_recent || self.doubt > 0)
+    }
+}
+
+/// The errors of a node's disks, by path. The encoding is part of the stored file `damage`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorCounts(BTreeMap<String, Errors>);
+
+impl ErrorCounts {
+    /// Counts one bad replica on `disk`.
+    pub fn add(&mut self, disk: &Path, now_unix_ms: u64) {
+        let errors = self.0.entry(disk.display().to_string()).or_default();
+        (errors.count, errors.last_unix_ms, errors.is_recent) = (errors.count + 1, now_unix_ms, true);
+    }
+
+    /// Records the end of a scrub pass over `disks`, and forgets old errors and the disks that the node no longer has.
+    pub fn end_pass(&mut self, disks: &[DiskStatus], now_unix_ms: u64) {
+        self.0.retain(|path, errors| {
+            let Some(disk) = disks.iter().find(|disk| disk.path.display().to_string() == *path) else {
+                return false;
+            };
+            if std::mem::take(&mut errors.is_recent) {
+                errors.doubt = (errors.doubt + 1).min(DOUBT_MAX);
+            } else if !disk.state.is_lost() {
+                errors.doubt = errors.doubt.saturating_sub(1);
+            }
+            errors.doubt > 0 || now_unix_ms.saturating_sub(errors.last_unix_ms) < KEPT_MS
+        });
+    }
+
+    /// Fills in the errors of `disk`.
+    pub(super) fn describe(&self, disk: &mut DiskStatus) {
+        if let Some(errors) = self.0.get(&disk.path.display().to_string()) {
+            (disk.errors, disk.is_failing) = (errors.count, errors.is_failing() && !disk.state.is_lost());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failing_disk_needs_clean_passes() {
+        let disks = [DiskStatus {
+            path: "/a".into(),
+            ..DiskStatus::default()
+        }];
+        let mut counts = ErrorCounts::default();
+        let is_failing = |counts: &ErrorCounts| counts.0["/a"].is_failing();
+        for expected in [false, true] {
+            (0..MANY_ERRORS / 2).for_each(|_| counts.add(&disks[0].path, 0));
+            counts.end_pass(&disks, 0);
+            assert_eq!(is_failing(&counts), expected);
+        }
+        for expected in [true, false] {
+            counts.end_pass(&disks, 0);
+            assert_eq!(is_failing(&counts), expected);
+        }
+        counts.add(&disks[0].path, 0);
+        assert!(is_failing(&counts), "one more error is a relapse");
+        (0..2).for_each(|_| counts.end_pass(&disks, KEPT_MS));
+        assert_eq!(counts, ErrorCounts::default());
+    }
+}
