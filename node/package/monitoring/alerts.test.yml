@@ -65,3 +65,16 @@ tests:
             exp_annotations:
               summary: The cluster no longer survives the failure of every zone
               description: Run `quorumfs status` to see which zones must not fail.
+  - interval: 1m
+    input_series:
+      - { series: 'quorumfs_problem{job="quorumfs", instance="a", code="history_diverged", node="3"}', values: "1x20" }
+      - { series: 'quorumfs_problem{job="quorumfs", instance="b", code="history_diverged", node="3"}', values: "1x20" }
+      - { series: 'quorumfs_problem{job="quorumfs", instance="a", code="node_healing", node="2"}', values: "1x20" }
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: QuorumFSNeedsRepair
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumfs, code: history_diverged, node: "3" }
+            exp_annotations:
+              summary: The cluster has the problem history_diverged
+              description: Run `quorumfs status` for the cause and the remedy.

@@ -78,6 +78,13 @@ groups:
         annotations:
           summary: The disk of {{ $labels.instance }} returned corrupt data
           description: Corrupt replicas are repaired from healthy ones automatically. Check the disk, for example with smartctl.
+      - alert: QuorumFSNeedsRepair
+        expr: max by (job, code, node) (quorumfs_problem{code=~"history_diverged|disk_errors|node_inactive|recovery_unfinished"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster has the problem {{ $labels.code }}
+          description: Run `quorumfs status` for the cause and the remedy.
       - alert: QuorumFSHealsSlowly
         # A node that takes over data in a long rebalance is missing some of it all the time.
         expr: quorumfs_missing_bytes > 0 unless (quorumfs_rebalance_remaining_groups > 0 and quorumfs_healthy == 1)

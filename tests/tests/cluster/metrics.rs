@@ -76,8 +76,12 @@ fn monitoring_names_what_there_is(samples: &[(String, f64)]) {
     for file in ["alerts.yml", "grafana.json"] {
         let text = fs::read_to_string(folder.join(file)).expect("a file of the repository");
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        // Neither happens here: there are no NTP servers, and no task fails.
-        let absent = ["quorumfs_clock_offset_seconds", "quorumfs_task_failures_total"];
+        // There are no NTP servers here, no task fails, and the cluster has no problem.
+        let absent = [
+            "quorumfs_clock_offset_seconds",
+            "quorumfs_task_failures_total",
+            "quorumfs_problem",
+        ];
         for name in words.filter(|word| word.starts_with("quorumfs_") && !absent.contains(word)) {
             let is_there = samples.iter().any(|(sample, _)| sample.starts_with(name));
             assert!(is_there, "{file} names {name}, which no node has");
