@@ -69,6 +69,7 @@ fn has_entries(mount: &Mount) -> bool {
 async fn p1_a_late_removal_spares_what_another_mount_has_written() {
     for (replaces, ends_session) in [(false, false), (true, false), (false, true), (true, true)] {
         let (cluster, one, other) = two_mounts();
+        let unaffected = make_directory(&one, ROOT, "unaffected").await;
         let directory = directory_of(&one, "d").await;
         let notes = save(&one, directory, "notes", b"old").await;
         one.fsync_directory(directory).await.unwrap();
@@ -96,7 +97,6 @@ async fn p1_a_late_removal_spares_what_another_mount_has_written() {
             Err(FsError::Io),
             "the root reports every rejection"
         );
-        let unaffected = find(&one, RECOVERY_DIRECTORY).await.unwrap().inode;
         assert_eq!(one.fsync_directory(unaffected).await, Ok(()));
         assert_eq!(text_at(&other, "d/notes").await, "work");
         if replaces {
