@@ -26,6 +26,7 @@
 //! - `client-puts`, `client-small-puts`: maintain the stream for large puts, and the stream for small puts and reports.
 //! - `client-keep-alive`: keeps the session alive.
 //! - `client-leases`: renews leases while they are in use.
+//! - `heartbeat`: notices that this process was stopped.
 //! - `release-unlinked`: releases unlinked files that are no longer in use.
 //! - `write-back`: commits dirty data and deferred changes as they age.
 

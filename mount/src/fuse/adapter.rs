@@ -248,6 +248,7 @@ impl<C: Cluster> FuseAdapter<C> {
             request.pid(),
             resolves_path.then(|| self.filesystem.begin_path_step()),
         );
+        let waiting_since = self.filesystem.begin_request(thread, began);
         let running = work(Arc::clone(&self.filesystem));
         let (filesystem, callers) = (Arc::clone(&self.filesystem), Arc::clone(&self.callers));
         let statistics = Arc::clone(&self.statistics);
@@ -259,7 +260,7 @@ impl<C: Cluster> FuseAdapter<C> {
         run(&self.runtime, async move {
             let mut running = std::pin::pin!(running);
             let done = callers.serve(caller, began, running.as_mut()).await;
-            filesystem.end_request(thread, step, began);
+            filesystem.end_request(thread, step, waiting_since);
             let ending = done.as_ref().map_or(Ending::Failed, Ending::of);
             let bytes = match (&done, &yields) {
                 (Some(Ok(value)), Yield::Data(bytes_of)) => bytes_of(value),

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
@@ -10,7 +11,7 @@ use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Synch
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, MountId, Name, Query};
-use quorumfs_runtime::Tasks;
+use quorumfs_runtime::{Step, Tasks};
 
 use crate::fuse::FuseAdapter;
 use crate::mountpoint::MountPoint;
@@ -99,6 +100,7 @@ async fn build(
         },
         &tasks,
     );
+    start_heartbeat(&filesystem, &tasks);
 
     let mut adapter = FuseAdapter::new(
         Arc::clone(&filesystem),
@@ -144,6 +146,20 @@ pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsErr
         fs.set_attributes(root, None, changes).await?;
     }
     Ok(())
+}
+
+/// Lets `filesystem` notice when this process was stopped, while applications may have gone on making calls.
+fn start_heartbeat(filesystem: &Arc<Filesystem<Client>>, tasks: &Arc<Tasks>) {
+    tasks
+        .worker("heartbeat", &Arc::downgrade(filesystem))
+        .now_and_every(Duration::from_secs(1))
+        .start(|weak| async move {
+            let Some(filesystem) = weak.upgrade() else {
+                return Ok(Step::Done);
+            };
+            filesystem.note_running(Instant::now());
+            Ok(Step::Idle)
+        });
 }
 
 /// Returns the description of this mount that administrators see in the list of sessions.

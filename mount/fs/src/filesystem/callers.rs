@@ -16,6 +16,22 @@ use crate::{Cluster, ThreadId};
 pub struct PathStep(Arc<Period>);
 
 impl<C: Cluster> Filesystem<C> {
+    /// Called every second, so that a stall of this process is noticed.
+    pub fn note_running(&self, now: Instant) {
+        self.mount.tenures.note_running(now);
+    }
+
+    /// Called before each request of `thread`, which was read `now`. Returns the earliest time at which it may have begun: FUSE does
+    /// not say how long a request has waited for a stopped mount.
+    pub fn begin_request(&self, thread: ThreadId, now: Instant) -> Instant {
+        let tenures = &self.mount.tenures;
+        let Some(last) = tenures.stall_before(now) else {
+            return now;
+        };
+        tenures.note_wait(thread, last.period, now - last.at, self.cluster().now());
+        last.at
+    }
+
     /// Called before a lookup, or another request that may only prepare the change for which the application has asked.
     pub fn begin_path_step(&self) -> PathStep {
         PathStep(self.mount.tenures.period())

@@ -104,9 +104,8 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Writes `data` and returns its length. A write with O_DIRECT, or one for which space may be lacking, is committed before this
-    /// returns. An append is also committed
-    /// first, in commands of up to 1 MiB. The exceptions are deferred appends, and appends that are held because a second part may
-    /// follow.
+    /// returns. An append is also committed first, in commands of up to 1 MiB. The exceptions are deferred appends, and appends that
+    /// are held because a second part may follow.
     ///
     /// # Errors
     /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`]; the failure of a commit of earlier

@@ -1,6 +1,7 @@
 //! A mount that returns from an absence undoes nothing, and goes on if nobody has touched its files.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges, RenameMode};
@@ -335,10 +336,10 @@ async fn old_mapping_cannot_use_new_handle() {
 #[tokio::test]
 async fn removal_may_wait_in_its_lookup() {
     let (cluster, one, other) = with_files().await;
-    let (step, began) = (one.begin_path_step(), std::time::Instant::now());
+    let (step, began) = (one.begin_path_step(), Instant::now());
     cluster.evict(1).await;
     // The start of the wait is derived from two clocks, which are not read at the same moment.
-    let began = began - std::time::Duration::from_secs(1);
+    let began = began - Duration::from_secs(1);
     save(&other, "log", b"new").await;
     let log = inode(&one, "log").await;
     one.end_request(1, Some(step), began);
@@ -353,4 +354,27 @@ async fn removal_may_wait_in_its_lookup() {
     );
     one.end_request(1, None, began);
     assert_eq!(one.require_truncatable(1, log).await, Ok(()));
+}
+
+#[tokio::test]
+async fn removal_may_wait_for_a_stopped_mount() {
+    for is_evicted in [true, false] {
+        let (cluster, one, other) = with_files().await;
+        let stopped = Instant::now();
+        one.note_running(stopped);
+        if is_evicted {
+            cluster.evict(1).await;
+        }
+        save(&other, "log", b"new").await;
+        // The mount may learn of its eviction before it reads the request.
+        inode(&one, "log").await;
+        let resumed = stopped + Duration::from_secs(3600);
+        assert_eq!(one.begin_request(1, resumed), stopped);
+        let removable = async |thread, name: &[u8]| one.require_removable(thread, || 1, ROOT, name).await;
+        assert_eq!(removable(1, b"log").await.is_err(), is_evicted);
+        assert_eq!(removable(1, b"table").await, Ok(()));
+        let later = resumed + Duration::from_secs(1);
+        assert_eq!(one.begin_request(2, later), later);
+        assert_eq!(removable(2, b"log").await, Ok(()));
+    }
 }

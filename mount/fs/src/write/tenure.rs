@@ -15,6 +15,11 @@ use quorumfs_proto::{Attributes, InodeNumber, Timestamp};
 
 use crate::ThreadId;
 
+/// A longer gap between two heartbeats means that this process was stopped or starved.
+const STALL_MIN: Duration = Duration::from_secs(2);
+/// The time that this process needs to read the requests that the kernel has queued during a stall.
+const BACKLOG_TIME: Duration = Duration::from_millis(250);
+
 /// The tenure in which a call began. A call that names its file by a path has no base version, so this record tells it whether
 /// another client has changed the file while it was waiting.
 #[derive(Debug, Default)]
@@ -59,8 +64,15 @@ impl Wait {
     /// Whether another client has changed `found` while the thread was waiting. Earlier changes do not count, so the first command after
     /// a suspend works as usual.
     pub(crate) fn has_missed(&self, found: &Attributes) -> bool {
-        self.during.contains(&found.ctime) && self.period.is_changed(found)
+        self.period.has_ended() && self.during.contains(&found.ctime) && self.period.is_changed(found)
     }
+}
+
+/// A moment at which this process was running. The clock ignores a suspend, during which no application can begin a call.
+#[derive(Clone, Debug)]
+pub(crate) struct Heartbeat {
+    pub(crate) at: Instant,
+    pub(crate) period: Arc<Period>,
 }
 
 #[derive(Debug, Default)]
@@ -72,9 +84,23 @@ struct State {
     /// The earlier periods whose calls are still waiting.
     ended: Vec<Weak<Period>>,
     waits: HashMap<ThreadId, Wait>,
+    /// `None` if nobody watches for stalls.
+    heartbeat: Option<Heartbeat>,
+    /// The last heartbeat before a stall that has just ended, and the time of that end.
+    stall: Option<(Heartbeat, Instant)>,
 }
 
 impl State {
+    fn beat(&mut self, now: Instant) {
+        let period = Arc::clone(&self.period);
+        if let Some(last) = self.heartbeat.replace(Heartbeat { at: now, period })
+            && now - last.at > STALL_MIN
+        {
+            self.stall = Some((last, now));
+        }
+        self.stall.take_if(|(_, end)| now - *end > BACKLOG_TIME);
+    }
+
     fn update_ended(&mut self, update: impl Fn(&mut PeriodState)) {
         self.ended.retain(|period| {
             period
@@ -150,15 +176,29 @@ impl Tenures {
         }
     }
 
+    pub(crate) fn note_running(&self, now: Instant) {
+        self.state.lock().beat(now);
+    }
+
+    /// Returns the last heartbeat before a stall, if a request that is read `now` may have waited in the kernel since then.
+    pub(crate) fn stall_before(&self, now: Instant) -> Option<Heartbeat> {
+        let state = &mut *self.state.lock();
+        state.heartbeat.as_ref()?;
+        state.beat(now);
+        state.stall.as_ref().map(|(last, _)| last.clone())
+    }
+
     /// Records that a request of `thread`, which began in `period`, has `waited` until `now` on the cluster's clock.
     pub(crate) fn note_wait(&self, thread: ThreadId, period: Arc<Period>, waited: Duration, now: Timestamp) {
         let began = Timestamp::from_unix_ns(now.unix_ns().saturating_sub_unsigned(waited.as_nanos() as u64));
         // A new session ends two periods, and the first wait is the long one.
-        self.state.lock().waits.entry(thread).or_insert(Wait {
+        let (waits, ended_at) = (&mut self.state.lock().waits, Instant::now());
+        let wait = waits.entry(thread).or_insert(Wait {
             period,
             during: began..now,
-            ended_at: Instant::now(),
+            ended_at,
         });
+        (wait.during.end, wait.ended_at) = (now, ended_at);
     }
 
     pub(crate) fn wait_of(&self, thread: ThreadId) -> Option<Wait> {
