@@ -206,6 +206,10 @@ impl SessionTracker {
         self.contacts.lock().get_mut(&session)?.closed_for()
     }
 
+    pub(crate) fn has_ended(&self, session: SessionId) -> bool {
+        !self.context.view().is_living(session)
+    }
+
     /// Records a keep-alive, and clears any logged silence so that the next leader does not count it.
     pub async fn note_keep_alive(
         &self,

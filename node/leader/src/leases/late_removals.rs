@@ -4,7 +4,8 @@
 //! destroy data whose `fsync` then succeeds.
 //!
 //! A mount that is still silent after its own eviction need not answer: it validates its files when it returns, and saves the data of
-//! those that are gone. Its locks count as a use until they expire. Any other mount that does not answer prevents the removal.
+//! those that are gone. Its locks count as a use until they expire. Nor need a session that ends before it has answered. Any other mount
+//! that does not answer prevents the removal.
 //!
 //! Invariant: no mount starts to use the file between its answer and the decision. A mount that has been asked queries the file's
 //! attributes at its next open, and that query waits until the command has been applied or rejected.
@@ -126,7 +127,11 @@ impl LateRemoval<'_> {
         let deadline = leases.now() + self.patience;
         loop {
             for (request, (session, files)) in requests.iter().zip(&self.others) {
-                let state = leases.state.lock();
+                let has_ended = sessions.has_ended(*session);
+                let state = &mut *leases.state.lock();
+                if let Some(question) = state.questions.get_mut(&request.number).filter(|_| has_ended) {
+                    question.is_used.get_or_insert(false);
+                }
                 if state.questions[&request.number].is_used.is_none() {
                     let occasion = Occasion::LateRemoval(files.clone());
                     state.tell(*session, Notice::Request(request.clone(), occasion));
