@@ -63,15 +63,26 @@ pub enum Health {
     Failed,
     /// The page cache works, but flushes fail with EIO.
     FailingFlushes,
+    /// Reads of files fail with EIO, and all other calls succeed.
+    FailingReads,
     /// Every call blocks until the health changes.
     Hung,
     /// Only writes and flushes block, as after `fsfreeze`, or if the reads are cached.
     Frozen,
 }
 
+/// A byte that was corrupted, or that cannot be read.
+#[derive(Clone, Copy, Default)]
+pub struct Flaw {
+    pub is_unreadable: bool,
+    pub was_read: bool,
+}
+
 #[derive(Clone)]
 pub struct Disk {
     pub health: Health,
+    /// Keyed by inode number and offset.
+    pub flaws: BTreeMap<(u64, u64), Flaw>,
     /// The threads that wait because it hangs.
     pub blocked_threads: Vec<usize>,
     /// The indexes of the filesystems that are mounted on this one.
@@ -209,6 +220,7 @@ impl Disk {
         };
         Disk {
             health: Health::Working,
+            flaws: BTreeMap::new(),
             blocked_threads: Vec::new(),
             mounts: BTreeMap::new(),
             capacity_bytes,
@@ -378,6 +390,19 @@ impl Disk {
         Ok(())
     }
 
+    pub fn read(&mut self, inode: u64, offset: u64, buffer: &mut [u8]) -> Result<usize, c_int> {
+        let mut fails = self.health == Health::FailingReads;
+        let bytes = (inode, offset)..(inode, offset + buffer.len() as u64);
+        for (_, flaw) in self.flaws.range_mut(bytes) {
+            flaw.was_read = true;
+            fails |= flaw.is_unreadable;
+        }
+        if fails {
+            return Err(libc::EIO);
+        }
+        Ok(self.inode(inode).read(offset, buffer))
+    }
+
     pub fn write(&mut self, inode: u64, offset: u64, data: &[u8]) -> Result<usize, c_int> {
         let bytes = offset..offset + data.len() as u64;
         self.allocate(inode, &bytes)?;
@@ -448,6 +473,18 @@ impl Disk {
         }
         self.queue.clear();
         self.inodes.iter_mut().for_each(|inode| inode.lose_power(random));
+        self.outages += 1;
+    }
+
+    /// Replaces all files by those of `image`. No file may be open.
+    pub fn restore(&mut self, image: &Disk) {
+        self.names.clear();
+        self.inodes.clone_from(&image.inodes);
+        self.inodes.iter_mut().for_each(|inode| inode.descriptors = 0);
+        self.flaws.clone_from(&image.flaws);
+        self.change_names(|names| names.clone_from(&image.names));
+        self.queue.clear();
+        // A flush that is in progress must not touch the new files.
         self.outages += 1;
     }
 

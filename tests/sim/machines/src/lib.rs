@@ -26,5 +26,5 @@ pub use disk::Health;
 pub use machine::{Hardware, Machine, Simulation, elapsed, seed_of_test, simulate};
 /// For `#[tokio::test]`: see [`runtime`].
 pub use tokio::pin;
-pub use volume::{DurableFile, Volume};
+pub use volume::{DurableFile, Image, Volume};
 pub use world::Link;

@@ -242,3 +242,38 @@ fn bytes_count_as_durable_only_after_they_and_their_name_are_flushed() {
         assert!(is_durable(0..1) && !is_durable(0..2));
     });
 }
+
+#[test]
+fn read_errors_change_no_byte() {
+    simulate(1, || {
+        let volume = Machine::current().unwrap().add_volume("/a", 1 << 20);
+        fs::write("/a/file", "abc").unwrap();
+        let file = File::open("/a/file").unwrap();
+        let number = file.metadata().unwrap().ino();
+        volume.make_unreadable(number, 2);
+        file.read_exact_at(&mut [0; 2], 0).unwrap();
+        assert!(!volume.was_flaw_read(number, 2));
+        fs::read("/a/file").unwrap_err();
+        assert!(volume.was_flaw_read(number, 2));
+        volume.end_read_errors();
+        assert_eq!(fs::read("/a/file").unwrap(), b"abc");
+    });
+}
+
+#[test]
+fn image_restores_flushed_files() {
+    simulate(1, || {
+        let volume = Machine::current().unwrap().add_volume("/a", 1 << 20);
+        fs::write("/a/file", "old").unwrap();
+        for path in ["/a/file", "/a"] {
+            File::open(path).unwrap().sync_all().unwrap();
+        }
+        let image = volume.image();
+        for path in ["/a/file", "/a/other"] {
+            fs::write(path, "new").unwrap();
+        }
+        volume.restore(&image);
+        assert_eq!(fs::read("/a/file").unwrap(), b"old");
+        assert_eq!(fs::read_dir("/a").unwrap().count(), 1);
+    });
+}

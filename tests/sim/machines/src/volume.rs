@@ -4,8 +4,9 @@
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use crate::disk::{Disk, Health, Inode};
+use crate::disk::{Disk, Flaw, Health, Inode};
 use crate::machine::{Machine, call};
 
 /// A filesystem, and the place where it belongs.
@@ -16,11 +17,14 @@ pub struct Volume {
     path: PathBuf,
 }
 
+/// The files of a [`Volume`] at an earlier time, as in the snapshot of a virtual machine.
+pub struct Image(Disk);
+
 /// A file whose name would survive a power failure.
 pub struct DurableFile<'a> {
     /// Its path within its volume.
     pub path: &'a Path,
-    /// Its inode number, which the volume never reuses.
+    /// Its inode number, which the volume reuses only after it is [restored](Volume::restore).
     pub number: u64,
     inode: &'a Inode,
 }
@@ -111,6 +115,11 @@ impl Volume {
         }
     }
 
+    /// Changes the time that a flush takes at most.
+    pub fn set_flush_time(&self, time: Duration) {
+        call().disks[self.disk].flush_time = time;
+    }
+
     /// Fills it until `free_bytes` remain, as another application would. `None` releases that space.
     pub fn fill(&self, free_bytes: Option<u64>) {
         let disk = &mut call().disks[self.disk];
@@ -125,7 +134,44 @@ impl Volume {
 
     /// Inverts a byte of the file with this [number](DurableFile::number), as a bad medium would.
     pub fn corrupt(&self, file: u64, offset: u64) {
-        call().disks[self.disk].inode(file).corrupt(offset);
+        let disk = &mut call().disks[self.disk];
+        disk.inode(file).corrupt(offset);
+        disk.flaws.insert((file, offset), Flaw::default());
+    }
+
+    /// Makes each read that includes this byte of a file fail with EIO, until [`Volume::end_read_errors`].
+    pub fn make_unreadable(&self, file: u64, offset: u64) {
+        let flaw = Flaw {
+            is_unreadable: true,
+            was_read: false,
+        };
+        call().disks[self.disk].flaws.insert((file, offset), flaw);
+    }
+
+    /// Makes all bytes readable again.
+    pub fn end_read_errors(&self) {
+        call().disks[self.disk]
+            .flaws
+            .retain(|_, flaw| !flaw.is_unreadable);
+    }
+
+    /// Whether a process has tried to read this byte since it became corrupt or unreadable.
+    pub fn was_flaw_read(&self, file: u64, offset: u64) -> bool {
+        let flaw = call().disks[self.disk].flaws.get(&(file, offset)).copied();
+        flaw.is_some_and(|flaw| flaw.was_read)
+    }
+
+    /// Returns the files as a power failure at this moment would leave them.
+    pub fn image(&self) -> Image {
+        let world = &mut *call();
+        let mut disk = world.disks[self.disk].clone();
+        disk.lose_power(&mut world.random);
+        Image(disk)
+    }
+
+    /// Replaces all files by those of `image`. No process may have a file open.
+    pub fn restore(&self, image: &Image) {
+        call().disks[self.disk].restore(&image.0);
     }
 
     /// Returns a value that changes whenever [`Volume::inspect`] would see other files or [versions](DurableFile::version).

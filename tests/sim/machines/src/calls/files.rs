@@ -276,7 +276,8 @@ pub fn write_on(call: &mut Call, to: c_int, bytes: &[u8]) -> Reply {
 
 fn read_at(call: &mut Call, from: c_int, offset: u64, buffer: &mut [u8]) -> Reply {
     call.lag();
-    Ok(inode(call, from)?.read(offset, buffer))
+    let (disk, number) = find_open(call, from)?;
+    call.disks[disk].read(number, offset, buffer)
 }
 
 fn write_at(call: &mut Call, to: c_int, offset: u64, bytes: &[u8]) -> Reply {
