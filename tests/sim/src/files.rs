@@ -11,8 +11,11 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture, ready};
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
 use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags};
-use quorumfs_proto::command::{AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode};
+use quorumfs_proto::command::{
+    AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode, XattrMode,
+};
 use quorumfs_proto::lease::ChangedInode;
+use quorumfs_proto::limits::XATTR_VALUE_BYTES_MAX;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Query, Reply, SessionId};
@@ -225,6 +228,23 @@ impl Mount {
             Err(FsError::NotFound) => Ok(()),
             found => found.and(Err(FsError::Exists)),
         }
+    }
+
+    /// Adds about 1 MiB to the log, and no data to the chunk stores.
+    pub async fn lengthen_log(&self) -> Outcome {
+        let set = async |byte: u8| {
+            let value = vec![byte; XATTR_VALUE_BYTES_MAX / 2].into();
+            let set = async |inode| {
+                self.fs
+                    .set_xattr(inode, b"user.filler", value, XattrMode::Set)
+                    .await
+            };
+            self.on("setxattr", "", set).await
+        };
+        futures::future::join_all((0..32).map(set))
+            .await
+            .into_iter()
+            .collect()
     }
 
     pub async fn mkdir(&self, path: &str) -> Outcome {

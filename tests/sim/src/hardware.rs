@@ -2,11 +2,13 @@
 //!
 //! The seed determines a [`plan`] of rounds. In each round an administrator makes one of the [`changes`], the site suffers one of the
 //! [`losses`], and [`outages`] strike at the steps that follow. Meanwhile, any of the [`Features`] and a few [`programs`] are in use.
-//! Some runs end with a [`disaster`]. A run is judged by the ground [`truth`]. It is short and has little data, so that many seeds fit
-//! in an hour.
+//! Some runs end with a [`disaster`], with [`bad_replicas`], or with nodes that are restored from [`images`]. A run is judged by the
+//! ground [`truth`]. It is short and has little data, so that many seeds fit in an hour.
 
+mod bad_replicas;
 mod changes;
 mod disaster;
+mod images;
 mod losses;
 mod outages;
 mod plan;
@@ -16,7 +18,7 @@ use std::cell::Cell;
 use quorumfs_fs::Durability;
 use quorumfs_machines::Hardware;
 
-use self::plan::{Outage, Plan, Round, some_flush_time};
+use self::plan::{Mishap, Outage, Plan, Round, some_flush_time};
 use crate::checkers;
 use crate::features::Features;
 use crate::files::{Mount, Outcome};
@@ -27,7 +29,7 @@ use crate::programs::{self, Program};
 use crate::time::sleep_ms;
 use crate::trace::tell_fault;
 use crate::truth::site::{Site, Status};
-use crate::truth::{self, claims, oracle, snapshots, user};
+use crate::truth::{self, claims, damage, last_copy, oracle, snapshots, user};
 
 /// A run that takes this long is hung.
 const RUN_MS_MAX: u64 = 500_000;
@@ -38,7 +40,13 @@ const FIRST_FILES: usize = 12;
 pub async fn run(words: Vec<String>, no_deferring: bool) {
     let plan = Plan::draw();
     let usage = &*Box::leak(Box::new(Usage::without_faults(no_deferring)));
-    let programs = &*programs::draw(usage, one_of(&[0, 0, 1, 2])).leak();
+    // Compaction of the programs' files in one history would free data that the other history needs.
+    let program_count = if plan.forks_history() {
+        0
+    } else {
+        one_of(&[0, 0, 1, 2])
+    };
+    let programs = &*programs::draw(usage, program_count).leak();
     let paths = Vec::from_iter(programs.iter().map(|program| program.path()));
     let told = format!(
         "{plan:?} with {:?}, and {:?} on {paths:?}",
@@ -51,10 +59,13 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
     usage.set_limits();
     let site = start(&plan, usage.flags());
     tokio::select! {
+        biased;
+        () = last_copy::watch(&site, CENSUS_MS) => {}
         outcome = truth::watch(&site, CENSUS_MS, Box::pin(course(&plan, usage, programs, &site))) => {
             outcome.expect("a call succeeds in a healthy cluster");
         }
         () = claims::watch_losses(&site) => {}
+        () = damage::watch_health(&site) => {}
         () = site.nodes.supervise(|_| false) => {}
         () = sleep_ms(RUN_MS_MAX) => panic!("P6: a call waits forever"),
     }
@@ -132,11 +143,35 @@ async fn course(
     }
     oracle::check_replicas(site).await;
     checkers::states_are_equal(&site.nodes).await;
+    if let Some(mishap) = plan.mishap {
+        settle(site).await;
+        Box::pin(suffer(site, mishap)).await?;
+    }
     if plan.has_bad_block {
         settle(site).await;
         losses::rebuild_with_bad_block(site).await?;
         snapshots::check(site).await;
     }
+    Ok(())
+}
+
+/// Inflicts a mishap, and checks that the cluster gets over it.
+async fn suffer(site: &Site, mishap: Mishap) -> Outcome {
+    changes::set_rebuild_after(site, None).await;
+    match mishap {
+        Mishap::ReadErrors { restarts, loses_file } => {
+            bad_replicas::endanger_files(site, restarts, loses_file).await?;
+        }
+        Mishap::OldImage => images::restore_member(site).await?,
+        Mishap::ForkedHistory { purges, keeps } => images::fork_history(site, purges, keeps).await?,
+    }
+    oracle::wait_until_safe(site).await;
+    site.flaws.take();
+    damage::wait_until_unreported(site).await;
+    let mount = Mount::new(site.addresses(), Durability::Close).await;
+    user::read_all(site, &mount).await;
+    mount.unmount().await?;
+    checkers::states_are_equal(&site.nodes).await;
     Ok(())
 }
 

@@ -12,12 +12,13 @@ use parking_lot::Mutex;
 use quorumfs_machines::{Hardware, Machine};
 use quorumfs_node::server::{Listeners, StartAgain, serve};
 use quorumfs_node_cluster::config::{Config, Settings};
+use quorumfs_node_cluster::membership::recover::{NewerHistory, rejoin};
 use reqwest::Method;
 use serde_json::Value;
 use tokio::sync::Notify;
 
 use crate::plan::Fault;
-use crate::time::{sleep_ms, wait_until};
+use crate::time::{block_on, sleep_ms, wait_until};
 use crate::trace::tell;
 
 pub const DATA_DIRECTORY: &str = "/data";
@@ -64,6 +65,16 @@ fn run_with_workers(workers: usize, config: Config, terminate: Arc<Notify>) -> a
     ended
 }
 
+/// Does what `quorumfs-node recover --rejoin` does, with or without `--discard-history`.
+pub fn run_rejoin(config: &Config, discards_history: bool) -> anyhow::Result<String> {
+    let newer = if discards_history {
+        NewerHistory::Discard
+    } else {
+        NewerHistory::Keep
+    };
+    block_on(rejoin(config, newer))
+}
+
 impl Node {
     fn start(&'static self) {
         let terminate = Arc::new(Notify::new());
@@ -88,7 +99,7 @@ impl Node {
     /// Runs a subcommand with the settings of this node, which must be stopped.
     pub async fn run_command(
         &'static self,
-        command: fn(Config) -> anyhow::Result<String>,
+        command: impl FnOnce(Config) -> anyhow::Result<String> + Send + 'static,
     ) -> anyhow::Result<String> {
         let (sender, result) = tokio::sync::oneshot::channel();
         self.machine

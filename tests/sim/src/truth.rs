@@ -7,10 +7,15 @@
 //! - no node deletes a replica that the [`floor`] needs;
 //! - the status makes no lasting false [`claims`] about the failures that the cluster would survive;
 //! - acknowledged data is durable, and repair finishes once the faults have ended ([`oracle`]).
+//!
+//! A run on unequal hardware also checks that the [last copy](last_copy) of a file is never freed without consent, and that the status
+//! is not healthy while known [`damage`] is unrepaired.
 
 mod census;
 pub mod claims;
+pub mod damage;
 mod floor;
+pub mod last_copy;
 mod logs;
 pub mod oracle;
 pub mod site;

@@ -11,7 +11,7 @@ use rand::random_bool;
 use rand::seq::IteratorRandom as _;
 
 use super::plan::{Change, Loss, Round};
-use super::{changes, outages};
+use super::{bad_replicas, changes, outages};
 use crate::files::{Mount, Outcome};
 use crate::plan::one_of;
 use crate::time::{sleep_ms, sleep_up_to};
@@ -53,6 +53,7 @@ pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
             site.replace_home(host.node);
             outages::down(site, host, |_| ()).await;
         }
+        Loss::UnreadableNode => bad_replicas::fail_reads_of_node(site, host).await,
         Loss::BadDuplicate => {}
         _ => {
             let has_disk = |host: &Host| host.some_disk().is_some();

@@ -6,9 +6,11 @@
 //! - One change: the table is enabled; a member joins, is removed, or both; a weight, a zone or the number of replicas changes; a
 //!   disk is added or drained, or a wrong one is offered; or a member is stopped for maintenance.
 //! - At most one loss: a node or a zone is destroyed; a home disk is replaced; another disk fails, hangs, or is unmounted or erased;
-//!   or one of a node's two replicas is corrupted during a move.
+//!   a node cannot read its replicas for a while; or one of a node's two replicas is corrupted during a move.
 //! - Up to three outages: crashes, power failures, pauses, partitions of nodes and zones, leadership transfers, and slow, hung or full
 //!   disks. Losses and outages prefer the node that took the last step of the change.
+//!
+//! One run in five also has a [`Mishap`] after its rounds.
 
 use std::time::Duration;
 
@@ -59,6 +61,8 @@ pub enum Loss {
     UnmountedDisk,
     /// The files on a disk are deleted.
     ErasedDisk,
+    /// A node cannot read its replicas for a while. It may replace them meanwhile, so they count as destroyed.
+    UnreadableNode,
     /// A node is killed while it has a chunk on two disks, and one of the two is corrupted.
     BadDuplicate,
 }
@@ -90,6 +94,36 @@ pub enum Outage {
     Freeze,
 }
 
+/// A fault that strikes an idle cluster, because it may leave a file with one intact replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mishap {
+    /// Replicas are corrupted, and reads of the intact ones fail for a while.
+    ReadErrors {
+        /// How often nodes restart between the damage and its repair.
+        restarts: usize,
+        /// All replicas of one file are corrupted.
+        loses_file: bool,
+    },
+    /// A member is restored from an image while all others run.
+    OldImage,
+    /// A restored voter and lagging ones form a majority while the up-to-date members are off.
+    ForkedHistory {
+        /// The side whose log is purged beyond the fork.
+        purges: Option<Side>,
+        /// The side whose history the administrator keeps.
+        keeps: Side,
+    },
+}
+
+/// One of two histories that have forked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Side {
+    /// The members that were up to date.
+    Newer,
+    /// The restored voter and the lagging ones.
+    Restored,
+}
+
 const CHANGES: [(Change, u32); 11] = [
     (Change::Maintenance, 3),
     (Change::Nothing, 2),
@@ -104,7 +138,7 @@ const CHANGES: [(Change, u32); 11] = [
     (Change::WrongDisk, 1),
 ];
 /// A hung disk is rare because it takes a minute to be noticed.
-const LOSSES: [(Loss, u32); 8] = [
+const LOSSES: [(Loss, u32); 9] = [
     (Loss::DeadNode, 12),
     (Loss::DeadZone, 10),
     (Loss::NewHome, 10),
@@ -113,6 +147,7 @@ const LOSSES: [(Loss, u32); 8] = [
     (Loss::HungDisk, 1),
     (Loss::UnmountedDisk, 4),
     (Loss::ErasedDisk, 3),
+    (Loss::UnreadableNode, 4),
 ];
 const OUTAGES: [(Outage, u32); 13] = [
     (Outage::Freeze, 1),
@@ -150,6 +185,7 @@ pub struct Plan {
     pub awaits_tidiness: bool,
     /// After the last round, a majority is lost and the cluster is recovered.
     pub has_disaster: bool,
+    pub mishap: Option<Mishap>,
     /// The number of worker threads of each node.
     pub workers: usize,
     /// In the end, a rebuild meets a file that has no intact replica.
@@ -185,6 +221,20 @@ impl Round {
     }
 }
 
+impl Mishap {
+    fn draw() -> Mishap {
+        let read_errors = Mishap::ReadErrors {
+            restarts: one_of(&[0, 1, 1, 2]),
+            loses_file: random_bool(0.4),
+        };
+        let fork = Mishap::ForkedHistory {
+            purges: one_of(&[None, None, None, Some(Side::Newer), Some(Side::Restored)]),
+            keeps: one_of(&[Side::Newer, Side::Restored]),
+        };
+        weighted(&[(read_errors, 4), (Mishap::OldImage, 1), (fork, 5)])
+    }
+}
+
 impl Plan {
     pub fn draw() -> Plan {
         let is_hashed = random_bool(0.12);
@@ -217,11 +267,13 @@ impl Plan {
             witness.weight = Weight::Witness;
             witness.disks_mib.clear();
         }
+        let has_disaster = random_bool(0.2);
         Plan {
             founders,
             // Without a spare replica, every replica that is dropped too early violates P2.
             replicas: one_of(&[2, 2, 3]),
-            has_disaster: random_bool(0.2),
+            has_disaster,
+            mishap: (!has_disaster && random_bool(0.25)).then(Mishap::draw),
             workers: if rounds.iter().any(|round| round.outages.contains(&Outage::Freeze)) {
                 one_of(&[1, 4, 4])
             } else {
@@ -234,6 +286,10 @@ impl Plan {
             has_bad_block: random_bool(0.08),
             machines,
         }
+    }
+
+    pub fn forks_history(&self) -> bool {
+        matches!(self.mishap, Some(Mishap::ForkedHistory { .. }))
     }
 
     pub fn is_hashed(&self) -> bool {

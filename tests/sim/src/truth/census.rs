@@ -18,12 +18,23 @@ const ALIGNED_PAYLOAD_BYTES: u64 = 64 << 10;
 struct Replica {
     value: u32,
     payload_offset: u64,
+    length: u64,
+}
+
+/// A byte in the middle of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The inode number of the segment.
+    pub file: u64,
+    pub offset: u64,
 }
 
 #[derive(Default)]
 struct Segment {
     version: u64,
     replicas: Vec<Replica>,
+    /// Its node has renamed it after a read error, and does not serve it.
+    is_quarantined: bool,
 }
 
 /// The intact, durable replicas on one disk.
@@ -53,11 +64,13 @@ impl Census {
                 present.push(file.number);
                 return self.logs.entry(file.number).or_default().update(&file);
             }
-            if !name.as_encoded_bytes().starts_with(b"segment-") {
+            let is_quarantined = name.as_encoded_bytes().starts_with(b"unreadable-segment-");
+            if !is_quarantined && !name.as_encoded_bytes().starts_with(b"segment-") {
                 return;
             }
             present.push(file.number);
             let segment = self.segments.entry(file.number).or_default();
+            has_changed |= std::mem::replace(&mut segment.is_quarantined, is_quarantined) != is_quarantined;
             if segment.version != file.version() {
                 let replicas = scan(&file, &segment.replicas);
                 assert!(
@@ -71,6 +84,7 @@ impl Census {
                 *segment = Segment {
                     version: file.version(),
                     replicas,
+                    is_quarantined,
                 };
             }
         });
@@ -80,9 +94,34 @@ impl Census {
         has_changed
     }
 
+    /// Returns the replicas in the segments that are in use, with the inode numbers of those.
+    fn replicas(&self) -> impl Iterator<Item = (u64, &Replica)> {
+        let used = self
+            .segments
+            .iter()
+            .filter(|(_, segment)| !segment.is_quarantined);
+        used.flat_map(|(file, segment)| segment.replicas.iter().map(|replica| (*file, replica)))
+    }
+
     pub fn values(&self) -> impl Iterator<Item = u32> {
+        self.replicas().map(|(_, replica)| replica.value)
+    }
+
+    /// Returns all values whose bytes exist, even if only in a quarantined segment or in the log.
+    pub fn kept_values(&self) -> impl Iterator<Item = u32> {
         let replicas = self.segments.values().flat_map(|segment| &segment.replicas);
-        replicas.map(|replica| replica.value)
+        replicas.map(|replica| replica.value).chain(self.logged_values())
+    }
+
+    /// Returns a place in each replica of `value`, unless it is so short that it shares that page with other records.
+    pub fn places(&self, value: u32) -> Vec<Place> {
+        let replicas = self
+            .replicas()
+            .filter(|(_, replica)| replica.value == value && replica.length > 2 * PAGE_BYTES);
+        Vec::from_iter(replicas.map(|(file, replica)| Place {
+            file,
+            offset: replica.payload_offset + replica.length / 2,
+        }))
     }
 
     /// Returns the inline data that the log keeps for the chunk store. Once a node has stored it, the log entry no longer counts.
@@ -95,7 +134,7 @@ impl Census {
     pub fn corrupt(&mut self, volume: &Volume, value: u32) {
         for (number, segment) in &mut self.segments {
             for replica in segment.replicas.extract_if(.., |replica| replica.value == value) {
-                volume.corrupt(*number, replica.payload_offset + 100);
+                volume.corrupt(*number, replica.payload_offset + replica.length / 2);
             }
         }
     }
@@ -130,6 +169,7 @@ fn scan(file: &DurableFile<'_>, known: &[Replica]) -> Vec<Replica> {
         let replica = Replica {
             value: number_at(&first, 0),
             payload_offset,
+            length,
         };
         let is_intact = || {
             let mut payload = vec![0; length as usize];

@@ -39,7 +39,10 @@ pub fn check(site: &Site, status: &Value, working: &Slots) -> anyhow::Result<()>
         "the status claims {claim}, but the working voters are {voters:?} of {view:?}"
     );
     let replicas = site.holders_by_value();
-    for value in site.files.borrow().keys() {
+    // A node cannot know of a bad replica before it reads it. From then on, `damage` checks the status.
+    let flaws = site.flaws.borrow();
+    let is_sound = |value: &&u32| flaws.iter().all(|flaw| flaw.value != **value);
+    for value in site.files.borrow().keys().filter(is_sound) {
         let slots = &Slots::from_iter(replicas[value].iter().copied()) & working;
         ensure!(
             keeps(&slots, 1) && (added_disks == 0 || slots.len() > added_disks),

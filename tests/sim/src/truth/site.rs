@@ -6,14 +6,17 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
-use quorumfs_machines::{Machine, Volume};
+use quorumfs_machines::{Image, Machine, Volume};
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use serde_json::Value;
 
 use super::census::Census;
+use super::damage::Flaw;
 use crate::cues;
 use crate::nodes::{Node, Nodes};
 use crate::time::wait_until;
+
+pub const SCRUB_INTERVAL_S: u32 = 10;
 
 pub type Slots = BTreeSet<usize>;
 
@@ -104,6 +107,7 @@ pub struct Host {
     pub is_witness: bool,
     /// Its home disk hangs.
     pub is_frozen: Cell<bool>,
+    pub scrub_interval_s: Cell<u32>,
     /// The home disk comes first.
     pub disks: RefCell<Vec<Disk>>,
     flags: String,
@@ -120,7 +124,8 @@ impl Host {
     }
 
     pub fn write_settings(&self) {
-        let mut flags = vec![self.flags.clone()];
+        let scrub = format!("--scrub-interval-s {}", self.scrub_interval_s.get());
+        let mut flags = vec![self.flags.clone(), scrub];
         flags.extend(self.zone.get().map(|zone| format!("--zone {zone}")));
         for disk in &self.disks.borrow()[1..] {
             flags.push(format!("--disk {}", disk.volume.path().display()));
@@ -169,6 +174,10 @@ pub struct Site {
     pub hosts: Vec<Host>,
     pub view: RefCell<View>,
     pub files: RefCell<BTreeMap<u32, Acknowledged>>,
+    /// The acknowledged files that the running cluster has forgotten, because one of its nodes was restored from an image.
+    pub stranded: RefCell<BTreeMap<u32, Acknowledged>>,
+    /// The replicas that were made corrupt or unreadable, until the cluster has converged.
+    pub flaws: RefCell<Vec<Flaw>>,
     /// The replicas that this round has destroyed, as value and slot. They count for P2, which promises nothing beyond f losses.
     pub destroyed: RefCell<BTreeSet<(u32, usize)>>,
     /// The disks, the files or the view have changed since the last check.
@@ -213,10 +222,9 @@ impl Site {
                 zone: Cell::new(equipment.zone),
                 is_witness: equipment.weight == Weight::Witness,
                 is_frozen: Cell::default(),
+                scrub_interval_s: Cell::new(SCRUB_INTERVAL_S),
                 disks: RefCell::new(vec![Disk::new(node.machine.root_volume())]),
-                flags: format!(
-                    "{weight} --layout {layout} --sweep-interval-s 2 --scrub-interval-s 10 {flags}"
-                ),
+                flags: format!("{weight} --layout {layout} --sweep-interval-s 2 {flags}"),
             };
             host.write_settings();
             for mib in &equipment.disks_mib {
@@ -229,6 +237,8 @@ impl Site {
             nodes,
             view: RefCell::default(),
             files: RefCell::default(),
+            stranded: RefCell::default(),
+            flaws: RefCell::default(),
             destroyed: RefCell::default(),
             needs_check: Cell::default(),
             replicas: Cell::new(3),
@@ -321,6 +331,18 @@ impl Site {
             node.machine.cut_power();
             node.machine.wipe_disk();
         });
+    }
+
+    /// Cuts the power of a member, and replaces the files on some of its disks by earlier ones.
+    pub fn restore(&self, host: &Host, images: &[(Volume, Image)]) {
+        host.node.machine.cut_power();
+        for disk in host.disks.borrow_mut().iter_mut() {
+            self.write_off(host, disk);
+            if let Some((_, image)) = images.iter().find(|(volume, _)| *volume == disk.volume) {
+                disk.volume.restore(image);
+                disk.census = Census::default();
+            }
+        }
     }
 
     pub fn data_slots(&self) -> Slots {
