@@ -18,6 +18,7 @@ mod health;
 mod holders;
 mod incarnations;
 mod lan;
+mod last_copy;
 mod leadership;
 mod links;
 mod locks;
