@@ -88,27 +88,20 @@ fn late_rename_ignores_absent_mount() {
 }
 
 #[test]
-fn late_rename_ignores_ended_session() {
-    let sandbox = stage("late-rename-ended");
+fn late_rename_ignores_killed_mount() {
+    let sandbox = stage("late-rename-kill");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
-    let path = format!("/mounts/{}", other.files.fs.cluster().session());
     prepare_notes(&absent);
-    save_notes(&absent);
-    std::thread::scope(|scope| {
-        let returning = scope.spawn(|| {
-            absent.paused(|| std::thread::sleep(Duration::from_secs(20)));
-            absent.sync_directory("d")
-        });
-        std::thread::sleep(Duration::from_secs(19));
-        other.paused(|| {
-            // The session ends while the leader is waiting for its answer.
-            std::thread::sleep(Duration::from_secs(2));
-            cluster.http(1).delete(&path).expect(&[204]);
-            assert_eq!(returning.join().unwrap(), Ok(()));
-        });
+    // The rename is the only entry, because those of a rejected batch get a second attempt.
+    absent.run(absent.files.rename("/d/first", "/d/notes")).unwrap();
+    absent.paused(|| {
+        std::thread::sleep(Duration::from_secs(20));
+        // Its session ends while the leader is waiting for its answer.
+        drop(other);
     });
-    assert_eq!(absent.read("d/notes").unwrap(), b"saved");
+    absent.sync_directory("d").unwrap();
+    assert_eq!(absent.stat("d/first").err(), Some(FsError::NotFound));
 }
 
 /// Lets `mount` defer its changes in "d" again, after another mount has used that directory.
