@@ -69,6 +69,8 @@ pub(super) struct BadReplica {
 struct Round {
     /// An intact replica is held here.
     repaired: Vec<ChunkId>,
+    /// Those of `repaired` that were in quarantine before the check. Any other record of the chunk is the intact one itself.
+    replaced: Vec<ChunkId>,
     /// The replica is gone, and this node needs no other.
     obsolete: Vec<ChunkId>,
     /// The chunk belongs on other nodes, so nothing will replace the quarantined replica.
@@ -147,19 +149,23 @@ impl Repair {
         let round = quorumfs_runtime::blocking(move || repair.examine_bad_replicas()).await;
         let mut round = round.context("cannot examine the bad replicas")?;
         let rest = SETTLE_TICK.max(began.elapsed().min(PAUSE_MIN) * REST_FACTOR);
-        round
-            .obsolete
-            .extend(self.verified_elsewhere(round.elsewhere).await);
+        let elsewhere = self.verified_elsewhere(round.elsewhere).await;
+        round.obsolete.extend(&elsewhere);
         if round.repaired.is_empty() && round.obsolete.is_empty() {
             return Ok(Step::Rest(rest));
         }
-        // The chunks that are obsolete for another reason have no replica here.
-        let permit = gate::replaced([&round.repaired[..], &round.obsolete].concat());
         let content = self.context.content.clone();
-        if let Err(error) = quorumfs_runtime::blocking(move || content.discard(&permit)).await? {
+        let freeing = quorumfs_runtime::blocking(move || {
+            // On a flapping disk, the intact replica may be in quarantine by now.
+            round.replaced.retain(|id| content.holds(*id));
+            round.replaced.extend(elsewhere);
+            content.discard(&gate::replaced(round.replaced))
+        });
+        if let Err(error) = freeing.await? {
             debug!(%error, "cannot free the space of corrupt replicas");
         }
         let mut state = self.state.lock();
+        round.repaired.retain(|id| self.context.content.holds(*id));
         for id in round.repaired.iter().chain(&round.obsolete) {
             state.under_repair.remove(id);
         }
@@ -186,8 +192,12 @@ impl Repair {
             bad.is_unreferenced = named.is_none();
             if content.contains(id) {
                 if content.holds(id) && bad.checks.take() {
+                    let has_bad_record = content.quarantined_on(id).is_some();
                     match content.quarantine(id, named) {
-                        Ok(Quarantined::Healthy) => round.repaired.push(id),
+                        Ok(Quarantined::Healthy) => {
+                            round.repaired.push(id);
+                            round.replaced.extend(has_bad_record.then_some(id));
+                        }
                         _ => self.recovery.request_fetch(id),
                     }
                 }
