@@ -86,6 +86,12 @@ impl Lineage {
         })
     }
 
+    /// Whether the two histories are known to have a term in common, so that they descend from one cluster.
+    pub fn is_related_to(&self, other: &Lineage) -> bool {
+        let is_shared = |start: &TermStart| start.stamp.is_some() && other.terms.contains(start);
+        self.terms.iter().any(is_shared)
+    }
+
     /// Whether this history neither contains the entry at `point` nor can come to contain it.
     pub fn excludes(&self, point: LogPoint) -> bool {
         if point.index > self.last_index {
@@ -187,6 +193,12 @@ mod tests {
                 "{one} {other}"
             );
         }
+    }
+
+    #[test]
+    fn recoveries_of_one_cluster_are_related() {
+        assert!(lineage("1aRc").is_related_to(&lineage("1abRd")));
+        assert!(!lineage("1a2").is_related_to(&lineage("1b2")));
     }
 
     #[test]

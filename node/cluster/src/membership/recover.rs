@@ -168,9 +168,9 @@ pub async fn rejoin(config: &Config, newer: NewerHistory) -> anyhow::Result<Stri
         transport: &transport,
         consensus: None,
         why: &StateDiscarded::Superseded,
-        history: match newer {
-            NewerHistory::Keep => history_of(config, &directory, membership.cluster),
-            NewerHistory::Discard => OwnHistory::default(),
+        history: OwnHistory {
+            is_given_up: newer == NewerHistory::Discard,
+            ..history_of(config, &directory, membership.cluster)
         },
     };
     futures::future::join_all(config.members.iter().map(|address| look_up(address))).await;
@@ -208,6 +208,7 @@ fn history_of(config: &Config, directory: &DataDirectory, cluster: ClusterId) ->
         lineage: metadata.view().lineage().unwrap_or_default(),
         committed: remains.as_ref().and_then(|remains| remains.committed),
         last: remains.and_then(|remains| remains.last),
+        is_given_up: false,
     }
 }
 

@@ -77,7 +77,7 @@ impl StateDiscarded {
     }
 }
 
-/// What is known of the history that a node would discard. The default is an unknown history, or one that is given up.
+/// What is known of the history that a node would discard. The default is an unknown history.
 #[derive(Clone, Debug, Default)]
 pub struct OwnHistory {
     /// The history of its metadata.
@@ -86,6 +86,8 @@ pub struct OwnHistory {
     pub committed: Option<LogPoint>,
     /// The last entry of its log, which may have been acknowledged too.
     pub last: Option<LogPoint>,
+    /// Whether an administrator has consented to losing it.
+    pub is_given_up: bool,
 }
 
 impl OwnHistory {
@@ -206,7 +208,7 @@ impl RejoinRequest<'_> {
             self.ask_one(address, &response)
         });
         asking.await.map_err(Refusal::NotNow)?;
-        if self.history.is_newer_than(&response.into_inner()) {
+        if !self.history.is_given_up && self.history.is_newer_than(&response.into_inner()) {
             return Err(Refusal::NewerHistory);
         }
         Ok(())
@@ -225,6 +227,10 @@ impl RejoinRequest<'_> {
             entry: match self.why {
                 StateDiscarded::Metadata { entry, .. } => entry.unwrap_or(0),
                 _ => 0,
+            },
+            lineage: match self.why {
+                StateDiscarded::Superseded => codec::encode(&self.history.lineage),
+                _ => bytes::Bytes::new(),
             },
         };
         let peer = self.transport.peer_at(&address, Purpose::Control);

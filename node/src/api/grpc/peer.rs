@@ -230,16 +230,20 @@ impl Peer for PeerService {
             .ok_or_else(|| Status::unavailable("the node is not participating in consensus"))?;
         let request = request.into_inner();
         let of = ClusterId::from_bytes(&request.cluster_id);
-        // The caller belongs to the cluster that this node replaced in a manual recovery, so it needs no quorum. Only this
-        // node knows that, and it might not be the leader any more.
-        if of.is_some_and(|of| self.node.directory().replaces(of)) {
+        let (cluster, directory) = (parts.context.consensus.cluster(), self.node.directory());
+        let is_related =
+            || codec::decode(&request.lineage).is_ok_and(|theirs| self.node.lineage().is_related_to(&theirs));
+        // The caller belongs to the cluster that this node replaced in a manual recovery, or to another recovery of that cluster, so it
+        // needs no quorum. Only this node knows that, and it might not be the leader any more.
+        if of.is_some_and(|of| {
+            directory.replaces(of) || (of != cluster && !directory.replaced().is_empty() && is_related())
+        }) {
             return Ok(Response::new(wire::MayRenounceResponse {
                 lineage: codec::encode(&self.node.lineage()),
                 is_recovered: true,
                 ..Default::default()
             }));
         }
-        let cluster = parts.context.consensus.cluster();
         if of != Some(cluster) {
             return Err(other_cluster(cluster));
         }
