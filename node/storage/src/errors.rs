@@ -41,6 +41,11 @@ impl ErrorCounts {
         (errors.count, errors.last_unix_ms, errors.is_recent) = (errors.count + 1, now_unix_ms, true);
     }
 
+    /// Forgets the errors of the disk that was at this `path` before a new one.
+    pub(super) fn reset(&mut self, path: &Path) {
+        self.0.remove(&path.display().to_string());
+    }
+
     /// Records the end of a scrub pass over `disks`, and forgets old errors and the disks that the node no longer has.
     pub fn end_pass(&mut self, disks: &[DiskStatus], now_unix_ms: u64) {
         self.0.retain(|path, errors| {

@@ -420,6 +420,9 @@ impl DiskManager {
             }
         })?;
         store.set_draining(list.draining.contains(path));
+        if found.is_none() {
+            self.disks.errors.lock().reset(path);
+        }
         self.disks.attach(store);
         let elapsed_ms = report.elapsed.as_millis() as u64;
         info!(disk = %path.display(), chunks = report.chunks, bytes = report.payload_bytes, elapsed_ms, "disk opened");

@@ -62,6 +62,8 @@ const BUSY_SLOWDOWN: u64 = 4;
 const FAILING_DISK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks for lost chunks that quarantined files may have.
 const SALVAGE_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum time until a change of the disks' errors is stored.
+const RECORD_INTERVAL: Duration = Duration::from_secs(10);
 /// Time from the end of one check of the metadata to the start of the next.
 const METADATA_INTERVAL: Duration = Duration::from_secs(3600);
 /// Bytes of rows read between two checks of the rate.
@@ -163,6 +165,8 @@ impl Repair {
             .tasks
             .worker("repair-record", &repair)
             .on_notify(|repair| &repair.damage_changed)
+            // A new disk resets the errors of its path.
+            .every(RECORD_INTERVAL)
             .logging(|line| warn!("{line}"))
             .start_with_state(Self::save_damage);
         context
