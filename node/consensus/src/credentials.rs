@@ -23,6 +23,8 @@ pub struct Credentials {
     pub lineage: Lineage,
     /// Whether the sender leads, and a quorum has just acknowledged that.
     pub has_quorum: bool,
+    /// The sender's term, if the request opens a stream of entries.
+    pub appends_in: Option<u64>,
 }
 
 impl Credentials {
@@ -52,6 +54,19 @@ impl Introducer {
     }
 
     pub fn request<T>(&self, message: T) -> Request<T> {
+        self.introduce(message, None)
+    }
+
+    /// Like [`Introducer::request`], for a stream of `entries`.
+    pub fn append_request<T>(&self, entries: T) -> Request<T> {
+        let term = self
+            .metrics
+            .get()
+            .map(|metrics| metrics.borrow_watched().current_term);
+        self.introduce(entries, term)
+    }
+
+    fn introduce<T>(&self, message: T, appends_in: Option<u64>) -> Request<T> {
         let mut request = Request::new(message);
         // The store reports its own faults, and an unknown lineage conflicts with none.
         let lineage = self.metadata.view().lineage().unwrap_or_default();
@@ -62,7 +77,11 @@ impl Introducer {
                 && (metrics.membership_config.voter_ids().eq([metrics.id])
                     || acknowledged.is_some_and(|at| at.elapsed() <= self.quorum_age_max))
         });
-        let value = MetadataValue::from_bytes(&codec::encode(&Credentials { lineage, has_quorum }));
+        let value = MetadataValue::from_bytes(&codec::encode(&Credentials {
+            lineage,
+            has_quorum,
+            appends_in,
+        }));
         request.metadata_mut().insert_bin(LINEAGE_KEY, value);
         request
     }

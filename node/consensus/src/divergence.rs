@@ -35,15 +35,24 @@ impl Consensus {
             return Ok(());
         };
         let own = self.0.metadata.view().lineage().unwrap_or_default();
-        if !own.conflicts_with(&sender.lineage) {
-            Ok(())
-        } else if sender.has_quorum {
-            Err(self.diverge())
-        } else {
-            Err(Status::failed_precondition(
-                "the two nodes have committed different histories",
-            ))
+        if own.conflicts_with(&sender.lineage) {
+            return Err(if sender.has_quorum {
+                self.diverge()
+            } else {
+                Status::failed_precondition("the two nodes have committed different histories")
+            });
         }
+        // A restored node may win a term for the second time, with the same log IDs. Only the term's first command tells the two apart.
+        // The true leader has committed that command, so it applies it without this node and then opens another stream.
+        if sender
+            .appends_in
+            .is_some_and(|term| sender.lineage.lacks_start_of(term, &own))
+        {
+            return Err(Status::unavailable(
+                "the leader has not applied the first command of its term",
+            ));
+        }
+        Ok(())
     }
 
     /// Checks that the leader with this `vote` has this node's committed entries, as far as its ascending log `ids` tell.

@@ -266,7 +266,10 @@ impl PeerNetwork {
                 let (requests, outgoing) = mpsc::channel(1);
                 requests.try_send(message).ok()?;
                 let mut peer = self.peer(Purpose::Raft).ok()?;
-                let request = self.shared.introducer.request(ReceiverStream::new(outgoing));
+                let request = self
+                    .shared
+                    .introducer
+                    .append_request(ReceiverStream::new(outgoing));
                 let opened = peer.append_entries(request).await.ok()?;
                 AppendChannel {
                     requests,
@@ -365,7 +368,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                     sending.sends(&body);
                     to_wire(&Addressed { to, body })
                 });
-                let opening = peer.append_entries(introducer.request(outgoing));
+                let opening = peer.append_entries(introducer.append_request(outgoing));
                 let opened = tokio::time::timeout(APPEND_TIMEOUT, opening).await;
                 let mut incoming = match opened {
                     Err(_) => return yield Err(slow_to_reply.into()),

@@ -86,6 +86,17 @@ impl Lineage {
         })
     }
 
+    /// Whether `other` has applied the first command of `term`, and this history is known to end before any such command.
+    pub fn lacks_start_of(&self, term: u64, other: &Lineage) -> bool {
+        let has_start = |lineage: &Lineage| {
+            lineage
+                .terms
+                .iter()
+                .any(|start| start.term == term && start.stamp.is_some())
+        };
+        !self.terms.is_empty() && has_start(other) && !has_start(self)
+    }
+
     /// Whether the two histories are known to have a term in common, so that they descend from one cluster.
     pub fn is_related_to(&self, other: &Lineage) -> bool {
         let is_shared = |start: &TermStart| start.stamp.is_some() && other.terms.contains(start);
@@ -199,6 +210,13 @@ mod tests {
     fn recoveries_of_one_cluster_are_related() {
         assert!(lineage("1aRc").is_related_to(&lineage("1abRd")));
         assert!(!lineage("1a2").is_related_to(&lineage("1b2")));
+    }
+
+    #[test]
+    fn repeated_term_is_undecided_until_its_first_command() {
+        let lacks =
+            ["1a", "1a2", "1a2c", ""].map(|entries| lineage(entries).lacks_start_of(2, &lineage("1a2b")));
+        assert_eq!(lacks, [true, true, false, false]);
     }
 
     #[test]
