@@ -137,7 +137,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     writeln!(
         report,
         "This node is cluster {cluster} now, and its only voter. Start it as usual. Nodes that wait to be rebuilt join by \
-         themselves. On each other remaining node run this command with --rejoin, then start it; keep its data directory, \
+         themselves, unless they have newer changes. On each other remaining node run this command with --rejoin, then start it; keep its data directory, \
          which may have the only replica of some data. Give up the nodes that will not return with `quorumfs members remove \
          --accept-loss`. Mounts wait for the old cluster: `umount -f` them, and mount again."
     )?;
@@ -178,11 +178,12 @@ pub async fn rejoin(config: &Config, newer: NewerHistory) -> anyhow::Result<Stri
         Ok(()) => {}
         Err(refusal @ Refusal::NewerHistory) => bail!(
             "nothing was changed, because {refusal}. To keep them instead, back up the running cluster, stop all its nodes, run \
-             `quorumfs-node recover --accept-loss` here and start this node; then rejoin the others with --discard-history"
+             `quorumfs-node recover --accept-loss` here and start this node; then rejoin the others with --discard-history. \
+             That needs this node's log and metadata to be intact"
         ),
         Err(Refusal::NotNow(refusal)) => bail!(
-            "no node was found that has recovered cluster {} ({refusal}); nothing was changed. Start the node on which you \
-             ran --accept-loss. If this node's settings do not name it, pass --join with its gRPC address, here and when \
+            "no node was found that lets this node leave cluster {} ({refusal}); nothing was changed. Start that cluster, or the node \
+             on which you ran --accept-loss. If this node's settings do not name it, pass --join with its gRPC address, here and when \
              you start this node",
             membership.cluster
         ),

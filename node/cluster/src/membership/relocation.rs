@@ -57,7 +57,8 @@ impl Relocations {
     pub fn advice_after_removal(&self) -> &'static str {
         if self.context.content.may_have_replicas() {
             "stop this node, but keep its data directory and disks until the members have completed a scrub pass and report no lost \
-             data. If they report some, run `quorumfs-node recover --rejoin` here and start this node, which may have the only replicas"
+             data. If they report some, run `quorumfs-node recover --rejoin` here and start this node, which may have the only replicas. \
+             With TLS, first run `quorumfs tls revoke --undo` with its certificate on a member"
         } else {
             "stop this node; it has no replicas, so its data directory is no longer needed"
         }
