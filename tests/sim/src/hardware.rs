@@ -24,7 +24,7 @@ use crate::features::Features;
 use crate::files::{Mount, Outcome};
 use crate::mounts::Mounts;
 use crate::nodes::Nodes;
-use crate::plan::{Plan as Usage, one_of};
+use crate::plan::{Feature, Plan as Usage, one_of};
 use crate::programs::{self, Program};
 use crate::time::sleep_ms;
 use crate::trace::tell_fault;
@@ -39,13 +39,15 @@ const FIRST_FILES: usize = 12;
 /// Executes the run if its plan contains all `words`. Otherwise the trace stays empty.
 pub async fn run(words: Vec<String>, no_deferring: bool) {
     let plan = Plan::draw();
-    let usage = &*Box::leak(Box::new(Usage::without_faults(no_deferring)));
-    // Compaction of the programs' files in one history would free data that the other history needs.
-    let program_count = if plan.forks_history() {
-        0
-    } else {
-        one_of(&[0, 0, 1, 2])
-    };
+    let (mut usage, mut program_count) = (Usage::without_faults(no_deferring), one_of(&[0, 0, 1, 2]));
+    if plan.forks_history() {
+        // Compaction of the programs' files in one history would free data that the other history needs.
+        usage
+            .features
+            .retain(|feature| !matches!(feature, Feature::Compaction | Feature::Quotas));
+        program_count = 0;
+    }
+    let usage = &*Box::leak(Box::new(usage));
     let programs = &*programs::draw(usage, program_count).leak();
     let paths = Vec::from_iter(programs.iter().map(|program| program.path()));
     let told = format!(

@@ -2,17 +2,19 @@
 //!
 //! Invariant: each of the user's files keeps an intact replica, although it may be unreadable.
 
+use anyhow::ensure;
 use quorumfs_fs::Durability;
 use quorumfs_machines::Machine;
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use rand::{random_bool, random_range};
+use reqwest::Method;
 use serde_json::json;
 
 use super::outages;
 use crate::content;
 use crate::files::{Mount, Outcome};
 use crate::plan::one_of;
-use crate::time::{sleep_ms, sleep_up_to};
+use crate::time::{sleep_ms, sleep_up_to, wait_until};
 use crate::trace::tell_fault;
 use crate::truth::damage::{self, Flaw, REPORT_DELAY_MS};
 use crate::truth::site::{Host, SCRUB_INTERVAL_S, Site};
@@ -88,8 +90,23 @@ pub async fn endanger_files(site: &Site, restarts: usize, loses_file: bool) -> O
         let mount = Mount::new(site.addresses(), Durability::Close).await;
         mount.remove(&format!("/{doomed}")).await?;
         mount.unmount().await?;
+        purge(site, doomed).await;
     }
     Ok(())
+}
+
+/// Removes a file from the scheduled snapshots, if any has it.
+async fn purge(site: &Site, value: u32) {
+    let path = format!("/snapshot-purge/{value}");
+    wait_until("a lost file is purged", async || {
+        let (status, text) = site
+            .nodes
+            .send(site.some_node()?, Method::POST, &path, "{}".into())
+            .await?;
+        ensure!([202, 404].contains(&status), "{status} {text}");
+        Ok(())
+    })
+    .await;
 }
 
 /// Leaves one replica of up to `count` files intact, and mostly unreadable. Returns the values of the files.
