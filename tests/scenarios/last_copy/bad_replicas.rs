@@ -236,15 +236,15 @@ fn rotting_disk_is_reported_until_scrubs_are_clean() {
     let receiver = Receiver::start(&sandbox);
     let cluster = Cluster::builder(&sandbox)
         .arguments(&QUICK)
-        .arguments(&["--webhook", &receiver.url, "--scrub-interval-s", "40"])
+        .arguments(&["--webhook", &receiver.url, "--scrub-interval-s", "10"])
         .build();
     add_homes(&cluster, &[256, 256, 100]);
     bootstrap(&cluster, 3);
     let disk = add_disk(&cluster, 3, &sandbox.path("disk"), LARGE_MIB);
     let files = write_files(&cluster, "files", 20);
-    // Two passes find errors, so the pass at the restart does not end the problem.
+    // Each pass with errors takes a clean one to outweigh it, and a failing disk is scrubbed every few seconds.
     let mut corrupted = 0;
-    for _ in 0..2 {
+    for _ in 0..6 {
         for (path, offset) in files.iter().flat_map(|file| find_replicas(disk.path(), file)) {
             flip(&path, offset);
             corrupted += 1;
@@ -254,7 +254,6 @@ fn rotting_disk_is_reported_until_scrubs_are_clean() {
             require(repair["repaired"] == corrupted, repair)
         });
     }
-    sleep(Duration::from_secs(5));
     assert_unhealthy_for(&cluster, 3);
 
     let assert_names_disk = |problem: Value| {
@@ -277,7 +276,7 @@ fn rotting_disk_is_reported_until_scrubs_are_clean() {
 
     cluster.restart(3);
     cluster.wait_ready();
-    assert_unhealthy_for(&cluster, 15);
+    assert_unhealthy_for(&cluster, 7);
     for slot in cluster.slots() {
         assert_names_disk(wait_problem(&cluster, slot, "disk_errors"));
     }
