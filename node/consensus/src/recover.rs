@@ -37,8 +37,6 @@ pub struct Remains {
     state: Position,
     /// The last entry; `None` if there is none.
     pub last: Option<LogPoint>,
-    /// The last entry that the log marks as committed.
-    pub committed: Option<LogPoint>,
     /// The last entry in the durable state.
     pub applied: u64,
     /// The last known members, voters and learners.
@@ -48,6 +46,14 @@ pub struct Remains {
 }
 
 impl Remains {
+    /// Returns the last entry that the log in `directory` marks as committed, and its last entry. Needs no metadata. Blocking.
+    pub fn committed_and_last(
+        directory: &std::path::Path,
+    ) -> Result<(Option<LogPoint>, Option<LogPoint>), WalError> {
+        let log = WalDirectory::inspect(directory)?;
+        Ok((log.committed.map(point_of), log.last_log_id().map(point_of)))
+    }
+
     /// Reads the log that belongs to the metadata at `state`, without modifying it. Blocking. If
     /// [`ConsensusError::costs_incarnation`] is true of the error, this node has lost entries or votes, and the cluster must not
     /// be recovered from it.
@@ -76,7 +82,6 @@ impl Remains {
 
         Ok(Remains {
             last: log.last_log_id().map(point_of),
-            committed: log.committed.map(point_of),
             applied: state.index,
             members: membership.nodes().map(|(id, node)| member(*id, node)).collect(),
             voters: VoterSets::of(&membership).into_sets(),

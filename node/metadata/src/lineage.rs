@@ -113,11 +113,17 @@ impl Lineage {
         }
     }
 
-    /// Returns the last entry that was kept by the first disaster recovery that `earlier` does not know.
+    /// Returns the last entry that was kept by the first disaster recovery that `earlier` does not know. If that history is unknown,
+    /// it is taken to lack only the last recovery.
     pub fn recovery_point(&self, earlier: &Lineage) -> Option<LogPoint> {
         let is_known = |start: &TermStart| earlier.terms.iter().any(|known| !known.differs_from(start));
-        let mut pairs = self.terms.iter().zip(self.terms.iter().skip(1));
-        let (before, recovery) = pairs.find(|(_, start)| start.is_recovery && !is_known(start))?;
+        let pairs = self.terms.iter().zip(self.terms.iter().skip(1));
+        let mut unknown = pairs.filter(|(_, start)| start.is_recovery && !is_known(start));
+        let (before, recovery) = if earlier.terms.is_empty() {
+            unknown.next_back()
+        } else {
+            unknown.next()
+        }?;
         Some(LogPoint {
             term: before.term,
             index: recovery.index - 1,
@@ -232,6 +238,7 @@ mod tests {
         let point = |term, index| LogPoint { term, index };
         assert_eq!(recovered.recovery_point(&lineage("1a")), Some(point(1, 3)));
         assert_eq!(recovered.recovery_point(&lineage("1abR")), None);
+        assert_eq!(lineage("1aRbRc").recovery_point(&lineage("")), Some(point(2, 4)));
         let excluded =
             [(1, 3), (1, 4), (1, 9), (2, 9)].map(|(term, index)| recovered.excludes(point(term, index)));
         assert_eq!(excluded, [false, true, true, false]);

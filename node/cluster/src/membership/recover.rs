@@ -170,7 +170,7 @@ pub async fn rejoin(config: &Config, newer: NewerHistory) -> anyhow::Result<Stri
         why: &StateDiscarded::Superseded,
         history: OwnHistory {
             is_given_up: newer == NewerHistory::Discard,
-            ..history_of(config, &directory, membership.cluster)
+            ..history_of(config)
         },
     };
     futures::future::join_all(config.members.iter().map(|address| look_up(address))).await;
@@ -198,17 +198,18 @@ pub async fn rejoin(config: &Config, newer: NewerHistory) -> anyhow::Result<Stri
 }
 
 /// Returns as much of the stopped node's history as can still be read.
-fn history_of(config: &Config, directory: &DataDirectory, cluster: ClusterId) -> OwnHistory {
+fn history_of(config: &Config) -> OwnHistory {
     let path = config.data.join(METADATA_FILE);
-    let Some(Ok(metadata)) = path.exists().then(|| MetadataStore::inspect(&path)) else {
-        return OwnHistory::default();
-    };
-    let options = ConsensusOptions::new(directory.id(), cluster, config.data.join(LOG_DIRECTORY));
-    let remains = Remains::read(options, metadata.durable_position()).ok();
+    let metadata = path
+        .exists()
+        .then(|| MetadataStore::inspect(&path).ok())
+        .flatten();
+    let lineage = metadata.and_then(|metadata| metadata.view().lineage().ok());
+    let (committed, last) = Remains::committed_and_last(&config.data.join(LOG_DIRECTORY)).unwrap_or_default();
     OwnHistory {
-        lineage: metadata.view().lineage().unwrap_or_default(),
-        committed: remains.as_ref().and_then(|remains| remains.committed),
-        last: remains.and_then(|remains| remains.last),
+        lineage: lineage.unwrap_or_default(),
+        committed,
+        last,
         is_given_up: false,
     }
 }
