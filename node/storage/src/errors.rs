@@ -46,15 +46,16 @@ impl ErrorCounts {
         self.0.remove(&path.display().to_string());
     }
 
-    /// Records the end of a scrub pass over `disks`, and forgets old errors and the disks that the node no longer has.
-    pub fn end_pass(&mut self, disks: &[DiskStatus], now_unix_ms: u64) {
+    /// Records the end of a scrub pass over `disks`, and forgets old errors and the disks that the node no longer has. A pass
+    /// counts as clean only `calm_ms` after the last error.
+    pub fn end_pass(&mut self, disks: &[DiskStatus], now_unix_ms: u64, calm_ms: u64) {
         self.0.retain(|path, errors| {
             let Some(disk) = disks.iter().find(|disk| disk.path.display().to_string() == *path) else {
                 return false;
             };
             if std::mem::take(&mut errors.is_recent) {
                 errors.doubt = (errors.doubt + 1).min(DOUBT_MAX);
-            } else if !disk.state.is_lost() {
+            } else if !disk.state.is_lost() && now_unix_ms.abs_diff(errors.last_unix_ms) >= calm_ms {
                 errors.doubt = errors.doubt.saturating_sub(1);
             }
             errors.doubt > 0 || now_unix_ms.saturating_sub(errors.last_unix_ms) < KEPT_MS
@@ -83,16 +84,16 @@ mod tests {
         let is_failing = |counts: &ErrorCounts| counts.0["/a"].is_failing();
         for expected in [false, true] {
             (0..MANY_ERRORS / 2).for_each(|_| counts.add(&disks[0].path, 0));
-            counts.end_pass(&disks, 0);
+            counts.end_pass(&disks, 0, 10);
             assert_eq!(is_failing(&counts), expected);
         }
-        for expected in [true, false] {
-            counts.end_pass(&disks, 0);
+        for (now, expected) in [(9, true), (10, true), (10, false)] {
+            counts.end_pass(&disks, now, 10);
             assert_eq!(is_failing(&counts), expected);
         }
         counts.add(&disks[0].path, 0);
         assert!(is_failing(&counts), "one more error is a relapse");
-        (0..2).for_each(|_| counts.end_pass(&disks, KEPT_MS));
+        (0..2).for_each(|_| counts.end_pass(&disks, KEPT_MS, 10));
         assert_eq!(counts, ErrorCounts::default());
     }
 }

@@ -62,6 +62,8 @@ const BUSY_SLOWDOWN: u64 = 4;
 const FAILING_DISK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks for lost chunks that quarantined files may have.
 const SALVAGE_INTERVAL: Duration = Duration::from_secs(10);
+/// A failing disk stays a problem for this many probe intervals, so that the webhook reports it even if scrub passes are short.
+const CALM_PROBES: u64 = 12;
 /// Maximum time until a change of the disks' errors is stored.
 const RECORD_INTERVAL: Duration = Duration::from_secs(10);
 /// Time from the end of one check of the metadata to the start of the next.
@@ -78,6 +80,8 @@ pub struct Repair {
     policy: ScrubPolicy,
     cursor_file: PathBuf,
     damage_file: PathBuf,
+    /// The minimum time from a failing disk's last error to the end of that problem.
+    calm_ms: u64,
     // Locked to change a few numbers; never during I/O.
     state: Mutex<RepairState>,
     settle_soon: Notify,
@@ -154,6 +158,7 @@ impl Repair {
             policy: config.scrub,
             cursor_file,
             damage_file,
+            calm_ms: CALM_PROBES * config.probe_interval_ms,
             state: Mutex::new(state),
             settle_soon: Notify::new(),
             scrub_soon: Notify::new(),
@@ -376,7 +381,11 @@ impl Repair {
 
     fn end_scrub_pass(&self) {
         let disks = self.context.content.list();
-        self.context.content.errors.lock().end_pass(&disks, unix_ms());
+        self.context
+            .content
+            .errors
+            .lock()
+            .end_pass(&disks, unix_ms(), self.calm_ms);
         self.damage_changed.notify_one();
         let pass = {
             let mut state = self.state.lock();
