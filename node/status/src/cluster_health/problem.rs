@@ -181,7 +181,7 @@ impl Finding<'_> {
 
     fn is_severe(&self) -> bool {
         match self {
-            Finding::DiskLost(..) => true,
+            Finding::DiskLost(..) | Finding::DataLost { .. } | Finding::HistoryDiverged(_) => true,
             Finding::CertificateExpiring(_, _, end) => {
                 end.is_some_and(|end| end.seconds_left < SEVERE_EXPIRY_S)
             }
@@ -208,7 +208,8 @@ impl Finding<'_> {
                  left the cluster to keep them. To go on with its changes, back up the running cluster, stop all nodes, run \
                  `quorumfs-node recover --accept-loss` on node {slot}, start it, and run `quorumfs-node recover --rejoin \
                  --discard-history` on the others before you start them. To give its changes up, stop node {slot}, run \
-                 `quorumfs-node recover --rejoin --discard-history` there, and start it"
+                 `quorumfs-node recover --rejoin --discard-history` there, and start it. If several nodes have left, recover from the \
+                 one for which `quorumfs-node recover` shows the newest entry"
             ),
             Finding::RecoveryUnfinished { awaited } => format!(
                 "the disaster recovery is unfinished, so no replica or snapshot is deleted: let the earlier members rejoin, or give \
