@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use nix::sys::statvfs::statvfs;
 use quorumfs_tests::Cluster;
 use quorumfs_tests::healing::{ask, assert_served, number};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     FILE_BYTES, LIMIT, QUICK, add_disk, add_homes, assert_healed, assert_unhealthy_for, bootstrap,
@@ -172,6 +172,15 @@ fn slow_node_spares_witness() {
         .variable(3, "QUORUMFS_WITNESS", "true")
         .start();
     make_leader(&cluster, 1);
+    // A probe that was sent while node 2 was starting has failed.
+    wait_until("the latest probe of node 2 has succeeded", || {
+        let peers = ask(&cluster, 1, "/health/status")["peers"].take();
+        let is_probed = |peer: &Value| peer["slot"] == 2 && peer["failures_in_row"] == 0;
+        require(
+            peers.as_array().is_some_and(|all| all.iter().any(is_probed)),
+            peers,
+        )
+    });
     let mount = Mount::new(&cluster);
     mount.write("first", vec![1; 4 * MIB]).expect("write");
     let witness_puts = || number(&ask(&cluster, 3, "/status")["content"], "puts");
