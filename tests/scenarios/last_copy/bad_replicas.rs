@@ -67,6 +67,26 @@ fn brief_read_errors_end_by_themselves() {
 }
 
 #[test]
+fn flapping_disk_loses_nothing() {
+    let sandbox = stage("last-copy-flapping");
+    let (cluster, _) = start_single_node(&sandbox, "1");
+    let disk = add_disk(&cluster, 1, &sandbox.path("disk"), LARGE_MIB);
+    let files = write_files(&cluster, "files", 12);
+    // The periods drift against the pauses of the repair, so errors begin at every one of its steps.
+    for round in 0..300 {
+        disk.set_health(Health::FailingReads);
+        for (name, ..) in &files {
+            cluster
+                .http(1)
+                .post("/repair/verify", json!({ "file_path": name }).to_string());
+        }
+        disk.set_health(Health::Working);
+        sleep(Duration::from_millis(900 + round));
+    }
+    assert_healed(&cluster, &files);
+}
+
+#[test]
 fn read_errors_at_start_end_by_themselves() {
     let sandbox = stage("last-copy-start");
     let (cluster, disk) = start_single_node(&sandbox, "2");

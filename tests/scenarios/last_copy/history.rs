@@ -130,10 +130,9 @@ fn newer_node_recovers_cluster() {
     assert_healed(&cluster, &[common, newer].concat());
 }
 
-#[test]
-fn rejoin_of_newer_survivor_needs_consent() {
-    let sandbox = stage("last-copy-rejoin");
-    let cluster = Cluster::builder(&sandbox).arguments(&QUICK).build();
+/// Stops all nodes, and recovers the cluster from node 3, which has lagged. Returns the common files and the newer ones.
+fn recover_from_older_node(sandbox: &Sandbox) -> (Cluster<'_>, Vec<SeededFile>, Vec<SeededFile>) {
+    let cluster = Cluster::builder(sandbox).arguments(&QUICK).build();
     add_homes(&cluster, &[256; 3]);
     bootstrap(&cluster, 3);
     let common = write_files(&cluster, "common", 3);
@@ -143,7 +142,37 @@ fn rejoin_of_newer_survivor_needs_consent() {
     sleep(Duration::from_secs(3));
     cluster.kill_all();
     recover_from(&cluster, 3);
+    (cluster, common, newer)
+}
 
+#[test]
+fn recovery_can_be_repeated_from_newer_survivor() {
+    let sandbox = stage("last-copy-repeated");
+    let (cluster, common, newer) = recover_from_older_node(&sandbox);
+    rejoin_with_consent(&cluster, 2);
+    cluster.wait_ready();
+    sleep(SWEEPS);
+    [2, 3].into_iter().for_each(|slot| _ = cluster.terminate(slot));
+    recover_from(&cluster, 1);
+    for slot in [2, 3] {
+        assert_rejoin_needs_consent(&cluster, slot);
+        rejoin_with_consent(&cluster, slot);
+    }
+    assert_healed(&cluster, &[common, newer].concat());
+}
+
+#[test]
+fn newer_log_without_metadata_needs_consent() {
+    let sandbox = stage("last-copy-log");
+    let (cluster, ..) = recover_from_older_node(&sandbox);
+    std::fs::write(cluster.data_directory(1).join("metadata.redb"), [7; 20_000]).expect("write");
+    assert_rejoin_needs_consent(&cluster, 1);
+}
+
+#[test]
+fn rejoin_of_newer_survivor_needs_consent() {
+    let sandbox = stage("last-copy-rejoin");
+    let (cluster, common, newer) = recover_from_older_node(&sandbox);
     assert_rejoin_needs_consent(&cluster, 1);
     cluster.start_node(1);
     sleep(SWEEPS);
