@@ -202,16 +202,37 @@ fn an_append_that_fails_after_its_answer_is_reported() {
         .append(true)
         .open(mount.path("log"))
         .unwrap();
-    *cluster.put_fault.lock() = Some(quorumfs_proto::FsError::NoSpace);
+    *cluster.put_fault.lock() = Some(quorumfs_proto::FsError::Io);
     let is_reported = || {
         write_in_one(&log, &pattern(MIB - 1));
         let synced = log.sync_all();
-        synced.is_err_and(|error| error.raw_os_error() == Some(libc::ENOSPC))
+        synced.is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
     };
     // A process that another test starts meanwhile closes its copy of the file, and gets the error instead.
     assert!((0..5).any(|_| is_reported()));
     log.sync_all().unwrap();
     assert_eq!(fs::metadata(mount.path("log")).unwrap().len(), 0);
+    drop(log);
+    mount.unmount();
+}
+
+#[test]
+fn accepted_append_waits_for_space() {
+    let cluster = MemoryCluster::new();
+    let mount = mount(&cluster, 1);
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(mount.path("log"))
+        .unwrap();
+    *cluster.put_fault.lock() = Some(quorumfs_proto::FsError::NoSpace);
+    write_in_one(&log, &pattern(MIB - 1));
+    for _ in 0..2 {
+        assert_eq!(log.sync_all().unwrap_err().raw_os_error(), Some(libc::ENOSPC));
+    }
+    *cluster.put_fault.lock() = None;
+    log.sync_all().unwrap();
+    assert!(fs::read(mount.path("log")).unwrap() == pattern(MIB - 1));
     drop(log);
     mount.unmount();
 }
