@@ -16,8 +16,8 @@ use crate::files::{Mount, Outcome};
 use crate::plan::one_of;
 use crate::time::{sleep_ms, sleep_up_to, wait_until};
 use crate::trace::tell_fault;
-use crate::truth::damage::{self, Flaw, REPORT_DELAY_MS};
-use crate::truth::site::{Host, SCRUB_INTERVAL_S, Site};
+use crate::truth::damage::{self, REPORT_DELAY_MS};
+use crate::truth::site::{Flaw, Host, SCRUB_INTERVAL_S, Site};
 use crate::truth::{oracle, user};
 
 /// Time in which a node verifies a file, or stores its list of bad replicas.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
-use quorumfs_machines::{Volume, elapsed};
+use quorumfs_machines::elapsed;
 use serde_json::Value;
 
 use super::census::Place;
@@ -22,17 +22,6 @@ const CODES: [&str; 4] = [
     "replicas_corrupt",
     "replicas_missing",
 ];
-
-/// A replica that is corrupt or unreadable.
-#[derive(Debug)]
-pub struct Flaw {
-    pub value: u32,
-    pub slot: usize,
-    pub volume: Volume,
-    pub place: Place,
-    /// Its node has read it, and has had time to record that.
-    pub is_seen: bool,
-}
 
 /// Records which flaws have been read. No node may have started since they were made, because a start reads without verifying.
 pub fn note_reads(site: &Site) {

@@ -10,11 +10,21 @@ use quorumfs_machines::{Image, Machine, Volume};
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use serde_json::Value;
 
-use super::census::Census;
-use super::damage::Flaw;
+use super::census::{Census, Place};
 use crate::cues;
 use crate::nodes::{Node, Nodes};
 use crate::time::wait_until;
+
+/// A replica that is corrupt or unreadable.
+#[derive(Debug)]
+pub struct Flaw {
+    pub value: u32,
+    pub slot: usize,
+    pub volume: Volume,
+    pub place: Place,
+    /// Its node has read it, and has had time to record that.
+    pub is_seen: bool,
+}
 
 pub const SCRUB_INTERVAL_S: u32 = 10;
 
