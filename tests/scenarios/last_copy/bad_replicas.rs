@@ -73,7 +73,7 @@ fn flapping_disk_loses_nothing() {
     let disk = add_disk(&cluster, 1, &sandbox.path("disk"), LARGE_MIB);
     let files = write_files(&cluster, "files", 12);
     // The periods drift against the pauses of the repair, so errors begin at every one of its steps.
-    for round in 0..300 {
+    for round in 0..100 {
         disk.set_health(Health::FailingReads);
         for (name, ..) in &files {
             cluster
@@ -81,8 +81,10 @@ fn flapping_disk_loses_nothing() {
                 .post("/repair/verify", json!({ "file_path": name }).to_string());
         }
         disk.set_health(Health::Working);
-        sleep(Duration::from_millis(900 + round));
+        sleep(Duration::from_millis(900 + 3 * round));
     }
+    // The pauses have grown to minutes. A start reads at once, and finds only what is still on the disk.
+    restart(&cluster, 1);
     assert_healed(&cluster, &files);
 }
 
