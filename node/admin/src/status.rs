@@ -322,9 +322,7 @@ fn summary_json(summary: &ClusterHealth) -> [Value; 2] {
     if let Some(fields) = health.as_object_mut() {
         fields.remove("may_fail");
     }
-    let mut released = health.clone();
-    released.as_object_mut().map(|fields| fields.remove("problems"));
-    let mut both = with_aliases(json!({"health": released}));
+    let mut both = with_aliases(json!({"health": health}));
     [health, both["judgement"].take()]
 }
 
@@ -385,11 +383,12 @@ mod tests {
         ] {
             let expected = format!("{word}: details.");
             for sentence in ["details.", &expected] {
-                let sent = json!({"state": state, "sentence": sentence, "reasons": [], "notices": [], "removed": false});
+                let mut sent = json!({"state": state, "sentence": sentence, "reasons": [], "notices": [], "removed": false});
                 let mut complete = sent.clone();
                 complete["may_fail"] = 0.into();
                 let health = decode(&complete).unwrap();
                 assert_eq!(headline(&health), expected);
+                sent["problems"] = json!([]);
                 assert_eq!(summary_json(&health)[1], sent);
             }
         }
