@@ -321,7 +321,7 @@ pub struct Problem {
     pub disk: Option<String>,
     /// The cause and the remedy. The wording may change.
     pub text: String,
-    /// Whether the problem has reached its second stage, as when a silent disk fails.
+    /// Whether data is at stake, or the problem has reached its second stage, as when a silent disk fails.
     #[serde(rename = "severe", default)]
     #[schema(required)]
     pub is_severe: bool,
