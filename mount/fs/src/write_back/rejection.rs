@@ -458,7 +458,7 @@ fn explain(error: Option<FsError>) -> &'static str {
         Some(FsError::NoSpace) => "the disks are full",
         Some(FsError::AccessDenied) => "this mount has lost its access",
         Some(_) => {
-            "this mount was evicted, and another client has changed the same files or may be using them"
+            "another client has changed the same files or may be using them, while this mount was evicted or waiting for space"
         }
     }
 }
