@@ -35,7 +35,16 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from lan import NET, SETTLE_S, Lan, network, output, run, start_node
+from lan import (
+    NET,
+    SETTLE_S,
+    Lan,
+    network,
+    run,
+    start_confined,
+    start_node,
+    wait_for_features,
+)
 from launcher import Process
 
 Figures = dict[str, float]
@@ -162,35 +171,11 @@ class Bench:
         members = ",".join(f"{address}:3030" for address in addresses)
         self.source = members
         if options.confined:
-            self.source = f"--token-file={self.start_confined(addresses, members)}"
+            self.source = f"--token-file={start_confined(programs, lan, addresses, members)}"
         else:
             for slot in range(1, NODES + 1):
                 start_node(programs, lan, slot, "--members", members)
-            self.wait_for_features()
-
-    def wait_for_features(self) -> None:
-        def is_raised() -> bool:
-            return any("the feature level was raised" in log.read_text() for log in self.lan.directory.glob("*.log"))
-
-        self.lan.wait_for("the feature level", is_raised)
-
-    def start_confined(self, addresses: list[str], members: str) -> Path:
-        """Starts the nodes with TLS, and returns the file of a mount token."""
-        lan, cli = self.lan, self.programs / "quorumfs"
-        keys, token = lan.directory / "tls", lan.directory / "token"
-        output(lan.switch, cli, "tls", "init", "--dir", keys)
-        output(lan.switch, cli, "tls", "node", "node", *addresses, "--dir", keys)
-        tls = [f"--tls-ca={keys}/ca.pem", f"--tls-cert={keys}/node.pem", f"--tls-key={keys}/node-key.pem"]
-        for slot, address in enumerate(addresses, 1):
-            own = ["--slot", slot, "--http", f"{address}:8081", "--data", lan.data / str(slot), "--request-timeout-ms=50000"]
-            lan.start(lan.add_host(slot), self.programs / "quorumfs-node", "--members", members, *own, *tls)
-        self.wait_for_features()
-        admin = [cli, "--node", f"{addresses[0]}:8081", *tls]
-        (lan.directory / "scope").mkdir()
-        output(lan.hosts[0], *admin, "put", lan.directory / "scope", "scope")
-        token.touch(0o600)
-        token.write_text(output(lan.hosts[0], *admin, "token", "create", "bench", "--mount", "--directory", "scope"))
-        return token
+            wait_for_features(lan)
 
     @contextmanager
     def mount(self, *, is_near: bool = False, mbit: int = 0) -> Iterator[Path]:

@@ -196,6 +196,31 @@ def start_quorumfs(programs: Path, lan: Lan, nodes: int, mounts: int = MOUNTS) -
         lan.mount(programs / "quorumfs-mount", "--foreground", members)
 
 
+def wait_for_features(lan: Lan) -> None:
+    def is_raised() -> bool:
+        return any("the feature level was raised" in log.read_text() for log in lan.directory.glob("*.log"))
+
+    lan.wait_for("the feature level", is_raised)
+
+
+def start_confined(programs: Path, lan: Lan, addresses: list[str], members: str) -> Path:
+    """Starts the nodes with TLS, and returns the file of a mount token."""
+    cli, keys, token = programs / "quorumfs", lan.directory / "tls", lan.directory / "token"
+    output(lan.switch, cli, "tls", "init", "--dir", keys)
+    output(lan.switch, cli, "tls", "node", "node", *addresses, "--dir", keys)
+    tls = [f"--tls-ca={keys}/ca.pem", f"--tls-cert={keys}/node.pem", f"--tls-key={keys}/node-key.pem"]
+    for slot, address in enumerate(addresses, 1):
+        own = ["--slot", slot, "--http", f"{address}:8081", "--data", lan.data / str(slot), "--request-timeout-ms=50000"]
+        lan.start(lan.add_host(slot), programs / "quorumfs-node", "--members", members, *own, *tls)
+    wait_for_features(lan)
+    admin = [cli, "--node", f"{addresses[0]}:8081", *tls]
+    (lan.directory / "scope").mkdir()
+    output(lan.hosts[0], *admin, "put", lan.directory / "scope", "scope")
+    token.touch(0o600)
+    token.write_text(output(lan.hosts[0], *admin, "token", "create", "bench", "--mount", "--directory", "scope"))
+    return token
+
+
 def start_moosefs(lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
     """Starts one master and a chunk server on each node."""
 

@@ -19,11 +19,11 @@ PEERS = ["moosefs", "cephfs"]
 class Measurement(TypedDict):
     version: str
     date: str
+    machine: str
     rows: dict[str, float]
 
 
 class Results(TypedDict):
-    machine: str
     settings: dict[str, float]
     # By part, then by system. A system that was not measured is absent.
     parts: dict[str, dict[str, Measurement]]
@@ -39,17 +39,32 @@ class Row(NamedTuple):
 TIME_UNITS = {"s", "ms", "median ms"}
 LINK_SHARE = "% of the links' limit"
 TITLES = {
+    "services": "Databases and images",
     "loopback": "On loopback",
     "links": "On {mbit:g} Mbit/s links",
     "shell": "A source tree, {round_trip_ms:g} ms away",
 }
 ROWS = {
+    "services": [
+        Row("read_depth_1", "Random 4 KiB reads", "per s", in_readme=True),
+        Row("read_depth_16", "The same, 16 at a time", "per s", in_readme=True),
+        Row("used_read_depth_1", "Reads of a used image", "per s"),
+        Row("used_read_depth_16", "The same, 16 at a time", "per s"),
+        Row("write_depth_1", "Direct 4 KiB writes", "per s", in_readme=True),
+        Row("write_depth_16", "The same, 16 at a time", "per s", in_readme=True),
+        Row("write_threads_16", "The same, from 16 threads", "per s"),
+        Row("write_fdatasync", "Overwrites with `fdatasync`", "per s"),
+        Row("sqlite_wal", "SQLite in WAL mode", "per s", in_readme=True),
+        Row("pgbench_1", "pgbench, one client", "per s"),
+        Row("pgbench_8", "pgbench, eight clients", "per s", in_readme=True),
+        Row("write_large", "Write an image", "MB/s", in_readme=True),
+        Row("read_large", "Read it, cold", "MB/s", in_readme=True),
+    ],
     "loopback": [
-        Row("seq_write_MBps", "Write and `fsync` a large file", "MB/s", in_readme=True),
-        Row("seq_read_cold_MBps", "Read it, cold", "MB/s", in_readme=True),
+        Row("seq_write_MBps", "Write and `fsync` a large file", "MB/s"),
+        Row("seq_read_cold_MBps", "Read it, cold", "MB/s"),
         Row("seq_read_warm_MBps", "Read it, cached", "MB/s"),
-        Row("rand_read_4k_iops", "Random 4 KiB reads", "per s"),
-        Row("write_fsync_4k_per_s", "4 KiB writes with `fsync`", "per s", in_readme=True),
+        Row("write_fsync_4k_per_s", "4 KiB writes with `fsync`", "per s"),
         Row("create_write4k_per_s", "New 4 KiB files", "per s", in_readme=True),
         Row("readdir_10k_ms", "List and `stat` 10,000 files", "ms"),
         Row("sqlite_txn_per_s", "SQLite transactions", "per s"),
@@ -157,10 +172,16 @@ def legend(lines: list[Line]) -> str:
 
 
 def conditions(results: Results) -> str:
-    measured = [(system, result) for part in results["parts"].values() for system, result in part.items()]
-    versions = ", ".join(dict.fromkeys(f"{NAMES[system]} {result['version']}" for system, result in measured))
-    dates = " and ".join(sorted({result["date"] for _, result in measured}))
-    return f"Measured on {dates} with {versions}.\nMachine: {results['machine']}.\n"
+    """Returns a sentence for each group of tables that were measured alike."""
+    groups: dict[str, list[str]] = {}
+    for part in filter(results["parts"].get, ROWS):
+        measured = results["parts"][part]
+        versions = ", ".join(f"{NAMES[system]} {result['version']}" for system, result in measured.items())
+        dates = " and ".join(sorted({result["date"] for result in measured.values()}))
+        machine = next(iter(measured.values()))["machine"]
+        groups.setdefault(f"on {dates} with {versions}, on {machine}", []).append(TITLES[part].format(**results["settings"]))
+    subjects = ["Measured"] if len(groups) == 1 else ["; ".join(f"*{title}*" for title in titles) + ": measured" for titles in groups.values()]
+    return "".join(f"{subject} {how}.\n" for subject, how in zip(subjects, groups, strict=True))
 
 
 def chart(parts: list[list[Line]]) -> str:

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures QuorumFS, MooseFS and CephFS, and writes the results into node/docs/benchmarks.md and README.md.
 
-Each part (loopback, links, shell) runs on a fresh three-node cluster of each system, one cluster at a time. The results
+Each part (services, loopback, links, shell) runs on a fresh three-node cluster of each system, one cluster at a time. The results
 are saved to tests/bench/results.json after each cluster. A part that fails is shown as not measured, and the exit
 status is then 1. lan.py lists the Debian packages of the peers.
 """
@@ -19,6 +19,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import page
+import services
 from daily import NODES, REPOSITORY, ROWS, TREES, prepare_tree, shell, time_limit
 from lan import MOUNTS, SYSTEMS, Lan, measure, network, start_system
 
@@ -43,7 +44,7 @@ class Settings:
 
 SMOKE = Settings(loopback_row_s=1, links_row_s=0.3, break_s=1, rest_s=0)
 # These rows have a fixed size.
-NOT_IN_SMOKE = {"rand_read_4k_iops", "readdir_10k_ms", "rename_per_s", "unlink_per_s", *list(ROWS)[2:]}
+NOT_IN_SMOKE = {"readdir_10k_ms", "rename_per_s", "unlink_per_s", *list(ROWS)[2:]}
 
 
 def measure_loopback(lan: Lan, settings: Settings) -> dict[str, float]:
@@ -54,6 +55,11 @@ def measure_loopback(lan: Lan, settings: Settings) -> dict[str, float]:
         # The system could not create the whole directory in time, so its listing is not comparable.
         del result["rows"]["readdir_10k_ms"]
     return {name: value for name, value in result["rows"].items() if value}
+
+
+def measure_services(lan: Lan, settings: Settings) -> dict[str, float]:
+    bench = services.Services(lan, *((1, 16) if settings == SMOKE else (4, 512)))
+    return {row: bench.measure(row)["per_s"] for row in services.ROWS}
 
 
 def measure_links(lan: Lan, settings: Settings) -> dict[str, float]:
@@ -79,6 +85,7 @@ def measure_part(part: str, system: str, programs: Path, settings: Settings, lim
     command = VERSION_COMMANDS.get(system, [str(programs / "quorumfs-node"), "--version"])
     version = re.findall(r"\d+\.\d+\.\d+", subprocess.check_output(command, text=True))[0]
     work, mbit, distance_ms, mounts = {
+        "services": (measure_services, services.FAST_MBIT, 0.0, services.MOUNTS),
         "loopback": (measure_loopback, 0, 0.0, 1),
         "links": (measure_links, settings.mbit, 0.0, MOUNTS),
         "shell": (measure_shell, settings.mbit, settings.round_trip_ms, 4),
@@ -87,7 +94,7 @@ def measure_part(part: str, system: str, programs: Path, settings: Settings, lim
         start_system(system, programs, lan, NODES, mounts)
         time.sleep(settings.rest_s)
         rows = {name: float(f"{value:.4g}") for name, value in work(lan, settings).items()}
-    return {"version": version, "date": time.strftime("%Y-%m-%d", time.gmtime()), "rows": rows}
+    return {"version": version, "date": time.strftime("%Y-%m-%d", time.gmtime()), "machine": describe_machine(), "rows": rows}
 
 
 def describe_machine() -> str:
@@ -100,14 +107,18 @@ def describe_machine() -> str:
 def measure_all(arguments: argparse.Namespace, root: Path) -> bool:
     """Measures the selected parts and systems, and saves the results; returns whether all rows were measured."""
     settings = SMOKE if arguments.smoke else Settings()
-    results: page.Results = {"machine": describe_machine(), "settings": asdict(settings), "parts": {}}
+    results: page.Results = {"settings": asdict(settings), "parts": {}}
     if arguments.only and (root / page.RESULTS).exists():
         saved = page.load(root)
-        if (saved["machine"], saved["settings"]) != (results["machine"], results["settings"]):
-            sys.exit("the saved results are from another machine or other settings; measure everything, without --only")
+        if saved["settings"] != results["settings"]:
+            sys.exit("the saved results have other settings; measure everything, without --only")
         results = saved
     parts = [part for part in page.ROWS if part in arguments.only] or list(page.ROWS)
     systems = [system for system in SYSTEMS if system in arguments.only] or SYSTEMS
+    for part in parts:
+        kept = (result for system, result in results["parts"].get(part, {}).items() if system not in systems)
+        if any(result["machine"] != describe_machine() for result in kept):
+            sys.exit(f"the saved results of {part} are from another machine; measure all systems with --only {part}")
     began, incomplete = time.monotonic(), []
 
     def say(text: str) -> None:
