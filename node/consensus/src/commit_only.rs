@@ -16,12 +16,12 @@ use tokio::time::Instant;
 
 use super::types::TypeConfig;
 
-/// Maximum delay of a request without entries. It is far below the heartbeat interval, and far above the time between two calls
-/// of one busy client.
-const WAIT: Duration = Duration::from_millis(5);
+/// Maximum delay of a request without entries. It is below the heartbeat interval, and far above the time between two commits of
+/// one busy client, also on slow disks. Barriers use their own requests, and nothing else on the leader waits for a follower to apply.
+const WAIT: Duration = Duration::from_millis(25);
 /// Time for which commits are batched. It is less than [`WAIT`], so that a request with entries usually delivers them before the
 /// timer fires.
-const BATCH_TIME: Duration = Duration::from_millis(3);
+const BATCH_TIME: Duration = Duration::from_millis(20);
 
 /// Forwards `requests`, dropping each request without entries that a later request supersedes. No request is delayed by more than
 /// [`WAIT`], and none is lost when `requests` ends.
