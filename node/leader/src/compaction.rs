@@ -19,7 +19,7 @@ use anyhow::Context as _;
 use quorumfs_metadata::{Failure, LogBody, Move, Plan, Prepared, Survey, SurveyCursor, View, level};
 use quorumfs_node_storage::pacer::Pace;
 use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
-use quorumfs_proto::{ChunkId, InodeNumber};
+use quorumfs_proto::{ChunkId, InodeNumber, Timestamp};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::time::sleep;
 use tracing::debug;
@@ -54,7 +54,9 @@ const ATTEMPTS_MAX: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The time for which surveys ignore a chunk that could not be read. It would hold up all chunks that share a move with it.
 const UNREADABLE_TIME: Duration = Duration::from_secs(600);
-/// Maximum temporary space of one plan.
+/// A file counts as being written for this long after a change. A guest flushes its journal every five seconds.
+const BUSY_TIME: Duration = Duration::from_secs(10);
+/// Maximum temporary space of one plan. Space counts as plentiful while that much is available.
 const SPARE_BYTES_MAX: u64 = 2 << 30;
 /// The time after which a plan is replaced, so that a slow one does not hold up more useful work.
 const PLAN_AGE_MAX: Duration = Duration::from_secs(600);
@@ -232,7 +234,10 @@ impl Compactor {
     ) -> anyhow::Result<bool> {
         let spare_bytes = self.spare_bytes();
         let survey = self.context().view().survey(file, progress.cursor, spare_bytes);
-        let survey = survey.ignoring(left.unreadable.keys().copied());
+        let busy_since_ns = self.context().stamps.now().unix_ns() - BUSY_TIME.as_nanos() as i64;
+        let survey = survey
+            .ignoring(left.unreadable.keys().copied())
+            .sparing((spare_bytes == SPARE_BYTES_MAX).then(|| Timestamp::from_unix_ns(busy_since_ns)));
         let (plan, surveying) = self.complete(survey).await?;
         {
             let mut report = self.metrics.compaction.lock();
@@ -242,7 +247,7 @@ impl Compactor {
             }
         }
         let began = Instant::now();
-        progress.has_found_work |= self.carry_out(plan.moves, spare_bytes, left).await;
+        progress.has_found_work |= self.carry_out(plan.moves, spare_bytes, left).await || plan.has_postponed;
         let factor = if spare_bytes == 0 {
             SHORT_REST_PER_SURVEY
         } else {

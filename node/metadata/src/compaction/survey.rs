@@ -6,8 +6,9 @@
 //!
 //! Invariants: bytes move only if all references to their chunk were seen. Bytes that several live extents share are laid out for
 //! the first of them, so that the bytes are not rearranged for each clone in turn. A new chunk has bytes of one file that are
-//! likely to die together.
+//! likely to die together. A file that is still being written is compacted less eagerly ([`Survey::sparing`]).
 
+mod busy;
 mod census;
 mod moves;
 mod windows;
@@ -16,8 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, COMMAND_EXTENTS_MAX};
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{ChunkId, Extent, InodeNumber};
+use quorumfs_proto::{ChunkId, Extent, InodeNumber, Timestamp};
 
+use self::busy::BusyFiles;
 use self::census::Census;
 use self::moves::Part;
 use self::windows::{Windows, keep_worthwhile};
@@ -57,6 +59,8 @@ pub struct Plan {
     pub dead_bytes: u64,
     /// Where the next survey begins, if this one could not examine everything.
     pub goes_on_at: Option<SurveyCursor>,
+    /// Whether work was left until a file is no longer being written.
+    pub has_postponed: bool,
 }
 
 /// A survey in progress.
@@ -67,6 +71,7 @@ pub struct Survey {
     spare_bytes: u64,
     /// The table that is being scanned, and the rest of it.
     scan: (Table, KeyRange),
+    busy: BusyFiles,
     census: Census,
     windows: Windows,
     /// The chunks from which bytes move. Empty during the first scan.
@@ -91,6 +96,7 @@ impl View {
     pub fn survey(self, file: Option<InodeNumber>, from: SurveyCursor, spare_bytes: u64) -> Survey {
         let scope = file.map_or(KeyRange::ALL, |file| KeyRange::prefix(&file));
         Survey {
+            busy: BusyFiles::new(self.layers.clone()),
             view: self,
             scan: (Table::Extents, scope.clone()),
             scope,
@@ -124,6 +130,14 @@ impl Survey {
     #[must_use]
     pub fn ignoring(mut self, chunks: impl Iterator<Item = ChunkId>) -> Survey {
         self.ignored.extend(chunks);
+        self
+    }
+
+    /// Compacts the files that have changed since `time` only where half of their data is dead. Their bytes will soon be overwritten
+    /// again, so moving them would mostly wear the disks.
+    #[must_use]
+    pub fn sparing(mut self, time: Option<Timestamp>) -> Survey {
+        self.busy.since = time;
         self
     }
 
@@ -180,14 +194,15 @@ impl Survey {
             return Ok(());
         }
         if until == LIVE {
-            self.windows.add(inode, extent);
+            self.windows.add(inode, extent, &mut self.busy);
         }
-        self.census.add(&self.view.layers, record)
+        self.census
+            .add(&self.view.layers, record, || self.busy.postpones(inode))
     }
 
     /// Ends the first scan.
     fn choose(&mut self) {
-        self.windows.close();
+        self.windows.close(&mut self.busy);
         let windows = std::mem::take(&mut self.windows.chosen);
         for (inode, extents) in &windows {
             for extent in extents {
@@ -324,6 +339,7 @@ impl Survey {
         Ok(Plan {
             moves,
             dead_bytes: self.census.dead_bytes,
+            has_postponed: self.busy.has_postponed,
             goes_on_at: next.map(|window| SurveyCursor {
                 window: Some(window),
                 chunk: self.census.goes_on_at,

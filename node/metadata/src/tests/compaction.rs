@@ -274,6 +274,34 @@ fn a_write_during_a_move_does_not_waste_it() {
 }
 
 #[test]
+fn busy_file_waits_until_half_is_dead() {
+    let mut bench = Bench::new();
+    bench.write(0, &[0], 1 << 20);
+    for (size, is_spared) in [(700_000, true), (500_000, false)] {
+        bench.run(truncate(bench.files[0], size));
+        let changed = bench.node.view().attributes(bench.files[0]).unwrap().ctime;
+        let plan = |since| {
+            plan_of(
+                bench
+                    .node
+                    .view()
+                    .survey(None, SurveyCursor::default(), PLENTY)
+                    .sparing(Some(since)),
+            )
+        };
+        let (busy, quiet) = (
+            plan(Timestamp::from_unix_ns(changed.unix_ns() - 1)),
+            plan(changed),
+        );
+        assert_eq!(
+            (busy.moves.is_empty(), busy.has_postponed),
+            (is_spared, is_spared)
+        );
+        assert_eq!((quiet.moves.len(), quiet.has_postponed), (1, false));
+    }
+}
+
+#[test]
 fn a_few_small_writes_do_not_make_a_large_chunk_move() {
     let mut bench = Bench::new();
     bench.write(0, &[0], 1 << 20);

@@ -15,6 +15,8 @@ use crate::tables::{Chunks, ExtentRecord};
 
 /// A chunk is compacted once one part in this many is dead. At most seven bytes are thus copied for each byte gained.
 pub(super) const DEAD_PART: u32 = 8;
+/// The same for a file that is being written: at most one byte is copied for each byte gained.
+const BUSY_DEAD_PART: u32 = 2;
 /// A smaller gain is not worth a command.
 const DEAD_BYTES_MIN: u32 = if cfg!(test) { 1 } else { BLOCK_BYTES };
 /// Maximum number of chunks of which only some references were seen: about 24 MiB.
@@ -70,7 +72,13 @@ impl Census {
         }
     }
 
-    pub(super) fn add(&mut self, layers: &Layers, extent: &ExtentRecord) -> Result<(), StorageFault> {
+    /// Counts `extent`. `is_busy` tells whether its file is being written.
+    pub(super) fn add(
+        &mut self,
+        layers: &Layers,
+        extent: &ExtentRecord,
+        is_busy: impl FnOnce() -> bool,
+    ) -> Result<(), StorageFault> {
         let id = extent.chunk;
         if Some(id) < self.from || self.goes_on_at.is_some_and(|end| id >= end) {
             return Ok(());
@@ -102,14 +110,14 @@ impl Census {
         if tally.seen == tally.references
             && let Some(tally) = self.open.remove(&id)
         {
-            self.judge(id, &tally);
+            self.judge(id, &tally, is_busy);
         } else if self.open.len() > OPEN_CHUNKS_MAX {
             self.goes_on_at = self.open.pop_last().map(|(id, _)| id);
         }
         Ok(())
     }
 
-    fn judge(&mut self, id: ChunkId, tally: &Tally) {
+    fn judge(&mut self, id: ChunkId, tally: &Tally, is_busy: impl FnOnce() -> bool) {
         let units: u32 = tally.units.iter().map(|word| word.count_ones()).sum();
         let live_bytes = tally.bytes.min(units * tally.length.div_ceil(UNITS));
         let dead_bytes = tally.length.saturating_sub(live_bytes);
@@ -120,6 +128,9 @@ impl Census {
             return;
         }
         self.dead_bytes += u64::from(dead_bytes);
+        if dead_bytes < tally.length / BUSY_DEAD_PART && is_busy() {
+            return;
+        }
         self.chosen_references += tally.references;
         let live_percent = live_bytes * 100 / tally.length;
         let step = if self.is_short_of_space {

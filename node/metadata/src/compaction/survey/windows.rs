@@ -7,11 +7,14 @@ use std::collections::BTreeMap;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, COMMAND_EXTENTS_MAX};
 use quorumfs_proto::{Extent, InodeNumber};
 
+use super::busy::BusyFiles;
 use super::census::DEAD_PART;
 
 const WINDOW_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 /// The number of fragments that is worth a new chunk and a command.
 const FRAGMENTS_MIN: usize = if cfg!(test) { 3 } else { 32 };
+/// The same for a file that is being written. Random overwrites of 4 KiB reach it when they have replaced half of the window.
+const BUSY_FRAGMENTS_MIN: usize = 192;
 /// The lower threshold for a large amount of data that was not written in file order, and so is scattered over the disk.
 const SCATTERED_FRAGMENTS_MIN: usize = 8;
 const SCATTERED_BYTES_MIN: u64 = WINDOW_BYTES / 4;
@@ -42,14 +45,14 @@ impl Windows {
         }
     }
 
-    pub(super) fn add(&mut self, inode: InodeNumber, extent: Extent) {
+    pub(super) fn add(&mut self, inode: InodeNumber, extent: Extent, busy: &mut BusyFiles) {
         let start = extent.file_offset - extent.file_offset % WINDOW_BYTES;
         for start in [start, start + WINDOW_BYTES] {
             let Some(part) = extent.within(start..start + WINDOW_BYTES) else {
                 return;
             };
             if self.current != Some((inode, start)) || self.extents.len() == COMMAND_EXTENTS_MAX {
-                self.close();
+                self.close(busy);
                 self.current = Some((inode, start));
             }
             if self.goes_on_at.is_none() && Some((inode, part.file_offset)) >= self.from {
@@ -59,11 +62,14 @@ impl Windows {
     }
 
     /// Judges the window whose extents were added last.
-    pub(super) fn close(&mut self) {
+    pub(super) fn close(&mut self, busy: &mut BusyFiles) {
         keep_worthwhile(&mut self.extents);
         let (Some((inode, _)), Some(first)) = (self.current, self.extents.first()) else {
             return;
         };
+        if self.bytes_left > 0 && self.extents.len() < BUSY_FRAGMENTS_MIN && busy.postpones(inode) {
+            return self.extents.clear();
+        }
         if self.bytes_left > 0 && self.chosen_extents < CHOSEN_EXTENTS_MAX {
             self.bytes_left = self.bytes_left.saturating_sub(bytes_of(&self.extents));
             self.chosen_extents += self.extents.len();
