@@ -9,6 +9,7 @@
 //!   matter, and `inode_use` queries the kernel about those.
 
 mod adapter;
+mod append_order;
 mod convert;
 mod credentials;
 mod dentries;
@@ -55,14 +56,16 @@ use quorumfs_proto::{AclKind, Attributes, FsError, Name, SymlinkTarget};
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb, attribute_value};
 use crate::unmount::{LEAVING, LEAVING_UNCHECKED, SYNC};
-use adapter::{AdapterSlot, Call, Yield, close, name_bytes};
+use adapter::{AdapterSlot, Call, Yield, close, name_bytes, transfer_interrupted_by};
 use credentials::Credentials;
 use lock_calls::LockArguments;
 use owner_map::OwnerMap;
 use places::EntryLocation;
 
+use quorumfs_fs::interrupt::InterruptedBy;
 use quorumfs_fs::{
-    AccessTime, Cluster, MovedDirectories, NewFile, OpenFlags, Opened, Order, Reader, Sought, spawn_commit,
+    AccessTime, Cluster, MovedDirectories, NewFile, OpenFlags, Opened, Order, Reader, Sought, WritePosition,
+    spawn_commit,
 };
 use replies::{
     GENERATION, open_flags, reply_attr, reply_entries, reply_entry, reply_made, reply_names, reply_ok,
@@ -82,7 +85,8 @@ const FMODE_EXEC: i32 = 0x20;
 
 impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        session::negotiate(config, self.access)
+        self.maps_direct_handles = session::negotiate(config, self.access)?;
+        Ok(())
     }
 
     fn interrupt(&self, _request: &Request, target: RequestId) -> Result<(), Errno> {
@@ -347,6 +351,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let place = writes.then(|| self.place_of(inode)).flatten();
         let effective = self.effective_flags(request, flags);
         let (caller, inode) = (request.pid(), self.cluster_inode(inode));
+        let maps_direct = self.maps_direct_handles;
         self.serve_yielding(
             (Verb::Open, request, reply),
             Yield::Handle(close),
@@ -359,7 +364,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 }
                 fs.open_for(caller, inode?, effective).await
             },
-            |reply, opened: Opened| reply.opened(FileHandle(opened.handle), open_flags(&opened)),
+            move |reply, opened: Opened| {
+                reply.opened(FileHandle(opened.handle), open_flags(&opened, maps_direct))
+            },
         );
     }
 
@@ -382,7 +389,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             self.cluster_inode(parent),
         );
         let (caller, flags) = (request.pid(), self.effective_flags(request, flags));
-        let view = self.view.clone();
+        let (view, maps_direct) = (self.view.clone(), self.maps_direct_handles);
         self.serve_yielding(
             (Verb::Create, request, reply),
             Yield::Handle(|fs, (_, opened)| close(fs, opened)),
@@ -392,7 +399,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 let (attr, _, _) = view.entry(&replying, &attributes, place);
                 // The kernel does not check this reply against concurrent invalidations (`reply_made`), so it must not cache it.
                 let (keep, handle) = (Duration::ZERO, FileHandle(opened.handle));
-                reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened));
+                reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened, maps_direct));
             },
         );
     }
@@ -410,7 +417,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     ) {
         let new = self.new_file(mode, umask, owner);
         let (parent, flags) = (self.cluster_inode(parent), self.effective_flags(request, flags));
-        let view = self.view.clone();
+        let (view, maps_direct) = (self.view.clone(), self.maps_direct_handles);
         self.serve_yielding(
             (Verb::Create, request, reply),
             Yield::Handle(|fs, (_, opened)| close(fs, opened)),
@@ -419,7 +426,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 let (mut attr, handle) = (view.attr(&attributes), FileHandle(opened.handle));
                 // The kernel subtracts one link from this reply (`d_tmpfile`).
                 attr.nlink = 1;
-                reply.created(&Duration::ZERO, &attr, GENERATION, handle, open_flags(&opened));
+                reply.created(
+                    &Duration::ZERO,
+                    &attr,
+                    GENERATION,
+                    handle,
+                    open_flags(&opened, maps_direct),
+                );
             },
         );
     }
@@ -431,12 +444,17 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         handle: FileHandle,
         offset: u64,
         size: u32,
-        _flags: fuser::OpenFlags,
-        _lock_owner: Option<LockOwner>,
+        flags: fuser::OpenFlags,
+        lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let (order, reader) = (Order(request.request_id().0), Reader(request.pid()));
-        self.serve_yielding(
+        // Only a read into an application's buffer has an owner.
+        if lock_owner.is_none() {
+            self.filesystem.note_cached_read(handle.0);
+        }
+        self.serve_until(
+            transfer_interrupted_by(flags),
             (Verb::Read, request, reply),
             Yield::Data(|bytes: &Bytes| bytes.len() as u64),
             move |fs| async move { fs.read(handle.0, offset, size, order, reader).await },
@@ -447,7 +465,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn write(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: u64,
         data: &[u8],
@@ -458,20 +476,34 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     ) {
         if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
             // Pages of a shared mapping; the process that changed them is unknown.
-            return self.serve_write(request, reply, data, move |fs, data| async move {
-                fs.write_pages(handle.0, offset, data).await
-            });
+            return self.serve_write(
+                InterruptedBy::FatalSignals,
+                (request, reply),
+                data,
+                move |fs, data| async move { fs.write_pages(handle.0, offset, data).await },
+            );
         }
         let (order, thread) = (Order(request.request_id().0), request.pid());
         let (position, privileges) = convert::write_terms(offset, flags.0, write_flags);
         let caller = self.caller(request);
-        self.serve_write(request, reply, data, move |fs, data| async move {
-            let position = system_call::with_rest(position, thread, data.len()).await;
-            let written = fs.write(handle.0, position, data, privileges, order).await?;
-            fs.sync_after_write(handle.0, position, flags.0.into()).await?;
-            fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await?;
-            Ok(written)
-        });
+        let mut part = (position != WritePosition::At(offset))
+            .then(|| self.appends.arrive((inode, thread), offset, order.0));
+        self.serve_write(
+            transfer_interrupted_by(flags),
+            (request, reply),
+            data,
+            move |fs, data| async move {
+                if let Some(part) = &mut part {
+                    part.wait_for_turn(|| fs.reported_size(handle.0)).await?;
+                }
+                let position = system_call::with_rest(position, thread, data.len()).await;
+                let written = fs.write(handle.0, position, data, privileges, order).await;
+                let written = written.inspect_err(|error| part.iter().for_each(|part| part.fail(*error)))?;
+                fs.sync_after_write(handle.0, position, flags.0.into()).await?;
+                fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await?;
+                Ok(written)
+            },
+        );
     }
 
     /// A process loses its locks on a file when it closes any descriptor of that file.

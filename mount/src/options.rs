@@ -116,7 +116,7 @@ struct PlainArguments {
     directory: Option<PathBuf>,
     /// Comma-separated mount options: the generic ones (ro, remount, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
     /// mount-timeout=SECONDS|none, restart=never|safe|always, durability=close|fsync,
-    /// cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, allow_other,
+    /// cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, extent-cache=SIZE, allow_other,
     /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME, tls-ca=FILE,
     /// tls-cert=FILE, tls-key=FILE, token-file=FILE, uid=N, gid=N, log-file=FILE, identity-file=FILE, snapshot=NAME. With dirsync,
     /// directory changes are durable when the call returns; with sync, writes are too. Both override durability=fsync

@@ -20,7 +20,7 @@ use tokio::sync::{MutexGuard, Notify};
 
 pub(crate) use self::fencing::WriteKind;
 use crate::at_risk::Mark;
-use crate::caches::extent_cache::{ExtentCache, ExtentCount};
+use crate::caches::extent_cache::{ExtentBudget, ExtentCache};
 use crate::caches::page_tail::PageTail;
 use crate::caches::page_versions::{DropId, PageVersions};
 use crate::call_time::{Awaited, Uploads};
@@ -30,6 +30,7 @@ use crate::read::readahead::Readahead;
 use crate::write::base::{Base, HandleHistory};
 use crate::write::buffer::covers;
 use crate::write::failures::{Failures, HandleFailures};
+use crate::write::group::WaitingWrites;
 use crate::write::pending::{PendingWrites, Waiting};
 
 /// Time that a commit waits for a second part: longer than the kernel takes to send it. An `fsync` directly after such
@@ -43,6 +44,9 @@ const SECOND_PART_WAIT_KNOWN: Duration = Duration::from_secs(1);
 const BACKGROUND_POLLS_MIN: u32 = 20;
 /// Interval at which a background commit checks for the second part.
 const SECOND_PART_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Maximum time by which the reply to a command is assumed to follow a reply that shows its effect.
+const OWN_REPLY_WAIT: Duration = Duration::from_millis(100);
 
 /// The number of an open file or directory of this mount.
 pub type Handle = u64;
@@ -59,6 +63,10 @@ pub struct SharedInode<Put> {
     pub(crate) extents_lock: tokio::sync::Mutex<()>,
     /// Notified when a later append completes or closes the held one.
     pub(crate) append_closed: Notify,
+    /// Notified when a command of this mount has been applied to the cached extents.
+    pub(crate) patched: Notify,
+    /// The writes that bypass the buffer and wait for the commit lock.
+    pub(crate) waiting_writes: WaitingWrites<Put>,
     /// The puts of this file, for the timeout of calls that wait for them.
     pub(crate) uploads: Uploads,
     pub state: Mutex<InodeState<Put>>,
@@ -80,6 +88,15 @@ impl<Put> SharedInode<Put> {
         Put: Future + Clone,
     {
         join_all(self.state.lock().pending.puts().values().cloned())
+    }
+
+    /// Waits briefly if `version` is probably the work of this mount's command in flight. Taking it for the work of another mount would
+    /// discard the cached extents, which a busy guest would cause all the time.
+    pub(crate) async fn await_own_change(&self, version: u64) {
+        let patched = self.patched.notified();
+        if self.state.lock().extents.is_worth_patching_to(version) && self.commit_lock.try_lock().is_err() {
+            let _ = Box::pin(tokio::time::timeout(OWN_REPLY_WAIT, patched)).await;
+        }
     }
 
     /// Waits for the commit lock. Fails with [`FsError::TimedOut`] if the caller is interrupted.
@@ -148,6 +165,8 @@ pub struct InodeState<Put> {
     pub tail: PageTail,
     /// Whether the kernel's pages are about to be dropped, because no lease covers them.
     pub pages_expire: bool,
+    /// Whether the kernel has read any part of the file into its page cache since the file was opened.
+    pub has_cached_reads: bool,
     /// Number of handles through which applications can modify the kernel's pages.
     pub page_writers: u32,
     /// The last byte that this mount appended.
@@ -327,14 +346,14 @@ struct Tables<Put> {
 #[derive(Debug)]
 pub struct OpenFiles<Put> {
     tables: Mutex<Tables<Put>>,
-    extents: ExtentCount,
+    extents: ExtentBudget,
     has_mappable: Mark,
     pub(crate) page_versions: PageVersions,
     pub(crate) failures: Failures,
 }
 
 impl<Put> OpenFiles<Put> {
-    pub(crate) fn new(has_mappable: Mark, has_losses: Mark) -> OpenFiles<Put> {
+    pub(crate) fn new(extents: ExtentBudget, has_mappable: Mark, has_losses: Mark) -> OpenFiles<Put> {
         OpenFiles {
             tables: Mutex::new(Tables {
                 inodes: HashMap::new(),
@@ -345,7 +364,7 @@ impl<Put> OpenFiles<Put> {
                 last_handle: 0,
                 mappable: 0,
             }),
-            extents: ExtentCount::default(),
+            extents,
             has_mappable,
             page_versions: PageVersions::default(),
             failures: Failures::new(has_losses),
@@ -362,14 +381,17 @@ impl<Put> OpenFiles<Put> {
                 page_drop_lock: Arc::default(),
                 extents_lock: tokio::sync::Mutex::new(()),
                 append_closed: Notify::new(),
+                patched: Notify::new(),
+                waiting_writes: WaitingWrites::default(),
                 uploads: Uploads::default(),
                 state: Mutex::new(InodeState {
                     committed: None,
                     pending: PendingWrites::default(),
                     base: Base::default(),
-                    extents: ExtentCache::with_count(&self.extents),
+                    extents: ExtentCache::within(&self.extents),
                     tail: PageTail::default(),
                     pages_expire: false,
+                    has_cached_reads: false,
                     page_writers: 0,
                     last_appended: None,
                     lost_with: None,
@@ -488,17 +510,18 @@ impl<Put> OpenFiles<Put> {
         tables.inodes.get(&inode).map(|entry| Arc::clone(&entry.node))
     }
 
-    /// Clears the cached extents of files other than `used` if there are too many in memory. The caller holds no file's state lock.
+    /// Evicts cached extents if there are too many in memory, from the files that have most. The extents that `used` has just received
+    /// stay. The caller holds no file's state lock.
     pub fn bound_extents(&self, used: &SharedInode<Put>) {
-        if !self.extents.is_exceeded() {
+        let mut excess = self.extents.excess();
+        if excess == 0 {
             return;
         }
-        let nodes = Vec::from_iter(self.tables.lock().inodes.values().map(|entry| entry.node.clone()));
-        for node in nodes.iter().filter(|node| node.inode != used.inode) {
-            if self.extents.is_half_free() {
-                return;
-            }
-            node.state.lock().extents.clear();
+        let mut nodes = Vec::from_iter(self.tables.lock().inodes.values().map(|entry| entry.node.clone()));
+        nodes.sort_by_cached_key(|node| (node.state.lock().extents.count(), node.inode));
+        while let Some(node) = nodes.pop().filter(|_| excess > 0) {
+            let evicted = node.state.lock().extents.evict(excess, node.inode == used.inode);
+            excess = excess.saturating_sub(evicted);
         }
     }
 

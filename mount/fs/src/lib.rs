@@ -122,6 +122,8 @@ pub struct FsOptions {
     pub synchronous: Synchronous,
     /// Maximum size of the chunk cache.
     pub cache_bytes: u64,
+    /// Maximum memory for the extents of all open files.
+    pub extent_cache_bytes: u64,
     /// Maximum amount of uncommitted data. Writes wait at this limit.
     pub dirty_bytes_max: u64,
     /// Age at which written bytes are committed without a sync. The commit starts up to a quarter of this time later, and guarantee
@@ -150,6 +152,8 @@ impl Default for FsOptions {
             durability: Durability::Close,
             synchronous: Synchronous::Nothing,
             cache_bytes: 128 << 20,
+            // 1.3 million extents.
+            extent_cache_bytes: 160 << 20,
             dirty_bytes_max: quorumfs_proto::limits::BUFFERED_BYTES_MAX,
             dirty_age_ms: 750,
             lookup_grace_ms: 2500,

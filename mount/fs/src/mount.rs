@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::at_risk::{Mark, Risk};
 use crate::caches::chunk_cache::ChunkCache;
+use crate::caches::extent_cache::ExtentBudget;
 use crate::handles::OpenFiles;
 use crate::locks::table::LockTable;
 use crate::metadata::access_times::AccessTimes;
@@ -36,7 +37,11 @@ impl<C: Cluster> Mount<C> {
     pub(crate) fn new(cluster: Arc<C>, options: FsOptions, takes_leases: bool) -> Self {
         let mark = |risk| Mark::new(options.at_risk, risk);
         Mount {
-            open: OpenFiles::new(mark(Risk::MappableFiles), mark(Risk::UnreportedLoss)),
+            open: OpenFiles::new(
+                ExtentBudget::new(options.extent_cache_bytes),
+                mark(Risk::MappableFiles),
+                mark(Risk::UnreportedLoss),
+            ),
             lock_table: LockTable::new(mark(Risk::Locks)),
             unlinked: Unlinked::default(),
             tenures: Tenures::default(),

@@ -8,8 +8,8 @@
 //! Committed data is fetched into the cache, cell by cell, for a read or ahead of it.
 //!
 //! A sequential reader fetches whole chunks, unless the cell is scattered ([`crate::caches::cell`]) and its chunks would not stay in
-//! the cache until the rest of them is read. A random reader fetches blocks. If a mount token permits only parts of a chunk, a sequential
-//! reader treats the cell as scattered, and a random reader clips the blocks to their extent.
+//! the cache until the rest of them is read. A random reader fetches blocks, clipped to their extent. If a mount token permits only parts
+//! of a chunk, a sequential reader treats the cell as scattered.
 //!
 //! Invariant: these choices affect only the speed. A read gets the bytes of exactly the extents in its view.
 
@@ -24,7 +24,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use futures::future::try_join_all;
+use futures::future::{FutureExt as _, try_join_all};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
@@ -33,12 +33,13 @@ use quorumfs_proto::{Extent, FsError, Query};
 use tokio::sync::Semaphore;
 
 use crate::caches::cell::{Gathered, cells, is_scattered};
+use crate::caches::extent_cache::QUERY_EXTENTS_MAX;
 use crate::caches::page_tail::{Order, Reader};
 use crate::handles::{InodeState, LastByte, OpenFile, SharedInode};
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::metadata::Metadata;
 use crate::mount::Mount;
-use crate::read::readahead::{Pattern, ReadaheadLimits};
+use crate::read::readahead::{FETCH_BYTES, Pattern, ReadaheadLimits};
 use crate::write::buffer::{self, CELL_BYTES, DirtyPart, Scope};
 use crate::write::commit::Committer;
 use crate::write_back::WriteBack;
@@ -46,9 +47,6 @@ use crate::{Cluster, OpenInode, Put};
 
 /// Concurrent fetches for one cell.
 const CONCURRENT_FETCHES_MAX: usize = 16;
-
-/// Maximum number of extents per query. They cover 2 GiB of sequentially written data, and take about 40 KiB on the wire.
-const EXTENTS_PER_QUERY_MAX: u32 = 2048;
 
 /// Maximum number of attempts of a read that finds a chunk of the same extents missing. The pause below is multiplied by the attempt
 /// number.
@@ -249,17 +247,33 @@ impl<C: Cluster> Reads<C> {
                 }
                 continue;
             }
-            let from = match view_of(&node.state.lock(), range.clone()) {
+            let version = node.state.lock().committed_version().unwrap_or(0);
+            node.await_own_change(version).await;
+            let next_query = || {
+                let state = node.state.lock();
+                let version = state.committed_version().unwrap_or(0);
+                view_of(&state, range.clone()).map_err(|missing| state.extents.next_query(version, missing))
+            };
+            // Concurrent readers would fetch the same extents again, which matters only for large queries.
+            let turn = match next_query() {
+                Err((_, QUERY_EXTENTS_MAX)) => Some(interruptible(node.extents_lock.lock().map(Ok)).await?),
+                _ => None,
+            };
+            if node.state.lock().pending.held_append().is_some() {
+                continue;
+            }
+            let (from, extents_max) = match next_query() {
                 Ok(view) => return Ok(view),
-                Err(from) => from,
+                Err(query) => query,
             };
             let is_current = if outdated < OUTDATED_LOOKUPS_MAX {
-                self.look_up_extents(node, from, EXTENTS_PER_QUERY_MAX).await?
+                self.look_up_extents(node, from, extents_max).await?
             } else {
+                drop(turn);
                 self.write_back.commit_queue().await?;
                 let _lock = node.lock_commits().await?;
                 // Bypass the write-back queue, whose commit may need this lock.
-                let query = Query::extents(node.inode, from, FILE_BYTES_MAX, EXTENTS_PER_QUERY_MAX);
+                let query = Query::extents(node.inode, from, FILE_BYTES_MAX, QUERY_EXTENTS_MAX);
                 self.keep_extents(node, from, interruptible(self.mount.cluster.ask(query)).await)?
             };
             if !is_current {
@@ -268,8 +282,8 @@ impl<C: Cluster> Reads<C> {
         }
     }
 
-    /// Queries attributes and extents from the offset `from` on. Returns whether the reply is of the newest version known, and only
-    /// then caches the extents.
+    /// Queries attributes and extents from the offset `from` on. Returns whether the reply fits the newest version known, and only then
+    /// caches the extents.
     pub(crate) async fn look_up_extents(
         &self,
         node: &OpenInode<C>,
@@ -277,7 +291,11 @@ impl<C: Cluster> Reads<C> {
         extents_max: u32,
     ) -> Result<bool, FsError> {
         let query = Query::extents(node.inode, from, FILE_BYTES_MAX, extents_max);
-        self.keep_extents(node, from, self.metadata.ask(query).await)
+        let answer = self.metadata.ask(query).await;
+        if let Ok(page) = &answer {
+            node.await_own_change(page.attributes.content_version).await;
+        }
+        self.keep_extents(node, from, answer)
     }
 
     /// Like [`Self::look_up_extents`], for a reply that the caller has obtained.
@@ -302,7 +320,10 @@ impl<C: Cluster> Reads<C> {
         }
         let mut state = node.state.lock();
         state.update_attributes(&attributes);
-        let is_current = state.committed_version() == Some(attributes.content_version);
+        let version = attributes.content_version;
+        let is_current = state
+            .committed_version()
+            .is_some_and(|current| current == version || state.extents.accepts_older(version, current));
         if is_current {
             // Nothing follows the end of the file, so a reply up to the end is complete.
             let to = if known_to >= attributes.size {
@@ -310,7 +331,7 @@ impl<C: Cluster> Reads<C> {
             } else {
                 known_to
             };
-            state.extents.store(attributes.content_version, from..to, extents);
+            state.extents.store(version, from..to, extents);
         }
         drop(state);
         self.mount.open.bound_extents(node);
@@ -349,7 +370,7 @@ impl<C: Cluster> Reads<C> {
             }
             let bytes = match self.assemble(node, &view, Method::Blocks).await {
                 Err(FsError::Stale) => {
-                    node.state.lock().extents.clear();
+                    node.state.lock().extents.forget(range);
                     continue;
                 }
                 read => read.ok()?,
@@ -413,12 +434,14 @@ impl<C: Cluster> Reads<C> {
         if let Some(bytes) = self.mount.chunks.cached_cell(node.inode, &wanted) {
             return Ok(vec![(start, bytes)]);
         }
-        let (mut pattern, mut scattered) = (Pattern::Random, None);
+        let (mut pattern, mut scattered) = (Pattern::ISOLATED, None);
         if let Method::For(observed) = method {
             pattern = observed;
-            let fits_query = wanted.len() as u64 * CELL_BYTES
-                <= u64::from(EXTENTS_PER_QUERY_MAX) * (range.end - range.start);
-            if !self.chunks_fit(node) || self.is_restricted(&view.extents) {
+            let fits_query =
+                wanted.len() as u64 * CELL_BYTES <= u64::from(QUERY_EXTENTS_MAX) * (range.end - range.start);
+            if matches!(pattern, Pattern::Random(_)) {
+                scattered = (wanted.len() > CONCURRENT_FETCHES_MAX).then(|| wanted.clone());
+            } else if !self.chunks_fit(node) || self.is_restricted(&view.extents) {
                 scattered = if pattern == Pattern::Sequential
                     && fits_query
                     && let Some(all) = Box::pin(self.cell_extents(node, &cell)).await?
@@ -438,7 +461,7 @@ impl<C: Cluster> Reads<C> {
             {
                 Ok(Some(bytes)) => return Ok(vec![(start, bytes)]),
                 // The extents have changed since the view was taken, or a chunk is corrupt that this read may not need.
-                Ok(None) | Err(FsError::Io) => pattern = Pattern::Random,
+                Ok(None) | Err(FsError::Io) => pattern = Pattern::ISOLATED,
                 Err(error) => return Err(error),
             }
         }
@@ -478,7 +501,7 @@ impl<C: Cluster> Reads<C> {
         }
         let _turn = node.extents_lock.lock().await;
         if let Err(from) = cached() {
-            self.look_up_extents(node, from, EXTENTS_PER_QUERY_MAX).await?;
+            self.look_up_extents(node, from, QUERY_EXTENTS_MAX).await?;
         }
         Ok(cached().ok())
     }
@@ -498,24 +521,28 @@ impl<C: Cluster> Reads<C> {
     ) -> Result<(u64, Bytes), FsError> {
         let range = part.chunk_offset..part.chunk_offset + part.length;
         let get = |offset, length| self.mount.cluster.get_chunk(part.chunk, offset, length);
-        let bytes = if self.is_restricted(&[(part, used_end)]) {
-            let whole = ChunkPart {
-                chunk: extent.chunk,
-                offset: extent.chunk_offset,
-                length: extent.length,
-            };
-            let bounds = if self.mount.cluster.may_read(whole) {
+        let whole = ChunkPart {
+            chunk: extent.chunk,
+            offset: extent.chunk_offset,
+            length: extent.length,
+        };
+        let of_extent = || {
+            if self.mount.cluster.may_read(whole) {
                 whole.offset..whole.offset + whole.length
             } else {
                 range.clone()
-            };
-            Box::pin(self.mount.chunks.read_blocks(part.chunk, range, bounds, get)).await?
-        } else {
-            self.mount
-                .chunks
-                .read(part.chunk, range, used_end, pattern, get)
-                .await?
+            }
         };
+        let (bounds, pattern) = match pattern {
+            Pattern::Random(_) => (of_extent(), pattern),
+            _ if self.is_restricted(&[(part, used_end)]) => (of_extent(), Pattern::Random(FETCH_BYTES[2])),
+            _ => (0..used_end, pattern),
+        };
+        let bytes = self
+            .mount
+            .chunks
+            .read(part.chunk, range, bounds, pattern, get)
+            .await?;
         Ok((part.file_offset, bytes))
     }
 
@@ -611,7 +638,7 @@ impl Retries {
         }
     }
 
-    /// Records a failed attempt, and clears the cached extents so that they are queried again. Fails if the chunk is lost.
+    /// Records a failed attempt, and forgets the extents of its cells so that they are queried again. Fails if the chunk is lost.
     async fn prepare<Put>(&mut self, node: &SharedInode<Put>, view: &RangeView) -> Result<(), FsError> {
         let extents = clipped(&view.extents, &view.range);
         self.unchanged = if extents == self.last {
@@ -620,7 +647,9 @@ impl Retries {
             1
         };
         (self.last, self.total) = (extents, self.total + 1);
-        node.state.lock().extents.clear();
+        for cell in cells(&view.range) {
+            node.state.lock().extents.forget(cell);
+        }
         if self.unchanged == READ_ATTEMPTS_MAX || self.total == MOVES_MAX {
             tracing::error!(inode = %node.inode, offset = view.range.start, "no node has a chunk that the file references; check for unreachable nodes with `quorumfs status`");
             return Err(FsError::Io);

@@ -6,6 +6,7 @@ pub(crate) mod commit;
 pub(crate) mod dirty;
 pub(crate) mod drain_limit;
 pub(crate) mod failures;
+pub mod group;
 pub(crate) mod pending;
 pub(crate) mod send;
 pub(crate) mod space;

@@ -30,7 +30,7 @@
 //! On the wire, a `Create` or `Rename` is piggybacked if it is the first operation of a command and the second is a `DeferredWrite`.
 //! The leader also drops it if it is subject to a quota. The outcome then lacks its result.
 
-mod deferral;
+pub(crate) mod deferral;
 mod diversions;
 mod prediction;
 pub(crate) mod queue;

@@ -18,6 +18,7 @@ use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, scope};
 use quorumfs_runtime::Tasks;
 
+use super::append_order::AppendOrder;
 use super::credentials::Credentials;
 use super::full_disks;
 use super::inode_map::InodeMap;
@@ -78,11 +79,14 @@ pub struct FuseAdapter<C: Cluster> {
     /// The access time option that the mount currently has; `ro` counts as `noatime`.
     pub(crate) access_time: Arc<Mutex<AccessTime>>,
     pub(super) payloads: WaitingPayloads,
+    pub(super) appends: Arc<AppendOrder>,
 }
 
 /// The filesystem that fuser owns. INIT needs only `access`, so the adapter can follow once the cluster has been reached.
 pub(super) struct AdapterSlot<C: Cluster> {
     pub(super) access: Access,
+    /// Whether the kernel can map a handle that bypasses its page cache.
+    pub(super) maps_direct_handles: bool,
     pub(super) adapter: Arc<OnceLock<FuseAdapter<C>>>,
 }
 
@@ -178,6 +182,7 @@ impl<C: Cluster> FuseAdapter<C> {
             runtime,
             statistics: Arc::new(Statistics::new(tasks)),
             payloads: WaitingPayloads::new(),
+            appends: Arc::default(),
         }
     }
 
@@ -234,6 +239,18 @@ impl<C: Cluster> FuseAdapter<C> {
     /// Like [`FuseAdapter::serve`], for requests that may transfer data or open a handle.
     pub(super) fn serve_yielding<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
+        call: Call<'_, Reply>,
+        yields: Yield<C, Value>,
+        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
+        respond: impl FnOnce(Reply, Value) + Send + 'static,
+    ) {
+        self.serve_until(interrupted_by(call.0), call, yields, work, respond);
+    }
+
+    /// Like [`FuseAdapter::serve_yielding`], with the signals that interrupt the request.
+    pub(super) fn serve_until<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
+        &self,
+        interrupted_by: InterruptedBy,
         (verb, request, reply): Call<'_, Reply>,
         yields: Yield<C, Value>,
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
@@ -255,7 +272,7 @@ impl<C: Cluster> FuseAdapter<C> {
         let caller = Caller {
             request: request.request_id().0,
             thread,
-            interrupted_by: interrupted_by(verb),
+            interrupted_by,
         };
         run(&self.runtime, async move {
             let mut running = std::pin::pin!(running);
@@ -292,13 +309,14 @@ impl<C: Cluster> FuseAdapter<C> {
     /// Like [`FuseAdapter::serve`], for a write of `data`, which first waits for space in memory.
     pub(super) fn serve_write<Work: Pending<u32>>(
         &self,
-        request: &Request,
-        reply: ReplyWrite,
+        interrupted_by: InterruptedBy,
+        (request, reply): (&Request, ReplyWrite),
         data: &[u8],
         work: impl FnOnce(Arc<Filesystem<C>>, Bytes) -> Work + Send + 'static,
     ) {
         let payload = self.payloads.take(data);
-        self.serve_yielding(
+        self.serve_until(
+            interrupted_by,
             (Verb::Write, request, reply),
             Yield::Data(|written: &u32| u64::from(*written)),
             move |fs| async move {
@@ -325,6 +343,16 @@ fn interrupted_by(verb: Verb) -> InterruptedBy {
         Verb::GetLock | Verb::SetLock => InterruptedBy::AnySignal,
         Verb::Flush => InterruptedBy::FatalSignalsOrExit,
         _ => InterruptedBy::FatalSignals,
+    }
+}
+
+/// Returns the signals that interrupt a read or write through a file with these `flags`. Without the page cache it may be asynchronous.
+/// The kernel then reports no signal, although the caller cannot exit before the reply.
+pub(super) fn transfer_interrupted_by(flags: fuser::OpenFlags) -> InterruptedBy {
+    if flags.0 & (libc::O_DIRECT | libc::O_APPEND) == 0 {
+        InterruptedBy::FatalSignals
+    } else {
+        InterruptedBy::FatalSignalsOrExit
     }
 }
 

@@ -8,6 +8,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 
 use fuser::{INodeNo, Notifier};
@@ -94,8 +95,8 @@ impl PageCache for Notifications {
         self.drop_pages(inode, from, TO_THE_END);
     }
 
-    fn drop_page_at(&self, inode: InodeNumber, at: u64) {
-        self.drop_pages(inode, at, 1);
+    fn drop_range(&self, inode: InodeNumber, range: Range<u64>) {
+        self.drop_pages(inode, range.start, (range.end - range.start) as i64);
     }
 
     fn wait_for_readers(&self, readers: &[Reader]) {

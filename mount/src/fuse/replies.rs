@@ -84,9 +84,12 @@ impl View {
 pub const GENERATION: Generation = Generation(0);
 
 /// Returns the flags for the reply to OPEN or CREATE.
-pub fn open_flags(opened: &Opened) -> FopenFlags {
+pub fn open_flags(opened: &Opened, maps_direct_handles: bool) -> FopenFlags {
     let mut flags = FopenFlags::empty();
-    flags.set(FopenFlags::FOPEN_DIRECT_IO, opened.direct_io);
+    // On an older kernel, being able to map the file matters more than parallel writes.
+    let is_parallel = opened.parallel_writes && maps_direct_handles;
+    flags.set(FopenFlags::FOPEN_DIRECT_IO, opened.direct_io || is_parallel);
+    flags.set(FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES, is_parallel);
     flags.set(FopenFlags::FOPEN_KEEP_CACHE, opened.keep_cache);
     flags
 }

@@ -42,6 +42,7 @@ impl<C: Cluster> KernelSession<C> {
         let adapter = Arc::default();
         let slot = AdapterSlot {
             access,
+            maps_direct_handles: false,
             adapter: Arc::clone(&adapter),
         };
         let session = Session::from_fd(slot, device.try_clone()?, acl, config)?;
@@ -95,12 +96,12 @@ fn check_unmounted(mut device: File) -> io::Result<()> {
     }
 }
 
-/// Maximum number of background requests (readahead, write-back, release). This allows two per MiB of readahead on several files.
+/// Maximum number of background requests (readahead, write-back, release, asynchronous I/O). This allows two per MiB of readahead on several files.
 /// With fuser's default of 16, even a single reader's pipeline stays half empty.
 const BACKGROUND_REQUESTS_MAX: u16 = 128;
 
-/// Selects the capabilities and request limits of the connection.
-pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result<()> {
+/// Selects the capabilities and request limits of the connection. Returns whether handles that bypass the page cache can be mapped.
+pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result<bool> {
     // FUSE_ATOMIC_O_TRUNC is left out, so that the kernel truncates only after checking that the file is not being executed. OPEN
     // and CREATE therefore never need their `kill_suid_gid` flag.
     let wanted = InitFlags::FUSE_PARALLEL_DIROPS
@@ -113,10 +114,12 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
         | InitFlags::FUSE_FLOCK_LOCKS
         | InitFlags::FUSE_POSIX_ACL
         | InitFlags::FUSE_ABORT_ERROR
+        | InitFlags::FUSE_ASYNC_DIO
         | InitFlags::FUSE_DONT_MASK // A default ACL overrides the umask.
-        | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP; // O_APPEND handles may be mapped.
+        | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP; // Handles with O_APPEND or O_DIRECT may be mapped.
     // An old kernel lacks some capabilities, which makes the mount slower but not incorrect.
-    if let Err(missing) = config.add_capabilities(wanted) {
+    let missing = config.add_capabilities(wanted).err();
+    if let Some(missing) = missing {
         tracing::info!(?missing, "the kernel lacks some FUSE capabilities");
         let _ = config.add_capabilities(wanted & !missing);
     }
@@ -129,5 +132,5 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
     if background.is_err() || write.is_err() {
         return Err(io::Error::other("fuser rejected the request limits"));
     }
-    Ok(())
+    Ok(!missing.is_some_and(|missing| missing.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)))
 }

@@ -2,6 +2,7 @@
 
 mod append;
 mod coherence;
+mod direct;
 mod interrupt;
 mod linux;
 mod locks;

@@ -91,6 +91,8 @@ pub struct MountOptions {
     pub cache_directory: Option<PathBuf>,
     /// `cache-size=SIZE`: size limit of the disk cache.
     pub cache_bytes: Option<u64>,
+    /// `extent-cache=SIZE`: memory for the extents of open files.
+    pub extent_cache_bytes: Option<u64>,
     /// `snapshot=NAME`: the snapshot that is mounted instead of the live filesystem.
     pub snapshot: Option<Name>,
     /// `snapdir=NAME`, or `nosnapdir`: the name under which each directory shows its snapshots.
@@ -127,6 +129,7 @@ impl Default for MountOptions {
             kernel_cache: Duration::ZERO,
             cache_directory: None,
             cache_bytes: None,
+            extent_cache_bytes: None,
             snapshot: None,
             snapshots_name: Some(Name::of_snapshots()),
             manages_snapshots: false,
@@ -258,6 +261,10 @@ impl MountOptions {
             "cache-size" | "cache_size" => match needed("SIZE")?.parse() {
                 Ok(ByteSize(bytes @ 1..)) => self.cache_bytes = Some(bytes),
                 _ => return Err(bad("a size such as `500M`, `20G` or `1T`")),
+            },
+            "extent-cache" | "extent_cache" => match needed("SIZE")?.parse() {
+                Ok(ByteSize(bytes)) if bytes >= 8_000_000 => self.extent_cache_bytes = Some(bytes),
+                _ => return Err(bad("a size of at least `8M`, such as `500M`")),
             },
             "allow_other" if self.access == Some(Access::Idmapped) => plain()?,
             "allow_other" => self.access = plain().and(Ok(Some(Access::Everyone)))?,
@@ -396,6 +403,7 @@ mod tests {
             ("timeout=-1", "`timeout=-1`: expected"),
             ("durability=never", "expected `close` or `fsync`"),
             ("tls-ca=", "`tls-ca=`: expected a file"),
+            ("extent-cache=1M", "at least `8M`"),
             ("cache_ms=1s", "`cache_ms=1s`: expected"),
             ("bind,ro", "`bind` is not supported"),
             ("user_id=0", "unknown mount option `user_id`"),

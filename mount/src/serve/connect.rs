@@ -84,6 +84,7 @@ async fn build(
     };
     let root = resolve_root(&client, top, &request.spec.subdirectory).await?;
     let durability = choose_durability(&client, request).await;
+    let defaults = FsOptions::default();
     let filesystem = Filesystem::with_leases(
         client.clone(),
         FsOptions {
@@ -96,7 +97,11 @@ async fn build(
             root,
             snapshots_name: request.options.snapshots_name.clone(),
             manages_snapshots: request.options.manages_snapshots,
-            ..FsOptions::default()
+            extent_cache_bytes: request
+                .options
+                .extent_cache_bytes
+                .unwrap_or(defaults.extent_cache_bytes),
+            ..defaults
         },
         &tasks,
     );

@@ -1,7 +1,7 @@
 //! An in-memory cache of chunk data, limited by its total size.
 //!
 //! For a sequential reader a chunk is fetched and cached as one entry (from its start to the last byte that the file uses); for a
-//! random reader in blocks of [`BLOCK_FETCH_BYTES`]. Each entry is an allocation of its own, so its weight is the memory it takes.
+//! random reader as one entry per fetch. Each entry is an allocation of its own, so its weight is the memory it takes.
 //! Concurrent readers of the same bytes share one fetch. Scattered data is cached by its position in the file instead, one entry per cell.
 //!
 //! Chunks are immutable, so entries are never stale. This module must not know files or the network: its caller passes the fetch.
@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use futures::future::try_join_all;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use quorumfs_api::statistics::CacheStatistics;
@@ -20,11 +19,11 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
 use super::cell::{Gathered, parts_of};
-use crate::read::readahead::{HEAD_BYTES, Pattern};
+use crate::read::readahead::{FETCH_BYTES, HEAD_BYTES, Pattern};
 use crate::write::buffer::CELL_BYTES;
 
-/// Minimum size of a fetch for a random read. It costs about as much as 4 KiB, and adjacent bytes are likely to be read next.
-pub const BLOCK_FETCH_BYTES: u32 = 64 << 10;
+/// The entry size for which the cache's tables are dimensioned. They grow if the entries are smaller.
+const TYPICAL_ENTRY_BYTES: u32 = 64 << 10;
 
 /// Files up to this size are fetched whole, also ahead of their use, and stay cached after this mount has written them.
 pub const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
@@ -45,7 +44,7 @@ const SHORT_ENTRIES_MAX: usize = 4;
 enum Span {
     /// The chunk from its start.
     Whole,
-    /// The chunk from this offset, at most up to the next multiple of [`BLOCK_FETCH_BYTES`].
+    /// The chunk from this offset, which is a multiple of one of [`FETCH_BYTES`] or the start of an extent.
     Block(u32),
 }
 
@@ -102,7 +101,7 @@ pub struct ChunkCache {
 impl ChunkCache {
     pub fn new(bytes_max: u64) -> ChunkCache {
         let options = OptionsBuilder::new()
-            .estimated_items_capacity((bytes_max / u64::from(BLOCK_FETCH_BYTES)).max(64) as usize)
+            .estimated_items_capacity((bytes_max / u64::from(TYPICAL_ENTRY_BYTES)).max(64) as usize)
             .weight_capacity(bytes_max)
             .shards((bytes_max / SHARD_BYTES).max(1) as usize)
             .hot_allocation(HOT_SHARE)
@@ -132,9 +131,15 @@ impl ChunkCache {
 
     /// Returns the bytes `range` of `chunk` if one entry has all of them.
     pub fn cached(&self, chunk: ChunkId, range: Range<u32>) -> Option<Bytes> {
-        let block = range.start - range.start % BLOCK_FETCH_BYTES;
-        let found = [(Span::Whole, 0), (Span::Block(block), block)]
+        self.cached_from(chunk, range, 0)
+    }
+
+    /// Like [`Self::cached`], for blocks that were clipped to begin at `lowest`.
+    fn cached_from(&self, chunk: ChunkId, range: Range<u32>, lowest: u32) -> Option<Bytes> {
+        let blocks = FETCH_BYTES.map(|bytes| (range.start - range.start % bytes).max(lowest));
+        let found = [(Span::Whole, 0)]
             .into_iter()
+            .chain(blocks.map(|start| (Span::Block(start), start)))
             .find_map(|(span, start)| {
                 let in_entry = (range.start - start) as usize..(range.end - start) as usize;
                 self.entries.get(&Key::Chunk(chunk, span))?.range(in_entry)
@@ -182,8 +187,8 @@ impl ChunkCache {
         }
     }
 
-    /// Returns the bytes `range` of `chunk`, from the cache or from `fetch(offset, length)`. The file is known to use
-    /// the chunk up to `used_end`; no byte after it is fetched.
+    /// Returns the bytes `range` of `chunk`, from the cache or from one `fetch(offset, length)`. No byte outside `bounds` is fetched.
+    /// Unless `pattern` is random, they must begin with the chunk.
     ///
     /// # Errors
     /// Those of `fetch`; [`FsError::Io`] if it returns too few bytes.
@@ -191,47 +196,29 @@ impl ChunkCache {
         &self,
         chunk: ChunkId,
         range: Range<u32>,
-        used_end: u32,
+        bounds: Range<u32>,
         pattern: Pattern,
         fetch: impl Fn(u32, u32) -> Fetching,
     ) -> Result<Bytes, FsError> {
-        debug_assert!(range.end <= used_end && used_end <= CHUNK_BYTES_MAX);
-        if let Some(whole) = self.entries.get(&Key::Chunk(chunk, Span::Whole))
-            && let Some(bytes) = whole.range(range.start as usize..range.end as usize)
-        {
-            self.lookups.fetch_add(1, Ordering::Relaxed);
+        debug_assert!(
+            bounds.start <= range.start && range.end <= bounds.end && bounds.end <= CHUNK_BYTES_MAX
+        );
+        if let Some(bytes) = self.cached_from(chunk, range.clone(), bounds.start) {
             return Ok(bytes);
         }
-        if pattern == Pattern::Sequential || used_end <= BLOCK_FETCH_BYTES {
-            return self.read_entry(chunk, Span::Whole, range, used_end, &fetch).await;
-        }
-        if pattern == Pattern::Head && u64::from(range.end) <= HEAD_BYTES {
-            let end = used_end.min(2 * range.end);
-            return self.read_entry(chunk, Span::Whole, range, end, &fetch).await;
-        }
-        self.read_blocks(chunk, range, 0..used_end, fetch).await
-    }
-
-    /// Like [`Self::read`] for a random reader, but fetches nothing outside `bounds`, which contain `range`.
-    pub(crate) async fn read_blocks<Fetching: Future<Output = Result<Bytes, FsError>>>(
-        &self,
-        chunk: ChunkId,
-        range: Range<u32>,
-        bounds: Range<u32>,
-        fetch: impl Fn(u32, u32) -> Fetching,
-    ) -> Result<Bytes, FsError> {
-        let blocks = range.start / BLOCK_FETCH_BYTES..range.end.div_ceil(BLOCK_FETCH_BYTES);
-        let mut parts = try_join_all(blocks.map(|number| {
-            let start = (number * BLOCK_FETCH_BYTES).max(bounds.start);
-            let end = ((number + 1) * BLOCK_FETCH_BYTES).min(bounds.end);
-            let part = range.start.max(start)..range.end.min(end);
-            self.read_entry(chunk, Span::Block(start), part, end, &fetch)
-        }))
-        .await?;
-        if parts.len() == 1 {
-            return Ok(parts.swap_remove(0));
-        }
-        Ok(parts.concat().into())
+        let blocks = |bytes: u32| {
+            let start = (range.start - range.start % bytes).max(bounds.start);
+            (Span::Block(start), range.end.next_multiple_of(bytes))
+        };
+        let (span, end) = match pattern {
+            Pattern::Sequential => (Span::Whole, bounds.end),
+            Pattern::Head if bounds.end <= TYPICAL_ENTRY_BYTES => (Span::Whole, bounds.end),
+            Pattern::Head if u64::from(range.end) <= HEAD_BYTES => (Span::Whole, 2 * range.end),
+            Pattern::Head => blocks(TYPICAL_ENTRY_BYTES),
+            Pattern::Random(bytes) => blocks(bytes),
+        };
+        self.read_entry(chunk, span, range, end.min(bounds.end), &fetch)
+            .await
     }
 
     /// Returns `range` (offsets in the chunk) of the entry for `span`, which is fetched up to `end`.
@@ -369,31 +356,23 @@ mod tests {
             fetches.lock().push((offset, length));
             async move { Ok(content(offset, length)) }
         };
-        for pattern in [Pattern::Random, Pattern::Head, Pattern::Sequential] {
+        for pattern in [Pattern::ISOLATED, Pattern::Head, Pattern::Sequential] {
             let cache = ChunkCache::new(64 << 20);
             fetches.lock().clear();
             for range in [0..10, 65_000..200_000, 300_000..300_001] {
                 let expected = content(range.start, range.len() as u32);
                 for _ in 0..2 {
-                    let read = cache.read(chunk(1), range.clone(), 300_001, pattern, fetch).await;
+                    let read = cache
+                        .read(chunk(1), range.clone(), 0..300_001, pattern, fetch)
+                        .await;
                     assert_eq!(read.as_ref(), Ok(&expected));
                 }
-                let is_in_one_entry = pattern != Pattern::Random || range.len() < 65_536;
-                let cached = cache.cached(chunk(1), range);
-                assert_eq!(cached, is_in_one_entry.then_some(expected));
+                assert_eq!(cache.cached(chunk(1), range), Some(expected));
             }
             let expected = match pattern {
                 Pattern::Sequential => vec![(0, 300_001)],
                 Pattern::Head => vec![(0, 20), (20, 299_981)],
-                Pattern::Random => {
-                    vec![
-                        (0, 65_536),
-                        (65_536, 65_536),
-                        (131_072, 65_536),
-                        (196_608, 65_536),
-                        (262_144, 37_857),
-                    ]
-                }
+                Pattern::Random(_) => vec![(0, 4096), (61_440, 139_264), (299_008, 993)],
             };
             assert_eq!(*fetches.lock(), expected);
         }
@@ -404,10 +383,12 @@ mod tests {
         let cache = ChunkCache::new(64 << 20);
         let fetch = |offset, length| async move { Ok(content(offset, length)) };
         cache
-            .read(chunk(1), 0..10, 10, Pattern::Sequential, fetch)
+            .read(chunk(1), 0..10, 0..10, Pattern::Sequential, fetch)
             .await
             .unwrap();
-        let later = cache.read(chunk(1), 5..50, 60, Pattern::Sequential, fetch).await;
+        let later = cache
+            .read(chunk(1), 5..50, 0..60, Pattern::Sequential, fetch)
+            .await;
         assert_eq!(later, Ok(content(5, 45)));
     }
 
@@ -420,11 +401,17 @@ mod tests {
         };
         for at in [65_500, 1000, 69_900] {
             let read = cache
-                .read_blocks(chunk(1), at..at + 100, 1000..70_000, fetch)
+                .read(
+                    chunk(1),
+                    at..at + 100,
+                    1000..70_000,
+                    Pattern::Random(65_536),
+                    fetch,
+                )
                 .await;
             assert_eq!(read, Ok(content(at, 100)));
         }
-        assert_eq!(*fetches.lock(), [(1000, 64_536), (65_536, 4464)]);
+        assert_eq!(*fetches.lock(), [(1000, 69_000)]);
         assert_eq!(cache.cached(chunk(1), 0..10), None);
     }
 
@@ -455,12 +442,12 @@ mod tests {
         let cache = ChunkCache::new(64 << 20);
         let fails = |_, _| async { Err(FsError::Stale) };
         assert_eq!(
-            cache.read(chunk(1), 0..10, 10, Pattern::Random, fails).await,
+            cache.read(chunk(1), 0..10, 0..10, Pattern::ISOLATED, fails).await,
             Err(FsError::Stale)
         );
         let fetch = |offset, length| async move { Ok(content(offset, length)) };
         assert_eq!(
-            cache.read(chunk(1), 0..10, 10, Pattern::Random, fetch).await,
+            cache.read(chunk(1), 0..10, 0..10, Pattern::ISOLATED, fetch).await,
             Ok(content(0, 10))
         );
     }
@@ -471,7 +458,7 @@ mod tests {
         for counter in 0..100 {
             let fetch = |_, length: u32| async move { Ok(Bytes::from(vec![0; length as usize])) };
             cache
-                .read(chunk(counter), 0..1, 1 << 20, Pattern::Sequential, fetch)
+                .read(chunk(counter), 0..1, 0..1 << 20, Pattern::Sequential, fetch)
                 .await
                 .unwrap();
             assert!(cache.bytes() <= 16 << 20);

@@ -1,8 +1,7 @@
 //! The extents of one file at one version of its data.
 //!
-//! Invariants: extents are disjoint; all are of the same version; an unknown range is never taken for a hole. The size is bounded by
-//! [`EXTENTS_MAX`]: beyond that, only the ranges around the newest reply are kept. The caches of all files of a mount share one count
-//! ([`ExtentCount`]), and the caller clears other caches if it is exceeded.
+//! Invariants: extents are disjoint; all are of the same version; an unknown range is never taken for a hole. The caches of all files of
+//! a mount share one [`ExtentBudget`], of which a single file may use all. The caller evicts ranges when it is exceeded.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{self, Excluded, Included};
@@ -15,10 +14,12 @@ use quorumfs_proto::{ChunkId, Extent};
 
 use super::cell::dense_chunk_bytes;
 
-/// Maximum number of cached extents per file, unless a single read needs more. They cover 16 GiB of full chunks in about 1 MiB.
-pub const EXTENTS_MAX: usize = 16_384;
+/// Minimum number of extents per query, which cost little more than one.
+const QUERY_EXTENTS_MIN: u32 = 64;
+/// Maximum number of extents per query. They cover 2 GiB of sequentially written data, and take about 40 KiB on the wire.
+pub const QUERY_EXTENTS_MAX: u32 = 2048;
 
-/// How much of the file before the newest reply stays cached at the limit. It equals the largest read, which may need several
+/// How much of the file before the newest reply is never evicted. It equals the largest read, which may need several
 /// replies.
 const KEPT_BEFORE_BYTES: u64 = 1 << 20;
 
@@ -31,33 +32,54 @@ const SAMPLE_EXTENTS_MIN: usize = 1024;
 /// Memory of an extent, with its share of the other maps.
 const EXTENT_COST_BYTES: usize = 128;
 
-/// Maximum memory for the extents of all files of a mount, enough for 256 GiB of full chunks.
-const MOUNT_BYTES_MAX: usize = 32 << 20;
+/// One eviction frees this part of the budget.
+const EVICTED_PART: usize = 64;
 
-/// The number of extents in all caches of a mount. Clones share it.
-#[derive(Clone, Debug, Default)]
-pub struct ExtentCount(Arc<AtomicUsize>);
+/// The number of extents in all caches of a mount, and their limit. Clones share the number.
+#[derive(Clone, Debug)]
+pub struct ExtentBudget {
+    used: Arc<AtomicUsize>,
+    extents_max: usize,
+}
 
-impl ExtentCount {
-    /// Whether the caches of the mount hold too many extents.
-    pub fn is_exceeded(&self) -> bool {
-        self.extents() > MOUNT_BYTES_MAX / EXTENT_COST_BYTES
+impl Default for ExtentBudget {
+    /// A budget without a limit.
+    fn default() -> ExtentBudget {
+        ExtentBudget::new(u64::MAX)
+    }
+}
+
+impl ExtentBudget {
+    /// Creates a budget for this much memory.
+    pub fn new(bytes: u64) -> ExtentBudget {
+        ExtentBudget {
+            used: Arc::default(),
+            extents_max: usize::try_from(bytes).unwrap_or(usize::MAX) / EXTENT_COST_BYTES,
+        }
     }
 
-    /// Whether at most half of the limit is used.
-    pub fn is_half_free(&self) -> bool {
-        self.extents() <= MOUNT_BYTES_MAX / EXTENT_COST_BYTES / 2
+    /// Returns how many extents must be evicted. That is more than the excess, so that evictions are rare.
+    pub fn excess(&self) -> usize {
+        match self.extents().saturating_sub(self.extents_max) {
+            0 => 0,
+            excess => excess + self.extents_max / EVICTED_PART,
+        }
+    }
+
+    /// Whether further extents would soon evict others.
+    fn is_nearly_used(&self) -> bool {
+        self.extents() >= self.extents_max - 2 * (self.extents_max / EVICTED_PART)
     }
 
     fn extents(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
+        self.used.load(Ordering::Relaxed)
     }
 }
 
 /// The share of one cache in the count.
 #[derive(Debug, Default)]
 struct CountShare {
-    count: ExtentCount,
+    budget: ExtentBudget,
     extents: usize,
 }
 
@@ -65,7 +87,7 @@ impl CountShare {
     fn set(&mut self, extents: usize) {
         // The difference wraps around, and so does the addition.
         let added = extents.wrapping_sub(self.extents);
-        self.count.0.fetch_add(added, Ordering::Relaxed);
+        self.budget.used.fetch_add(added, Ordering::Relaxed);
         self.extents = extents;
     }
 }
@@ -81,6 +103,10 @@ impl Drop for CountShare {
 pub struct ExtentCache {
     count_share: CountShare,
     version: u64,
+    /// The oldest version whose extents are still valid for the unknown ranges, because all later changes are in known ranges.
+    unchanged_since: u64,
+    /// The range of the newest reply.
+    newest: Range<u64>,
     extents: BTreeMap<u64, Extent>,
     /// Ranges in which all extents are known, start to end; disjoint and not adjacent.
     known: BTreeMap<u64, u64>,
@@ -91,11 +117,11 @@ pub struct ExtentCache {
 }
 
 impl ExtentCache {
-    /// Creates an empty cache that adds to `count`.
-    pub fn with_count(count: &ExtentCount) -> ExtentCache {
+    /// Creates an empty cache that uses `budget`.
+    pub fn within(budget: &ExtentBudget) -> ExtentCache {
         ExtentCache {
             count_share: CountShare {
-                count: count.clone(),
+                budget: budget.clone(),
                 extents: 0,
             },
             ..ExtentCache::default()
@@ -107,14 +133,77 @@ impl ExtentCache {
         self.extents = BTreeMap::new();
         self.known = BTreeMap::new();
         self.chunk_ends = HashMap::new();
-        self.dense_chunk_bytes = None;
+        (self.dense_chunk_bytes, self.unchanged_since, self.newest) = (None, self.version, 0..0);
         self.update_count();
+    }
+
+    /// The number of cached extents.
+    pub fn count(&self) -> usize {
+        self.extents.len()
+    }
+
+    /// Whether the cache is one change short of `version`, and took more than one small query to fill.
+    pub fn is_worth_patching_to(&self, version: u64) -> bool {
+        self.version + 1 == version && self.count() > QUERY_EXTENTS_MIN as usize
+    }
+
+    /// Returns the offset and the number of extents to query for a random read that misses the offset `missing`. Queries grow with the
+    /// cache, so they stay small for a file that another mount keeps changing, and for one whose extents do not fit.
+    pub fn next_query(&self, version: u64, missing: u64) -> (u64, u32) {
+        if version != self.version || self.count_share.budget.is_nearly_used() {
+            return (missing, QUERY_EXTENTS_MIN);
+        }
+        let extents = self
+            .count()
+            .clamp(QUERY_EXTENTS_MIN as usize, QUERY_EXTENTS_MAX as usize);
+        // Starting where the unknown range does avoids slivers, each of which would cost another query.
+        let known_to = self
+            .known
+            .range(..=missing)
+            .next_back()
+            .map_or(0, |(_, end)| *end);
+        let is_near = self.newest.end < FILE_BYTES_MAX
+            && missing.saturating_sub(known_to) < self.newest.end - self.newest.start;
+        (
+            if is_near { known_to.min(missing) } else { missing },
+            extents as u32,
+        )
+    }
+
+    /// Evicts up to `count` extents from the ends of the file, and returns their number. If the file `is_in_use`, those around the
+    /// newest reply stay.
+    pub fn evict(&mut self, count: usize, is_in_use: bool) -> usize {
+        let before = self.count();
+        let (mut kept_from, mut kept_to) = (u64::MAX, u64::MAX);
+        if is_in_use {
+            let mut earlier = self
+                .extents
+                .range(..self.newest.start.saturating_sub(KEPT_BEFORE_BYTES));
+            kept_from = earlier
+                .nth_back(KEPT_BEFORE_EXTENTS)
+                .map_or(0, |(offset, _)| *offset);
+            kept_to = self.newest.end;
+        }
+        let first_kept = self.extents.range(..kept_from).nth(count);
+        self.forget(0..first_kept.map_or(kept_from, |(offset, _)| *offset));
+        if let Some(more) = count.checked_sub(before - self.count() + 1) {
+            let first_evicted = self.extents.range(kept_to..).nth_back(more);
+            self.forget(first_evicted.map_or(kept_to, |(offset, _)| *offset)..u64::MAX);
+        }
+        before.saturating_sub(self.count())
     }
 
     /// Sets this cache's share of the count.
     fn update_count(&mut self) {
-        self.count_share
-            .set(self.extents.len().max(self.chunk_ends.len()));
+        let extents = self.extents.len();
+        if self.chunk_ends.len() > extents + extents / 4 + QUERY_EXTENTS_MAX as usize {
+            // The map still contains chunks that were overwritten or evicted.
+            self.chunk_ends = HashMap::new();
+            for extent in self.extents.values() {
+                note_chunk_end(&mut self.chunk_ends, extent);
+            }
+        }
+        self.count_share.set(extents);
     }
 
     /// Returns the offset up to which the file is known to use the extent's chunk, so that a chunk with many extents is fetched once.
@@ -163,25 +252,25 @@ impl ExtentCache {
         (self.extents.len() <= count_max).then(|| self.lookup(version, 0..size).ok())?
     }
 
-    /// Stores the cluster's reply for `range` at `version`; `extents` may extend beyond the range.
+    /// Whether a reply at the older `version` can still be [stored](Self::store) in this cache of the version `current`.
+    pub fn accepts_older(&self, version: u64, current: u64) -> bool {
+        self.version == current && (self.unchanged_since..current).contains(&version)
+    }
+
+    /// Stores the cluster's reply for `range` at `version`; `extents` may extend beyond the range. A reply that only this mount's
+    /// patches have outdated fills the unknown ranges.
     pub fn store(&mut self, version: u64, range: Range<u64>, extents: Vec<Extent>) {
+        if self.accepts_older(version, self.version) {
+            return self.fill_unknown(range, &extents);
+        }
         if version != self.version {
-            self.clear();
             self.version = version;
+            self.clear();
         }
         if range.is_empty() {
             return;
         }
-        if self.extents.len() + extents.len() > EXTENTS_MAX {
-            let mut before = self
-                .extents
-                .range(..range.start.saturating_sub(KEPT_BEFORE_BYTES));
-            let kept_from = before
-                .nth_back(KEPT_BEFORE_EXTENTS)
-                .map_or(0, |(offset, _)| *offset);
-            self.forget(0..kept_from);
-            self.forget(range.end..u64::MAX);
-        }
+        self.newest = range.clone();
         let is_whole_file = range == (0..FILE_BYTES_MAX);
         if extents.len() >= SAMPLE_EXTENTS_MIN || is_whole_file {
             self.dense_chunk_bytes = dense_chunk_bytes(&extents, is_whole_file);
@@ -196,16 +285,33 @@ impl ExtentCache {
         self.update_count();
     }
 
+    fn fill_unknown(&mut self, range: Range<u64>, extents: &[Extent]) {
+        let known = entries_around(&self.known, range.start, Excluded(range.end));
+        let mut from = range.start;
+        for (start, end) in known.into_iter().chain([(range.end, range.end)]) {
+            let first = extents.partition_point(|extent| extent.file_end() <= from);
+            for extent in extents[first..]
+                .iter()
+                .map_while(|extent| extent.within(from..start.max(from)))
+            {
+                self.add(extent);
+            }
+            from = from.max(end);
+        }
+        self.newest = range.clone();
+        self.mark_known(range);
+        self.update_count();
+    }
+
     /// Applies a command of this mount that wrote `extents`; where they overlap, the later one wins. The command must be the only
     /// change between content versions `after - 1` and `after`. A cache of any other version is cleared.
     pub fn patch(&mut self, after: u64, extents: &[Extent]) {
         if self.version >= after {
             return; // A reply that includes the change arrived first.
         }
-        if self.version + 1 != after || self.extents.len() + extents.len() > EXTENTS_MAX {
-            self.clear();
+        if self.version + 1 != after {
             self.version = after;
-            return;
+            return self.clear();
         }
         self.dense_chunk_bytes = None;
         self.version = after;
@@ -220,16 +326,15 @@ impl ExtentCache {
 
     fn add(&mut self, extent: Extent) {
         self.extents.insert(extent.file_offset, extent);
-        if self.chunk_ends.len() > 2 * EXTENTS_MAX.max(self.extents.len()) {
-            // The map still contains chunks that were overwritten.
-            self.chunk_ends.clear();
-        }
-        let known_end = self.chunk_ends.entry(extent.chunk).or_default();
-        *known_end = (*known_end).max(extent.chunk_offset + extent.length);
+        note_chunk_end(&mut self.chunk_ends, &extent);
     }
 
     /// Makes `range` unknown.
-    fn forget(&mut self, range: Range<u64>) {
+    pub fn forget(&mut self, range: Range<u64>) {
+        if range.is_empty() {
+            return;
+        }
+        self.unchanged_since = self.version;
         self.cut(range.clone());
         let touched = entries_around(&self.known, range.start, Excluded(range.end));
         for (start, end) in touched {
@@ -241,6 +346,7 @@ impl ExtentCache {
                 self.known.insert(range.end, end);
             }
         }
+        self.update_count();
     }
 
     /// Removes all extents in `range`, and trims those that extend beyond it.
@@ -268,6 +374,11 @@ impl ExtentCache {
         }
         self.known.insert(from, to);
     }
+}
+
+fn note_chunk_end(chunk_ends: &mut HashMap<ChunkId, u32>, extent: &Extent) {
+    let known_end = chunk_ends.entry(extent.chunk).or_default();
+    *known_end = (*known_end).max(extent.chunk_offset + extent.length);
 }
 
 /// Returns the last entry before `start`, which may reach into the range, and all later entries up to `end`.
@@ -309,9 +420,9 @@ mod tests {
 
     #[test]
     fn the_extents_of_all_caches_are_counted() {
-        let count = ExtentCount::default();
-        let mut first = ExtentCache::with_count(&count);
-        let mut second = ExtentCache::with_count(&count);
+        let count = ExtentBudget::default();
+        let mut first = ExtentCache::within(&count);
+        let mut second = ExtentCache::within(&count);
         first.store(1, 0..30, vec![extent(0, 10, 1), extent(10, 10, 2)]);
         second.store(1, 0..30, vec![extent(0, 10, 3)]);
         assert_eq!(count.extents(), 3);
@@ -350,26 +461,39 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_very_many_extents_finds_all_of_its_answers() {
+    fn eviction_keeps_the_range_being_read() {
+        let budget = ExtentBudget::new(10_000 * EXTENT_COST_BYTES as u64);
+        let mut cache = ExtentCache::within(&budget);
+        for at in (0..30_000).chain((40_000..50_000).rev()) {
+            cache.store(1, 4096 * at..4096 * (at + 1), vec![extent(4096 * at, 4096, at)]);
+            if budget.excess() > 0 {
+                cache.evict(budget.excess(), true);
+            }
+            assert!(cache.count() <= 10_000 && cache.chunk_ends.len() < 15_000);
+            let behind = if at < 30_000 { at.saturating_sub(256) } else { at };
+            assert_eq!(
+                cache.lookup(1, 4096 * behind..4096 * behind + 1),
+                Ok(vec![extent(4096 * behind, 4096, behind)])
+            );
+        }
+        assert!(cache.count() > 9000, "only a part is evicted");
+        assert_eq!(cache.lookup(1, 0..8), Err(0), "an evicted range is not a hole");
+        assert_eq!(cache.next_query(1, 77), (77, QUERY_EXTENTS_MIN));
+    }
+
+    #[test]
+    fn late_reply_does_not_undo_a_patch() {
         let mut cache = ExtentCache::default();
-        for at in 0..5 * EXTENTS_MAX as u64 {
-            cache.store(1, 8 * at..8 * (at + 1), vec![extent(8 * at, 8, at)]);
-        }
-        let end = 40 * EXTENTS_MAX as u64;
-        let kept = KEPT_BEFORE_BYTES.min(end) - 8;
+        cache.store(3, 0..10, Vec::new());
+        cache.patch(4, &[extent(20, 5, 2)]);
+        cache.store(3, 10..40, vec![extent(10, 30, 1)]);
+        let rest = extent(10, 30, 1).within(25..40).unwrap();
         assert_eq!(
-            cache
-                .lookup(1, end - kept..end)
-                .map(|extents| extents.len() as u64),
-            Ok(kept / 8)
+            cache.lookup(4, 0..40),
+            Ok(vec![extent(10, 10, 1), extent(20, 5, 2), rest])
         );
-        let mut far = ExtentCache::default();
-        for at in 0..2 * EXTENTS_MAX as u64 {
-            let offset = at * (KEPT_BEFORE_BYTES / 4);
-            far.store(1, offset..offset + 8, vec![extent(offset, 8, at)]);
-        }
-        assert!(far.extents.len() <= EXTENTS_MAX && far.known.len() <= EXTENTS_MAX);
-        assert!(far.lookup(1, 0..8).is_err());
+        cache.forget(20..25);
+        assert!(!cache.accepts_older(3, 4), "the patch is no longer known");
     }
 
     proptest! {

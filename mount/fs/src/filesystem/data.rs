@@ -79,8 +79,23 @@ impl<C: Cluster> Filesystem<C> {
             .reads
             .read_current(&file, offset, length, order, reader)
             .await;
-        self.pages.expire_unleased(&file.node);
+        if !file.flags.direct || file.node.state.lock().has_cached_reads {
+            self.pages.expire_unleased(&file.node);
+        }
         bytes
+    }
+
+    /// Records that the next read through `handle` fills the kernel's page cache. Even a handle with O_DIRECT can be mapped.
+    pub fn note_cached_read(&self, handle: Handle) {
+        if let Ok(file) = self.mount.open.get(handle) {
+            file.node.state.lock().has_cached_reads = true;
+        }
+    }
+
+    /// Returns the last size of the handle's file that the kernel was told.
+    pub fn reported_size(&self, handle: Handle) -> Option<u64> {
+        let file = self.mount.open.get(handle).ok()?;
+        file.node.state.lock().tail.reported_size()
     }
 
     /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the data with this `version`
@@ -165,6 +180,12 @@ impl<C: Cluster> Filesystem<C> {
             // These bytes bypassed the kernel's page cache, where another handle may just have cached the old ones.
             self.mount.open.page_versions.forget(file.node.inode);
             self.pages.drop_pages(&file.node, offset).await;
+        } else if file.flags.direct && !file.flags.append {
+            Box::pin(
+                self.pages
+                    .drop_overwritten(&file.node, offset..offset + u64::from(length)),
+            )
+            .await;
         }
         self.prepare_reply(&file, position, offset + u64::from(length), order)
             .await;
@@ -230,7 +251,13 @@ impl<C: Cluster> Filesystem<C> {
         if self.mount.options.synchronous != Synchronous::Everything && !flags.sync {
             return Ok(());
         }
-        let bypasses_page_cache = self.mount.open.get(handle)?.flags.append;
+        let file = self.mount.open.get(handle)?;
+        if file.flags.direct && matches!(position, WritePosition::At(_)) {
+            // The write is committed already, and an fsync would wait for the next group.
+            file.note_sync();
+            return self.write_back.report_to_sync(file.node.inode);
+        }
+        let bypasses_page_cache = file.flags.append || file.flags.direct;
         // The call has not returned yet, and an append is atomic only if its parts are committed together.
         let continues = matches!(
             position,

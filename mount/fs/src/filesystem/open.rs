@@ -32,6 +32,9 @@ pub struct Opened {
     pub handle: Handle,
     /// Whether reads and writes must bypass the kernel's page cache (O_APPEND).
     pub direct_io: bool,
+    /// Whether the handle is best served without the page cache, so that its writes can run concurrently (O_DIRECT). Readers gain nothing
+    /// by that, and the kernel would no longer check the size of the file for their asynchronous reads.
+    pub parallel_writes: bool,
     /// Whether the kernel's cached pages are of the current version and may be kept.
     pub keep_cache: bool,
 }
@@ -244,6 +247,7 @@ impl<C: Cluster> Filesystem<C> {
         Opened {
             handle: self.mount.open.add(node, flags, drop_id),
             direct_io: flags.append,
+            parallel_writes: flags.direct && flags.write && !flags.append,
             // Reads from the page cache do not reach the mount, and would not update atime.
             keep_cache: drop_id.is_none() && flags.access_time != AccessTime::Strict,
         }
@@ -372,6 +376,9 @@ impl<C: Cluster> Filesystem<C> {
     /// The failure of this commit or of an earlier one that has not been reported to this handle.
     pub async fn fsync(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
+        if self.mount.prefers_inline(&file.node) {
+            self.mount.dirty.seal_inline(&file.node);
+        }
         let committed = self.committer.commit(&file.node, Scope::Everything).await;
         if committed.is_ok() {
             file.note_sync();

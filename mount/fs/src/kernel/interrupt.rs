@@ -39,8 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub enum InterruptedBy {
     /// Signals that terminate the caller. Applies to requests that modify something or transfer data.
     FatalSignals,
-    /// Fatal signals, including one from which the caller is already exiting. Applies to the closing of files. The kernel does not
-    /// report a signal that it has already delivered, so the caller is polled without waiting for a report.
+    /// Fatal signals, including one from which the caller is already exiting. Applies to the closing of files, and to direct I/O. The
+    /// kernel reports neither a signal that it has already delivered nor one during asynchronous I/O, so the caller is polled without waiting for a report.
     FatalSignalsOrExit,
     /// Fatal signals, and also a handled SIGINT, SIGQUIT or SIGTERM (`ls` handles them to reset the terminal). Applies to queries.
     TerminationRequests,

@@ -13,6 +13,7 @@
 //! - The reply to an append has no offset, so the kernel adds its length to the size that it knew. If another mount has appended too,
 //!   that sum may lie within a record, and readers would stop there. The append's last byte is therefore stored before the reply.
 
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -44,8 +45,8 @@ const UNLEASED_PAGES_TIME: Duration = Duration::from_millis(5);
 pub trait PageCache: Send + Sync {
     /// Drops the page of `inode` that contains the offset `from`, and all later pages.
     fn drop_from(&self, inode: InodeNumber, from: u64);
-    /// Drops the page of `inode` with the byte `at`.
-    fn drop_page_at(&self, inode: InodeNumber, at: u64);
+    /// Drops the pages of `inode` that contain any byte of `range`.
+    fn drop_range(&self, inode: InodeNumber, range: Range<u64>);
     /// Waits until none of `readers`, whose reads have completed, is still copying from a page that was dropped before this call.
     fn wait_for_readers(&self, readers: &[Reader]);
     /// Stores `byte` at the offset `at` of `inode` and extends the inode to it if it is shorter.
@@ -89,6 +90,7 @@ impl<C: Cluster> KernelPages<C> {
     /// Drops the pages of an open file if some may be older than `version`. Usually a recall has done that, but no mount gets a lease
     /// on a file that several mounts keep changing.
     async fn drop_outdated(&self, node: &OpenInode<C>, version: u64) {
+        node.await_own_change(version).await;
         if self.page_cache.get().is_none() || self.mount.open.page_versions.are_of(node.inode, version) {
             return;
         }
@@ -184,7 +186,7 @@ impl<C: Cluster> KernelPages<C> {
                 page_cache.store_last_byte(node.inode, last.at, last.byte);
                 // Another mount may have overwritten the byte since.
                 if node.state.lock().committed_version() != Some(last.version) {
-                    page_cache.drop_page_at(node.inode, last.at);
+                    page_cache.drop_range(node.inode, last.at..last.at + 1);
                 }
             });
             let _ = stored.await;
@@ -267,6 +269,15 @@ impl<C: Cluster> KernelPages<C> {
         }
     }
 
+    /// Drops the pages that a direct write has outdated. The kernel has done so before the write, but may have read them again since.
+    pub(crate) async fn drop_overwritten(&self, node: &OpenInode<C>, range: Range<u64>) {
+        let has_cached_reads = node.state.lock().has_cached_reads;
+        if let Some(page_cache) = self.page_cache.get().filter(|_| has_cached_reads).cloned() {
+            let inode = node.inode;
+            let _ = quorumfs_runtime::blocking(move || page_cache.drop_range(inode, range)).await;
+        }
+    }
+
     /// Drops pages of `node` from the offset `from` on, because they may be stale.
     pub(crate) async fn drop_pages(&self, node: &OpenInode<C>, from: u64) {
         if let Some(page_cache) = self.page_cache.get().cloned() {
@@ -308,7 +319,7 @@ fn spawn_drop<C: Cluster>(
         };
         match scope {
             DropScope::FromZeros { .. } => page_cache.drop_from(node.inode, from),
-            DropScope::OnePage => page_cache.drop_page_at(node.inode, from),
+            DropScope::OnePage => page_cache.drop_range(node.inode, from..from + 1),
         }
         // The caller may have timed out.
         let _ = dropped.send(());

@@ -1,5 +1,9 @@
 //! Distinguishes sequential from random readers, and decides what to fetch ahead.
 //!
+//! A handle has several *runs* of adjacent reads, because all programs of a guest share one handle. What is fetched beyond a read stays
+//! in proportion to the bytes of its run: first nothing, then growing blocks, then whole chunks ahead. Only a reader that begins at the
+//! start of the file, or states where it will stop, gets whole chunks at once.
+//!
 //! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and doubles up to its limit,
 //! or is full immediately if the offset at which the reader will stop is known. The limit is doubled while a reader in a long
 //! sequential run has to wait for its chunks. Only such a reader benefits, and with doubled windows many slower readers would evict
@@ -9,7 +13,7 @@
 
 use std::ops::Range;
 
-use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 
 /// Maximum number of chunks fetched ahead of a reader that does not have to wait: a few concurrent requests to each of three nodes.
 pub const READAHEAD_CHUNKS_MAX: u64 = 8;
@@ -22,6 +26,15 @@ const REORDER_BYTES_MAX: u64 = CHUNK;
 /// A reader that gets beyond this offset wants more than a header. It allows for the kernel's own readahead.
 pub const HEAD_BYTES: u64 = 512 << 10;
 
+/// The sizes of the aligned blocks in which a chunk is fetched for a reader that is not sequential, in ascending order.
+pub const FETCH_BYTES: [u32; 4] = [BLOCK_BYTES, 16 << 10, 64 << 10, 256 << 10];
+
+/// The length from which a run counts as sequential.
+const SEQUENTIAL_BYTES_MIN: u64 = 512 << 10;
+
+/// Maximum number of runs per handle. A sequential reader is recognized among that many random reads.
+const RUNS_MAX: usize = 32;
+
 /// The access pattern of a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pattern {
@@ -29,8 +42,13 @@ pub enum Pattern {
     Sequential,
     /// The beginning of a file, which may be all that the reader wants: twice as much as it has read is fetched.
     Head,
-    /// Anywhere: only the blocks that contain the requested bytes are fetched.
-    Random,
+    /// Anywhere: only the blocks of this size, one of [`FETCH_BYTES`], that contain the requested bytes are fetched.
+    Random(u32),
+}
+
+impl Pattern {
+    /// A read that is not near an earlier one.
+    pub const ISOLATED: Pattern = Pattern::Random(FETCH_BYTES[0]);
 }
 
 /// The result of observing one read.
@@ -66,21 +84,29 @@ impl Default for ReadaheadLimits {
     }
 }
 
-/// The state of one reader of one file.
+/// The state of one handle.
 #[derive(Debug, Default)]
 pub struct Readahead {
-    /// The start of the current run.
+    /// The most recently continued run is the last.
+    runs: Vec<Run>,
+    /// The offset up to which a run from the start of the file has [`Pattern::Head`].
+    head_to: u64,
+}
+
+/// A series of reads, each of which is near the previous one.
+#[derive(Debug, Default)]
+struct Run {
     began_at: u64,
+    /// The total length of the reads.
+    bytes: u64,
     /// The offset up to which the limit of the window is doubled.
     doubled_to: u64,
-    /// The end of the farthest read of the current run.
+    /// The end of the farthest read.
     read_to: u64,
     /// The end of the range already requested.
     fetched_to: u64,
-    /// Chunks ahead; 0 while the reader is random.
+    /// Chunks ahead; 0 until the run is sequential.
     window_chunks: u64,
-    /// The offset up to which the first run has [`Pattern::Head`].
-    head_to: u64,
 }
 
 impl Readahead {
@@ -91,46 +117,82 @@ impl Readahead {
 
     /// Returns how far the reader has got, if it has read in order from the start of the file.
     pub fn reach(&self) -> Option<u64> {
-        (self.began_at == 0 && self.read_to > 0).then_some(self.read_to)
+        match &self.runs[..] {
+            [only] if only.began_at == 0 && only.read_to > 0 => Some(only.read_to),
+            _ => None,
+        }
     }
 
     /// Records that the latest read has to wait for a chunk. Every reader does so at the start of a run, which does not count.
     pub fn note_wait(&mut self) {
         let window_bytes = READAHEAD_CHUNKS_MAX * CHUNK;
-        if self.read_to - self.began_at > window_bytes {
-            self.doubled_to = self.read_to.saturating_add(2 * window_bytes);
+        if let Some(run) = self.runs.last_mut()
+            && run.read_to - run.began_at > window_bytes
+        {
+            run.doubled_to = run.read_to.saturating_add(2 * window_bytes);
         }
     }
 
     /// Observes a read of `length` bytes at `offset`.
     pub fn observe(&mut self, offset: u64, length: u64, limits: ReadaheadLimits) -> Observation {
         let end = offset.saturating_add(length);
-        let near = offset <= self.read_to.saturating_add(REORDER_BYTES_MAX)
-            && end.saturating_add(REORDER_BYTES_MAX) >= self.read_to;
+        let is_from_start = self.runs.is_empty() && offset == 0;
+        let mut run = match self.runs.iter().rposition(|run| run.is_continued_by(offset..end)) {
+            Some(at) => self.runs.remove(at),
+            None => Run {
+                began_at: offset,
+                ..Run::default()
+            },
+        };
+        let is_first = run.bytes == 0;
+        (run.bytes, run.read_to) = (run.bytes.saturating_add(length), run.read_to.max(end));
         // A part of at most one chunk is fetched in blocks: a whole chunk would be more than the reader wants.
         let is_long = limits.end.is_some_and(|end| end.saturating_sub(offset) > CHUNK);
-        let follows = offset == self.read_to || (self.window_chunks > 0 && near) || is_long;
-        if !follows || limits.chunks == 0 {
-            *self = Readahead {
-                began_at: offset,
-                doubled_to: 0,
-                read_to: end,
-                fetched_to: end,
-                window_chunks: 0,
-                head_to: 0,
-            };
-            return Observation {
-                pattern: Pattern::Random,
+        let is_proven = run.window_chunks > 0 || (!is_first && run.bytes >= SEQUENTIAL_BYTES_MIN);
+        let observation = if limits.chunks > 0 && (is_from_start || is_long || is_proven) {
+            let head_to = if run.began_at == 0 { self.head_to } else { 0 };
+            run.advance_window(end, head_to, limits)
+        } else {
+            let is_earned =
+                |bytes: &u32| !is_first && limits.chunks > 0 && u64::from(*bytes) <= 2 * run.bytes;
+            Observation {
+                pattern: FETCH_BYTES
+                    .into_iter()
+                    .rfind(is_earned)
+                    .map_or(Pattern::ISOLATED, Pattern::Random),
                 ahead: end..end,
-            };
+            }
+        };
+        if self.runs.len() == RUNS_MAX {
+            self.runs.remove(0);
         }
-        self.read_to = self.read_to.max(end);
+        self.runs.push(run);
+        observation
+    }
+}
+
+impl Run {
+    fn is_continued_by(&self, read: Range<u64>) -> bool {
+        let distance_max = if self.window_chunks > 0 {
+            REORDER_BYTES_MAX
+        } else {
+            self.bytes.min(REORDER_BYTES_MAX)
+        };
+        // Reading the same bytes again earns nothing.
+        let is_repeated = self.window_chunks == 0 && self.began_at <= read.start && read.end <= self.read_to;
+        !is_repeated
+            && read.start <= self.read_to.saturating_add(distance_max)
+            && read.end.saturating_add(distance_max) >= self.read_to
+    }
+
+    /// Decides what to fetch ahead of a sequential read up to `end`.
+    fn advance_window(&mut self, end: u64, head_to: u64, limits: ReadaheadLimits) -> Observation {
         // A reader that states its end has chosen a limit that fits its share of the cache.
         let is_doubled = limits.end.is_none() && self.read_to < self.doubled_to;
         let chunks_max = limits.chunks * if is_doubled { 2 } else { 1 };
         let first_chunks = if limits.end.is_some() { limits.chunks } else { 1 };
         self.window_chunks = self.window_chunks.clamp(first_chunks, chunks_max);
-        if self.read_to <= self.head_to && limits.end.is_none() {
+        if self.read_to <= head_to && limits.end.is_none() {
             return Observation {
                 pattern: Pattern::Head,
                 ahead: end..end,
@@ -194,7 +256,7 @@ mod tests {
         );
         let end = Some(6 * CHUNK + 4096);
         let short = Readahead::default().observe(6 * CHUNK, 4096, ReadaheadLimits { chunks: 4, end });
-        assert_eq!(short.pattern, Pattern::Random, "a short part");
+        assert_eq!(short.pattern, Pattern::ISOLATED, "a short part");
     }
 
     #[test]
@@ -234,16 +296,34 @@ mod tests {
     }
 
     #[test]
-    fn random_reads_fetch_nothing_until_a_run_begins() {
+    fn fetches_grow_with_the_run() {
         let mut readahead = Readahead::default();
-        for at in [70u64, 3, 900, 41] {
-            let seen = readahead.observe(at * CHUNK * 3, 4096, ReadaheadLimits::default());
-            assert_eq!(seen.pattern, Pattern::Random);
+        let mut read = |at| readahead.observe(at, 4096, ReadaheadLimits::default());
+        for at in [70u64, 3, 900, 900, 900] {
+            assert_eq!(read(at * CHUNK).pattern, Pattern::ISOLATED);
+        }
+        for pages in 2..SEQUENTIAL_BYTES_MIN / 4096 {
+            let seen = read(900 * CHUNK + (pages - 1) * 4096);
+            assert!(
+                matches!(seen.pattern, Pattern::Random(bytes) if (16_384..=8192 * pages).contains(&bytes.into()))
+            );
             assert!(seen.ahead.is_empty());
         }
-        let after = 41 * CHUNK * 3 + 4096;
-        let seen = readahead.observe(after, 4096, ReadaheadLimits::default());
-        assert_eq!(seen.pattern, Pattern::Sequential);
-        assert_eq!(seen.ahead.start, after + 4096);
+        let end = 900 * CHUNK + SEQUENTIAL_BYTES_MIN;
+        let seen = read(end - 4096);
+        assert_eq!((seen.pattern, seen.ahead.start), (Pattern::Sequential, end));
+    }
+
+    #[test]
+    fn interleaved_readers_keep_their_runs() {
+        let (mut readahead, length) = (Readahead::default(), 128 << 10);
+        for step in 0..100 {
+            for start in [1000 * CHUNK, 2000 * CHUNK] {
+                let seen = readahead.observe(start + step * length, length, ReadaheadLimits::default());
+                assert_eq!(seen.pattern == Pattern::Sequential, step >= 3);
+            }
+            let stray = readahead.observe((1 + step) * CHUNK, 4096, ReadaheadLimits::default());
+            assert_eq!(stray.pattern, Pattern::ISOLATED);
+        }
     }
 }

@@ -270,8 +270,8 @@ impl PageCache for RecordedCalls {
         self.0.lock().push(format!("drop from {from}"));
     }
 
-    fn drop_page_at(&self, _inode: InodeNumber, at: u64) {
-        self.0.lock().push(format!("drop the page of {at}"));
+    fn drop_range(&self, _inode: InodeNumber, range: std::ops::Range<u64>) {
+        self.0.lock().push(format!("drop the page of {}", range.start));
     }
 
     fn wait_for_readers(&self, readers: &[Reader]) {

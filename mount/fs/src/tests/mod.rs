@@ -7,6 +7,7 @@ mod closes;
 mod copies;
 mod create_race;
 mod deferred_appends;
+mod direct;
 mod failures;
 mod held;
 mod kernel;

@@ -79,7 +79,7 @@ async fn a_sync_outlasts_the_timeout_while_its_puts_make_progress() {
         let (_, later) = create_with(&fs, "later", b"old").await;
         let (_, mut synced) = create_with(&fs, "file", b"old").await;
         let slow = cluster.put_gate.write().await;
-        write(&fs, synced, 0, &pattern(100_000, 1)).await;
+        write(&fs, synced, 0, &pattern(200_000, 1)).await;
         if is_behind_a_close {
             close(&fs, synced).await;
             synced = later;
@@ -88,7 +88,7 @@ async fn a_sync_outlasts_the_timeout_while_its_puts_make_progress() {
         assert_eq!(with_progress(&cluster, 3, &mut sync).await, None);
         drop(slow);
         assert_eq!(sync.await, Ok(()));
-        assert_eq!(contents(&mount(&cluster, 2), "file").await, pattern(100_000, 1));
+        assert_eq!(contents(&mount(&cluster, 2), "file").await, pattern(200_000, 1));
     }
 }
 

@@ -18,7 +18,9 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::limits::{CHUNK_BYTES_MAX, COMMAND_CHUNKS_MAX, COMMAND_EXTENTS_MAX, INLINE_BYTES_MAX};
+use quorumfs_proto::limits::{
+    CHUNK_BYTES_MAX, COMMAND_CHUNKS_MAX, COMMAND_EXTENTS_MAX, COMMAND_INLINE_BYTES_MAX, INLINE_BYTES_MAX,
+};
 use quorumfs_proto::{ChunkId, Extent, InodeNumber};
 
 /// The alignment of full chunks in a file.
@@ -121,6 +123,20 @@ pub fn packs_of(offset: u64, data: Bytes) -> Vec<Arc<Pack>> {
         buffer.seal(data.slice_ref(piece), vec![whole_range(at, piece.len() as u64)]);
         at += piece.len() as u64;
     }
+    buffer.sealed.into()
+}
+
+/// Like [`packs_of`], for several `writes` at offsets. Where they overlap, the later one wins. With `prefers_inline`, as
+/// [`WriteBuffer::seal_inline`].
+pub fn packs_of_all(writes: impl Iterator<Item = (u64, Bytes)>, prefers_inline: bool) -> Vec<Arc<Pack>> {
+    let mut buffer = WriteBuffer::default();
+    for (offset, data) in writes {
+        buffer.write(offset, data);
+    }
+    if prefers_inline {
+        buffer.seal_inline();
+    }
+    buffer.seal_all();
     buffer.sealed.into()
 }
 
@@ -351,10 +367,23 @@ impl WriteBuffer {
 
     /// Seals all active segments into as few packs as possible; returns the packs.
     pub fn seal_all(&mut self) -> Vec<Arc<Pack>> {
+        self.seal_in_packs_of(CELL_BYTES as usize)
+    }
+
+    /// Seals all active segments into inline packs, if one command can carry them together with the sealed packs. A caller that waits
+    /// for them then saves the round trip and the flush of a put.
+    pub fn seal_inline(&mut self) {
+        if self.bytes_after(0) <= COMMAND_INLINE_BYTES_MAX as u64 {
+            self.seal_in_packs_of(INLINE_BYTES_MAX as usize);
+        }
+    }
+
+    fn seal_in_packs_of(&mut self, pack_bytes_max: usize) -> Vec<Arc<Pack>> {
         let mut active = std::mem::take(&mut self.active);
         self.cells.clear();
         let mut left_bytes = std::mem::take(&mut self.active_bytes) as usize;
         if active.len() == 1
+            && left_bytes <= pack_bytes_max
             && let Some((offset, bytes)) = active.pop_first()
         {
             let ranges = vec![whole_range(offset, bytes.len() as u64)];
@@ -365,14 +394,14 @@ impl WriteBuffer {
         let mut ranges: Vec<PackRange> = Vec::new();
         for (mut offset, mut bytes) in active {
             while !bytes.is_empty() {
-                let room = CELL_BYTES as usize - payload.len();
+                let room = pack_bytes_max - payload.len();
                 let adjacent = ranges.last().is_some_and(|last| last.file_end() == offset);
                 if room == 0 || (ranges.len() == PACK_RANGES_MAX && !adjacent) {
                     packs.push(self.seal(payload.split().freeze(), std::mem::take(&mut ranges)));
                     continue;
                 }
                 if payload.is_empty() {
-                    payload.reserve(left_bytes.min(CELL_BYTES as usize));
+                    payload.reserve(left_bytes.min(pack_bytes_max));
                 }
                 let part = bytes.split_to(room.min(bytes.len()));
                 left_bytes -= part.len();
@@ -416,7 +445,7 @@ impl WriteBuffer {
             }
             pack.sequence <= last_sequence
                 && extents <= COMMAND_EXTENTS_MAX
-                && inline_bytes <= INLINE_BYTES_MAX as usize
+                && inline_bytes <= COMMAND_INLINE_BYTES_MAX
         };
         self.sealed
             .iter()

@@ -9,6 +9,7 @@
 
 mod accept;
 mod append;
+mod through;
 
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ use crate::write::buffer::{Pack, Scope};
 use crate::write::pending::Waiting;
 use crate::write::send::{Part, Requester, Source};
 use crate::write_back::WriteBack;
+use crate::write_back::deferral::DirectCommit;
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum number of unfinished puts that one command waits for. A command that waited for all of them would free buffer space only
@@ -316,29 +318,29 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Commits the earlier writes to `node` for a write that bypasses the buffer, and returns the guards under which that is sent.
-    async fn make_way<'a>(
+    /// Announces a write to `node` that bypasses the buffer, and commits the entries of the queue that must precede it.
+    async fn begin_unbuffered<'a>(
         self: &'a Arc<Self>,
         node: &'a OpenInode<C>,
-    ) -> Result<impl Send + use<'a, C>, FsError> {
+    ) -> Result<DirectCommit<'a, C>, FsError> {
         if self.mount.options.call_timeout.is_some() && !node.state.lock().pending.buffer().is_clean() {
-            // Unlike the commit below, this one goes on if the call times out.
+            // Unlike `commit_earlier`, this commit goes on if the call times out.
             self.commit_before_change(node).await?;
         }
-        let direct = self
-            .write_back
-            .begin_direct_commit(node, Scope::Everything)
-            .await?;
-        let lock = self
-            .write_back
-            .within_call_time(|| node.awaited(), node.lock_commits())
-            .await?;
+        self.write_back.begin_direct_commit(node, Scope::Everything).await
+    }
+
+    /// Commits the buffered data that precedes the write of `direct`, and returns its last pack. The caller holds the commit lock.
+    async fn commit_earlier(
+        &self,
+        node: &OpenInode<C>,
+        direct: &DirectCommit<'_, C>,
+    ) -> Result<u64, FsError> {
+        let last = self.write_back.last_in_order(direct);
         // Lost data is recorded for the handles.
-        let _recorded = self
-            .commit_up_to(node, self.write_back.last_in_order(&direct))
-            .await;
+        let _recorded = self.commit_up_to(node, last).await;
         let refusal = node.state.lock().pending.refusal();
-        refusal.map_or(Ok((lock, direct)), |refusal| Err(refusal.error))
+        refusal.map_or(Ok(last), |refusal| Err(refusal.error))
     }
 }
 

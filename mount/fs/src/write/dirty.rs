@@ -188,6 +188,13 @@ impl<C: Cluster> DirtyData<C> {
         self.start_puts(node, state, &packs);
     }
 
+    /// Like [`DirtyData::put_all`], but avoids the puts if one command can carry the bytes.
+    pub(crate) fn seal_inline(&self, node: &OpenInode<C>) {
+        let state = &mut *node.state.lock();
+        self.change(node, state, PendingWrites::seal_inline);
+        self.put_all(node, state);
+    }
+
     /// Starts the puts of these packs. Small packs are sent inside the command instead.
     fn start_puts(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
         for pack in packs.iter().filter(|pack| !pack.is_inline()) {

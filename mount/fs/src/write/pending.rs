@@ -231,6 +231,11 @@ impl<Put> PendingWrites<Put> {
         packs
     }
 
+    /// See [`WriteBuffer::seal_inline`]. The caller seals the rest.
+    pub(super) fn seal_inline(&mut self) {
+        self.buffer.seal_inline();
+    }
+
     pub(super) fn put_started(&mut self, pack: &Pack, put: Put) {
         self.puts.insert(pack.sequence, put);
     }

@@ -46,6 +46,8 @@ pub(crate) enum Requester<'a, C: Cluster> {
     /// The command has only accepted changes, or destroys nothing.
     Nobody,
     Handle(&'a OpenFile<Put<C>>, WriteKind),
+    /// The writes at offsets through these handles, which can be repeated one by one.
+    Group(&'a [&'a OpenFile<Put<C>>]),
     /// A call that names its file by a path, and began in this period.
     Path(&'a Period),
 }
@@ -170,6 +172,13 @@ pub(crate) struct Entries {
 
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
 impl<C: Cluster> Mount<C> {
+    /// Whether data that a caller waits for is split into inline chunks. A file that is written only once stays in one chunk, which is
+    /// cheaper to read. Nodes that name no tenure may be too old for such commands.
+    pub(crate) fn prefers_inline(&self, node: &OpenInode<C>) -> bool {
+        let is_rewritten = node.state.lock().committed_size() > 0;
+        is_rewritten && self.tenures.current().is_some()
+    }
+
     /// Sends one command: the packs, then the operations of `add`.
     pub(crate) async fn send(
         &self,
@@ -277,6 +286,10 @@ impl<C: Cluster> Mount<C> {
             let allowed = match requester {
                 Requester::Nobody => Ok(()),
                 Requester::Handle(file, kind) => self.open.admit_change(file, kind),
+                Requester::Group(files) => files
+                    .iter()
+                    .try_for_each(|file| self.open.admit_change(file, WriteKind::Other))
+                    .map_err(|_| FsError::Stale),
                 Requester::Path(began) => self.require_untouched(&command.operations, began).await,
             };
             // An undecided error would cost the buffered data, which can still be sent alone.
@@ -537,6 +550,7 @@ impl<C: Cluster> Mount<C> {
                 }
             }
         }
+        node.patched.notify_waiters();
         self.open.bound_extents(node);
     }
 
@@ -611,6 +625,8 @@ impl<C: Cluster> Mount<C> {
         }
         self.dirty.change(node, &mut state, PendingWrites::settle_append);
         drop(state);
+        node.patched.notify_waiters();
+        self.open.bound_extents(node);
         // The kernel may have cached the bytes at another offset.
         self.open.page_versions.forget(node.inode);
     }

@@ -596,7 +596,7 @@ pub(crate) struct DirectCommit<'a, C: Cluster> {
     node: &'a OpenInode<C>,
     pub(crate) scope: Scope,
     /// The last pack that was sealed before the wait for the queue.
-    last: u64,
+    pub(crate) last: u64,
 }
 
 impl<C: Cluster> Drop for DirectCommit<'_, C> {

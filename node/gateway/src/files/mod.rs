@@ -89,6 +89,8 @@ pub type StatusSource = Arc<dyn Fn() -> Value + Send + Sync>;
 pub fn filesystem_options() -> FsOptions {
     FsOptions {
         cache_bytes: CACHE_BYTES,
+        // Downloads are sequential, and need few extents at a time.
+        extent_cache_bytes: 32 << 20,
         dirty_bytes_max: DIRTY_BYTES_MAX,
         ..FsOptions::default()
     }

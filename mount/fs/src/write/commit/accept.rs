@@ -1,7 +1,7 @@
 //! Decides whether a write at an offset is accepted into the buffer, or committed before it returns.
 //!
 //! Invariant: a write is buffered only if space is ample ([`crate::write::space`]), if it needs no quota, or if the allowance of a write
-//! lease covers it. Any other write gets a command of its own, so its failure affects no accepted data and leaves no error behind.
+//! lease covers it. Any other write bypasses the buffer, so its failure affects no accepted data and leaves no error behind.
 
 use std::sync::Arc;
 
@@ -12,8 +12,6 @@ use quorumfs_proto::command::Privileges;
 use super::Committer;
 use crate::caches::page_tail::PageWrite;
 use crate::handles::{InodeState, OpenFile, WriteKind};
-use crate::kernel::interrupt::interruptible;
-use crate::write::send::{Requester, Source};
 use crate::write::space::Space;
 use crate::{Cluster, OpenInode, Put};
 
@@ -21,7 +19,7 @@ impl<C: Cluster> Committer<C> {
     /// Writes `data` through `file`. `page_write` is set for a write through the page cache.
     pub(crate) async fn write(
         self: &Arc<Self>,
-        file: &OpenFile<Put<C>>,
+        file: &Arc<OpenFile<Put<C>>>,
         offset: u64,
         data: Bytes,
         privileges: Privileges,
@@ -72,7 +70,7 @@ impl<C: Cluster> Committer<C> {
     /// Buffers pages of a shared mapping. The application has stored to them long ago, so they cannot be refused.
     pub(crate) async fn write_pages(
         self: &Arc<Self>,
-        file: &OpenFile<Put<C>>,
+        file: &Arc<OpenFile<Put<C>>>,
         offset: u64,
         data: Bytes,
     ) -> Result<(), FsError> {
@@ -112,21 +110,5 @@ impl<C: Cluster> Committer<C> {
         if let Some(scope) = due {
             self.commit_in_background(node, scope);
         }
-    }
-
-    async fn write_through(
-        self: &Arc<Self>,
-        file: &OpenFile<Put<C>>,
-        write: (u64, Bytes),
-        privileges: Privileges,
-    ) -> Result<(), FsError> {
-        let _guards = self.make_way(&file.node).await?;
-        file.failures.report_to_write()?;
-        let requester = Requester::Handle(file, WriteKind::Other);
-        interruptible(
-            self.mount
-                .send_unbuffered(&file.node, write, Source::Write(privileges), requester),
-        )
-        .await
     }
 }

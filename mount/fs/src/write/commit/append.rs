@@ -67,7 +67,12 @@ impl<C: Cluster> Committer<C> {
         }
         let may_continue = may_continue(data.len(), more_bytes) && self.has_buffer_space(node).await?;
         // Earlier writes may determine the end of the file.
-        let _guards = self.make_way(node).await?;
+        let direct = self.begin_unbuffered(node).await?;
+        let _lock = self
+            .write_back
+            .within_call_time(|| node.awaited(), node.lock_commits())
+            .await?;
+        self.commit_earlier(node, &direct).await?;
         if may_continue && self.quotas_fit_append(node).await? {
             self.mount.require_writable(file, WriteKind::Append).await?;
             self.mount.dirty.change(node, &mut node.state.lock(), |pending| {
