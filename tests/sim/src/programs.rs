@@ -7,6 +7,7 @@ mod counter;
 mod crowd;
 mod diaries;
 mod flood;
+mod guests;
 mod images;
 mod links;
 mod moves;
@@ -92,6 +93,7 @@ pub fn draw(plan: &Plan, count: usize) -> Vec<Box<dyn Program>> {
         Box::new(diaries::Diaries::new(is_single)),
         Box::new(moves::Moves::default()),
         Box::new(images::Images::new()),
+        Box::new(guests::Guests::new(has_large_files)),
         Box::new(links::Links::default()),
         Box::new(quota::Quota::new()),
         Box::new(turns::Turns::new()),
