@@ -108,7 +108,7 @@ install_tools() {
   install_missing tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
     /usr/libexec/gvfsd-dav:gvfs-backends restic:restic borg:borgbackup podman:podman \
-    chromium:chromium chromedriver:chromium-driver sqlite3:sqlite3 redis-cli:redis-tools
+    chromium:chromium chromedriver:chromium-driver sqlite3:sqlite3 redis-cli:redis-tools fio:fio qemu-img:qemu-utils
   install_missing /lib/systemd/systemd:systemd dnsmasq:dnsmasq-base adduser:adduser
   # Other packages create this file's directory too.
   [ -e /usr/share/debhelper/autoscripts/postinst-systemd-enable ] || ! command -v apt-get >/dev/null ||

@@ -366,3 +366,66 @@ fn postgresql_survives_a_full_quota() {
     "#;
     site.run(1, script);
 }
+
+/// A guest's disk: fio writes at depth 16, and a second machine verifies the writes that it saw succeed.
+const DISK: &str = r#"
+create() { mkdir /mnt/shared/vms; truncate -s 16M /mnt/shared/vms/raw; qemu-img create -q -f qcow2 /mnt/shared/vms/qcow2 64M; }
+guest() {
+    fio --name=guest --filename=/mnt/shared/vms/raw --size=16M --direct=1 --ioengine=libaio --iodepth=16 --rw=randwrite \
+        --bssplit=4k/80:16k/15:128k/5 --verify=crc32c --verify_fatal=1 --verify_state_save=0 "$@" >&2
+}
+fill_qcow2() { qemu-img bench -f qcow2 -w -t none -i $1 -d 16 -c $2 -s 4k -S 68k --pattern $3 /mnt/shared/vms/qcow2 >&2; }
+has_pattern() { qemu-io -r -f qcow2 -c "read -P $1 $(($2 * 68))k 4k" /mnt/shared/vms/qcow2 >&2; }
+"#;
+
+#[test]
+fn images_survive_leader_kills() {
+    let site = Site::start("images-kills", DISK);
+    let start = r#"
+        rm -f stop
+        repeat() { until [ -e stop ]; do "$@" || return; done; }
+        (repeat guest && touch raw.ok) >>$logs/fio.log 2>&1 & echo $! >fio.pid
+        ((fill_qcow2 native 900 7 && repeat fill_qcow2 threads 900 7) && touch qcow2.ok) >>$logs/qemu.log 2>&1 &
+    "#;
+    site.run(1, start);
+    let await_writes =
+        "changed() { stat -c %y /mnt/shared/vms/$1; }; has_changed() { [ \"$(changed $1)\" != \"$2\" ]; }
+        for image in raw qcow2; do await has_changed $image \"$(changed $image)\"; done";
+    let restart = r#"
+        # The port is free when the last thread has closed its files.
+        is_gone() { ! ls /proc/$(cat node$1.pid)/task/*/fd/* >/dev/null 2>&1 && [ -z "$(ss -Hltn "sport = :303$1")" ]; }
+        slot=$(await kill_leader); await is_gone $slot; start_node $slot; await quorumfs status
+    "#;
+    for _ in 0..2 {
+        site.run(2, await_writes);
+        site.run(NODES, restart);
+    }
+    site.run(2, await_writes);
+    site.run(1, "touch stop; await test -e raw.ok; await test -e qcow2.ok");
+    site.run(
+        2,
+        "guest --verify_only; qemu-img check /mnt/shared/vms/qcow2; has_pattern 7 0; has_pattern 7 899",
+    );
+}
+
+#[test]
+fn images_survive_a_full_quota() {
+    let site = Site::start("images-quota", DISK);
+    let script = r#"
+        guest --do_verify=0 --size=8M
+        quorumfs quota set vms --bytes 9MiB >&2
+        if fill_qcow2 native 900 7; then exit 1; fi
+        # Overwrites need no quota, although they share their commands with writes that are refused.
+        guest --offset=8M --size=8M --do_verify=0 --continue_on_error=write --verify_fatal=0 || true &
+        guest --size=8M --randseed=2; wait
+    "#;
+    site.run(1, script);
+    // Status 3 stands for clusters that are allocated but unused, which a failed write may leave on any filesystem.
+    let check = r#"
+        guest --size=8M --randseed=2 --verify_only
+        qemu-img check /mnt/shared/vms/qcow2 || [ $? = 3 ]
+        quorumfs quota set vms --bytes 1GiB >&2
+        fill_qcow2 threads 900 9; has_pattern 9 899; qemu-img check -r leaks /mnt/shared/vms/qcow2
+    "#;
+    site.run(2, check);
+}
