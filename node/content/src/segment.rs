@@ -295,6 +295,21 @@ pub fn read_exact_at(file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
     file.read_exact_at(bytes, at)
 }
 
+/// Reads exactly `bytes` at `at` from the page cache. Fails if any are not there, or if the filesystem cannot tell.
+pub fn read_cached_at(file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
+    let part = libc::iovec {
+        iov_base: bytes.as_mut_ptr().cast(),
+        iov_len: bytes.len(),
+    };
+    // SAFETY: the kernel writes at most `iov_len` bytes to `bytes`, which is borrowed for the call.
+    let read = unsafe { libc::preadv2(file.as_raw_fd(), &part, 1, at as libc::off_t, libc::RWF_NOWAIT) };
+    if usize::try_from(read) == Ok(bytes.len()) {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::WouldBlock.into())
+    }
+}
+
 /// Reads a sealed segment's table.
 pub fn read_table(file: &File, footer: &Footer) -> io::Result<Table> {
     let mut bytes = vec![0; (footer.end() - footer.position) as usize];

@@ -30,7 +30,7 @@ use super::quarantine::{Unreadable, quarantine_directory, quarantined_files};
 use super::read_only::{inspect_segment, open_for_marks};
 use super::record::{Mark, RecordHeader, SEGMENT_HEADER_BYTES};
 use super::scan::{Condition, has_intact_header, open_segment};
-use super::segment::{Segment, drop_cached, parse_file_name};
+use super::segment::{Segment, drop_cached, parse_file_name, read_cached_at};
 use super::writer::{Appended, OpenSegment, SegmentWriter, Space};
 
 /// Only the daemon's user may access the directory: it has the data of all files.
@@ -273,6 +273,16 @@ impl ContentStore {
         })
     }
 
+    /// Like [`ContentStore::read`], but only from the page cache, so it never waits for the disk. After `None`, that call tells why.
+    pub fn read_cached(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkRange> {
+        self.writer.fault.check_readable().ok()?;
+        let (place, segment) = self.index.get(id)?;
+        let file = self.files.get(&segment.sequence)?;
+        let read = |bytes: &mut [u8], at| read_cached_at(&file, bytes, at);
+        let (_, range) = read_blocks(id, &segment, &read, place, offset, length).ok()?;
+        Some(range)
+    }
+
     /// Returns all of `id`, verified block by block. Blocks.
     pub fn read_whole(&self, id: ChunkId) -> Result<Chunk, ContentError> {
         self.with_place(id, |segment, place| {
@@ -315,7 +325,8 @@ impl ContentStore {
     /// the store has the chunk.
     pub fn differs(&self, id: ChunkId, sha256: Sha256, length: u32) -> bool {
         let found = self.with_place(id, |segment, place| {
-            read_header(id, segment, &*self.file(segment)?, place)
+            let file = self.file(segment)?;
+            read_header(id, segment, &|bytes, at| file.read_exact_at(bytes, at), place)
         });
         found.is_ok_and(|(header, _)| (header.sha256, header.layout.length) != (sha256, length))
     }
@@ -323,7 +334,9 @@ impl ContentStore {
     /// Returns the location of `id`. Verifies the record's header, but not its payload. Blocks on disk I/O.
     pub fn place(&self, id: ChunkId) -> Result<ChunkPlace, ContentError> {
         self.with_place(id, |segment, place| {
-            let (header, block_crcs) = read_header(id, segment, &*self.file(segment)?, place)?;
+            let file = self.file(segment)?;
+            let (header, block_crcs) =
+                read_header(id, segment, &|bytes, at| file.read_exact_at(bytes, at), place)?;
             let path = std::path::absolute(&segment.path).map_err(cannot("find", &segment.path))?;
             Ok(ChunkPlace {
                 path,
@@ -477,31 +490,15 @@ impl ContentStore {
         offset: u32,
         length: u32,
     ) -> Result<(Sha256, ChunkRange), ContentError> {
-        if offset >= place.length {
-            return Err(ContentError::OutOfRange {
-                id,
-                offset,
-                held: place.length,
-            });
-        }
         let file = self.file(segment)?;
-        let (header, mut block_crcs) = read_header(id, segment, &file, place)?;
-        let first_block = offset / BLOCK_BYTES;
-        let end = offset.saturating_add(length).min(place.length);
-        let end_block = end.div_ceil(BLOCK_BYTES);
-        let begin = first_block * BLOCK_BYTES;
-        let end = (end_block * BLOCK_BYTES).clamp(begin, place.length);
-        let mut payload = vec![0; (end - begin) as usize];
-        let at = header.layout.payload_at() + u64::from(begin);
-        read_exact(id, segment, &file, &mut payload, at)?;
-        block_crcs.truncate(end_block as usize);
-        block_crcs.drain(..first_block.min(end_block) as usize);
-        let range =
-            ChunkRange::checked(begin, payload.into(), block_crcs).map_err(|_| ContentError::Corrupt {
-                id,
-                what: "a block does not match its checksum",
-            })?;
-        Ok((header.sha256, range))
+        read_blocks(
+            id,
+            segment,
+            &|bytes, at| file.read_exact_at(bytes, at),
+            place,
+            offset,
+            length,
+        )
     }
 
     /// Returns the file of `segment`, for reading and for marks.
@@ -594,16 +591,54 @@ fn list_segments(directory: &Path) -> Result<Vec<Listed>, ContentError> {
     Ok(segments)
 }
 
-/// Returns the header of the live record at `place` in `file`, and the CRCs of all its blocks.
+/// Fills a buffer from a position in a segment's file.
+type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<()>;
+
+/// Returns the digest that the writer of the chunk computed, and the blocks that contain the range.
+fn read_blocks(
+    id: ChunkId,
+    segment: &Segment,
+    read: ReadAt<'_>,
+    place: RecordLocation,
+    offset: u32,
+    length: u32,
+) -> Result<(Sha256, ChunkRange), ContentError> {
+    if offset >= place.length {
+        return Err(ContentError::OutOfRange {
+            id,
+            offset,
+            held: place.length,
+        });
+    }
+    let (header, mut block_crcs) = read_header(id, segment, read, place)?;
+    let first_block = offset / BLOCK_BYTES;
+    let end = offset.saturating_add(length).min(place.length);
+    let end_block = end.div_ceil(BLOCK_BYTES);
+    let begin = first_block * BLOCK_BYTES;
+    let end = (end_block * BLOCK_BYTES).clamp(begin, place.length);
+    let mut payload = vec![0; (end - begin) as usize];
+    let at = header.layout.payload_at() + u64::from(begin);
+    read_exact(id, segment, read, &mut payload, at)?;
+    block_crcs.truncate(end_block as usize);
+    block_crcs.drain(..first_block.min(end_block) as usize);
+    let range =
+        ChunkRange::checked(begin, payload.into(), block_crcs).map_err(|_| ContentError::Corrupt {
+            id,
+            what: "a block does not match its checksum",
+        })?;
+    Ok((header.sha256, range))
+}
+
+/// Returns the header of the live record at `place`, and the CRCs of all its blocks.
 fn read_header(
     id: ChunkId,
     segment: &Segment,
-    file: &File,
+    read: ReadAt<'_>,
     place: RecordLocation,
 ) -> Result<(RecordHeader, Vec<u32>), ContentError> {
     let layout = place.layout();
     let mut head = vec![0; layout.head_bytes()];
-    read_exact(id, segment, file, &mut head, layout.position)?;
+    read_exact(id, segment, read, &mut head, layout.position)?;
     RecordHeader::decode(&head, segment.salt, layout.position)
         .filter(|(header, _)| header.id == id && header.layout == layout && header.mark == Mark::Live)
         .ok_or(ContentError::Corrupt {
@@ -615,16 +650,15 @@ fn read_header(
 fn read_exact(
     id: ChunkId,
     segment: &Segment,
-    file: &File,
+    read: ReadAt<'_>,
     bytes: &mut [u8],
     at: u64,
 ) -> Result<(), ContentError> {
-    file.read_exact_at(bytes, at)
-        .map_err(|source| match source.kind() {
-            io::ErrorKind::UnexpectedEof => ContentError::Corrupt {
-                id,
-                what: "its segment is truncated",
-            },
-            _ => ContentError::io("read", &segment.path, source),
-        })
+    read(bytes, at).map_err(|source| match source.kind() {
+        io::ErrorKind::UnexpectedEof => ContentError::Corrupt {
+            id,
+            what: "its segment is truncated",
+        },
+        _ => ContentError::io("read", &segment.path, source),
+    })
 }

@@ -309,7 +309,7 @@ impl Disks {
         Err(failure)
     }
 
-    /// Reads the verified blocks of `id` that contain the range, on a thread of the chunk's disk.
+    /// Reads the verified blocks of `id` that contain the range: from memory, or on a thread of the chunk's disk.
     pub async fn read_async(
         &self,
         id: ChunkId,
@@ -318,6 +318,9 @@ impl Disks {
     ) -> Result<ChunkRange, ContentError> {
         loop {
             let store = self.store_of(id);
+            if let Some(range) = store.read_cached(id, offset, length) {
+                return Ok(range);
+            }
             match store.read(move |content| content.read(id, offset, length)).await {
                 Err(error) if self.must_look_again(id, &store, &error) => {}
                 result => return result,

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use quorumfs_content::{Activity, ContentError, ContentStore, Rewritten, Space};
 use quorumfs_planner::gate::Discard;
-use quorumfs_proto::Chunk;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use quorumfs_proto::{Chunk, ChunkId, ChunkRange};
 use tokio::sync::{SetOnce, watch};
 
 use crate::disk_reads::DiskReads;
@@ -23,6 +23,8 @@ use crate::pacer::Pacer;
 
 /// Free space that does not count, so that the remainders of many full disks do not add up to space for a chunk.
 const REMAINDER_BYTES: u64 = 2 * CHUNK_BYTES_MAX as u64;
+/// Copying and verifying more than this would delay the other tasks of the runtime.
+const CACHED_READ_BYTES_MAX: u32 = 64 << 10;
 /// How long a disk that has rejected a chunk counts as full. Under a quota, statvfs(3) would keep showing free space.
 const FULL_TIME: Duration = Duration::from_secs(30);
 /// Ticks of the watchdog without progress after which new chunks go to other disks.
@@ -237,6 +239,13 @@ impl Store {
             Err(_) => {}
         }
         result
+    }
+
+    /// Reads a small range of a chunk if it is in memory, which costs less than switching to a reader thread and back. Even that may
+    /// wait for a hanging disk, so the other stores do not try.
+    pub(super) fn read_cached(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkRange> {
+        (self.is_home && length <= CACHED_READ_BYTES_MAX)
+            .then(|| self.content.read_cached(id, offset, length))?
     }
 
     /// Runs `read` on one of this disk's reader threads.
