@@ -24,10 +24,12 @@ use quorumfs_runtime::{Step, StepResult};
 use tokio::time::sleep;
 use tracing::debug;
 
+use super::leadership::is_busy;
 use super::read::ReadPath;
 use super::rewrite::{Purpose, Rewriter, Rewritten};
 use super::write::WritePath;
 use crate::metrics::Metrics;
+use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::replication::Context;
 
 /// Interval between checks for work.
@@ -45,7 +47,7 @@ const ROUTINE_INTERVAL: Duration = Duration::from_hours(1);
 const YIELDING_PAUSE: u32 = 7;
 /// Maximum pause. A step that took very long has usually waited for a stalled node, and has used no resources meanwhile.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
-/// A link below this rate always causes the longer pause, because the leader does not see the reads that followers serve over it.
+/// A link below this rate always causes the longer pause, because even a few reads can fill it.
 const SLOW_LINK_BYTES_PER_S: u64 = 4 << 20;
 /// The link to a node whose probes have failed for this long is ignored. Failed transfers make it look slow, but it carries nothing.
 const DOWN_AFTER: Duration = Duration::from_secs(5);
@@ -71,6 +73,8 @@ pub struct Compactor {
     pub read_path: Arc<ReadPath>,
     /// Commits commands.
     pub write_path: Arc<WritePath>,
+    /// Tells whether clients are reading from other nodes.
+    pub health: Arc<HealthMonitor>,
     /// Receives the progress.
     pub metrics: Arc<Metrics>,
 }
@@ -414,7 +418,12 @@ impl Compactor {
         let index = metadata.position().index;
         let pacer = source.map_or_else(|| content.home_pacer(), |id| content.pacer_of(id));
         pacer.rest(took, Pace::Share(2)).await;
-        if slow_rate.is_some() || peers.is_busy() || metadata.position().index != index {
+        let members = self.health.members();
+        let has_busy_member = members
+            .iter()
+            .filter_map(|view| view.report.as_deref())
+            .any(is_busy);
+        if slow_rate.is_some() || peers.is_busy() || has_busy_member || metadata.position().index != index {
             sleep(took * (YIELDING_PAUSE - 1)).await;
         }
     }

@@ -359,7 +359,7 @@ impl Leadership {
 }
 
 /// Whether a node may delay probes: it moves much data, handles many requests, or is fetching missing replicas.
-fn is_busy(report: &MemberReport) -> bool {
+pub(super) fn is_busy(report: &MemberReport) -> bool {
     let report = &report.said;
     report.read_bytes_per_s + report.written_bytes_per_s >= BUSY_BYTES_PER_S
         || report.operations_per_s >= BUSY_OPERATIONS_PER_S

@@ -92,6 +92,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         rewriter: rewriter.clone(),
         read_path: read_path.clone(),
         write_path: write_path.clone(),
+        health: health.clone(),
         metrics: node.metrics().clone(),
     });
     compactor.start();
