@@ -3,7 +3,7 @@
 
 Each part (services, loopback, links, shell) runs on a fresh three-node cluster of each system, one cluster at a time. The results
 are saved to tests/bench/results.json after each cluster. A part that fails is shown as not measured, and the exit
-status is then 1. lan.py lists the Debian packages of the peers.
+status is then 1. lan.py and services.py list the Debian packages that they need.
 """
 
 import argparse
