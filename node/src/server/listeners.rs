@@ -27,6 +27,7 @@ use crate::api::grpc::filesystem::FileSystemService;
 use crate::api::grpc::peer::PeerService;
 use crate::api::http::authorization::own_token::OwnToken;
 use crate::api::http::authorization::{self, Authorizer};
+use crate::api::http::backup_facts::backup_facts;
 use crate::api::http::metrics::{with_request_metrics, with_s3_metrics};
 use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, aliases, pages, status};
@@ -178,6 +179,7 @@ pub async fn serve_http(
     let tls = tls.map(Tls::new);
     let limits = Limits::within(port.connections_max);
     let (for_status, for_level, for_purge) = (node.clone(), node.clone(), node.clone());
+    let for_backups = node.clone();
     let scheme = if tls.is_some() { "https" } else { "http" };
     let urls = admin::Urls {
         http: format!("{scheme}://{}", config.http),
@@ -193,6 +195,7 @@ pub async fn serve_http(
         admin: Router::new(),
         feature_level: Arc::new(move || for_level.parts().map_or(0, |parts| parts.context.feature_level())),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
+        backup_facts: Arc::new(move |top| backup_facts(&for_backups, top)),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,
     };

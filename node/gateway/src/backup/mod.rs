@@ -1,13 +1,18 @@
-//! Backups: streams a snapshot, or its changes since another one, and restores the S3 metadata that such a stream carries.
+//! Backups: lets a backup pull a snapshot (`listing`, `fetch`), streams one to a receiver that cannot pull (`send`), and restores
+//! the S3 metadata that both carry.
 
+mod fetch;
 mod layout;
+mod listing;
 pub(crate) mod object_metadata;
 mod origins;
 pub(crate) mod send;
+mod source;
 
 use std::sync::Arc;
 
 use axum::extract::DefaultBodyLimit;
+use quorumfs_api::transfer::REQUEST_BYTES_MAX;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
 use utoipa_axum::routes;
 
@@ -17,5 +22,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Service>> {
     let limit = DefaultBodyLimit::max(object_metadata::BODY_BYTES_MAX);
     OpenApiRouter::new()
         .routes(routes!(send::send))
+        .routes(routes!(listing::list_for_backup))
+        .routes(routes!(fetch::fetch_for_backup).layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX)))
         .routes(routes!(object_metadata::restore_s3_metadata).layer(limit))
 }

@@ -34,6 +34,7 @@ use tar::{Builder, EntryType, Header};
 use super::layout::Layout;
 use super::object_metadata;
 use super::origins::Origins;
+use super::source::since_in;
 use crate::connections::monitored_body;
 use crate::files::access::{Access, Caller};
 use crate::files::content::Content;
@@ -41,10 +42,10 @@ use crate::files::error::{ApiError, CallError};
 use crate::files::limiter::RequestPermit;
 use crate::files::omitted::Omitted;
 use crate::files::pairs::{Compared, Comparison, Pair, is_unchanged};
-use crate::files::path::{child_path, display, query_value};
+use crate::files::path::{child_path, display};
 use crate::files::tar_head::{ZEROS, header_of, padding, push_head, push_sparse_head};
 use crate::files::walk::WalkEntry;
-use crate::snapshots::catalog::{named_in, snapshot_name};
+use crate::snapshots::catalog::named_in;
 
 /// A list of removed paths is sent once it reaches this size.
 const REMOVED_BYTES_MAX: usize = 1 << 20;
@@ -79,20 +80,7 @@ const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
 )]
 pub(crate) async fn send(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
     let name = named_in(&uri)?;
-    let since = match uri
-        .query()
-        .filter(|query| !query.is_empty())
-        .map(|query| query.strip_prefix("since="))
-    {
-        None => None,
-        Some(Some(since)) => Some(snapshot_name(&query_value(since)?)?),
-        Some(None) => {
-            return Err(ApiError::bad_request(
-                "invalid_parameter",
-                "the only parameter is since=NAME",
-            ));
-        }
-    };
+    let since = since_in(&uri)?;
     let reuses = headers.get(ACCEPT).is_some_and(|accepted| accepted == FORMAT_2);
     let progress = Arc::clone(&caller.progress);
     let access = caller.access_to_snapshots().await?;
@@ -204,7 +192,9 @@ impl Sender {
             let format = if self.origins.is_some() { 2 } else { 1 };
             let excluded = Vec::from_iter(self.omitted.sent.excluded_below(InodeNumber::ROOT).take(EXCLUDED_MAX).map(|path| display(&path)));
             let (sent, base) = (SnapshotView::from(&snapshot), since.as_ref().map(SnapshotView::from));
-            let about = json!({"format": format, "snapshot": sent, "since": base, "excluded": excluded});
+            let read_facts = Arc::clone(&self.access.caller.service.node.backup_facts);
+            let filesystem = quorumfs_runtime::blocking(move || read_facts(InodeNumber::ROOT)?.filesystem_id).await?;
+            let about = json!({"format": format, "filesystem": filesystem, "snapshot": sent, "since": base, "excluded": excluded});
             yield note("snapshot.json", about.to_string().as_bytes())?;
             let before = match &since {
                 Some(since) => Some(self.root_of(since).await?),

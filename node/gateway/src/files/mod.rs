@@ -35,7 +35,8 @@ use axum::Router;
 use axum::http::Uri;
 use quorumfs_client::Client;
 use quorumfs_fs::{Filesystem, FsOptions};
-use quorumfs_proto::Name;
+use quorumfs_proto::quota::QuotaLimits;
+use quorumfs_proto::{InodeNumber, Name};
 use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
 
@@ -108,6 +109,17 @@ pub enum ClientHandle {
     Ready(Arc<Filesystem<Client>>),
 }
 
+/// The facts that a backup of a directory saves, and that no filesystem query returns.
+#[derive(Default)]
+pub struct BackupFacts {
+    /// The ID of the filesystem.
+    pub filesystem_id: Option<String>,
+    /// The quotas in the directory's tree, with paths that begin there.
+    pub quotas: Vec<(Vec<Name>, QuotaLimits)>,
+    /// The paths of all public buckets.
+    pub public_buckets: Vec<Vec<Name>>,
+}
+
 /// The dependencies of the REST API.
 #[derive(Clone)]
 pub struct RestState {
@@ -121,6 +133,8 @@ pub struct RestState {
     pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// Returns why the latest purge cannot be finished, if this node knows.
     pub purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
+    /// Returns the facts for a backup of a directory, if this node can read them. It blocks.
+    pub backup_facts: Arc<dyn Fn(InodeNumber) -> Option<BackupFacts> + Send + Sync>,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
     pub request_timeout: Duration,
     /// The timeouts for inactive clients.

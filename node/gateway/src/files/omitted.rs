@@ -161,6 +161,12 @@ pub(crate) fn would_lose_excluded(path: &[Name]) -> ApiError {
         .hint("choose a destination that does not exist, or delete the current version first")
 }
 
+/// Returns the error for a backup of the directory `path`, whose contents no snapshot has.
+pub(crate) fn lacks_excluded(path: &[Name]) -> ApiError {
+    let message = format!("'/{}' is excluded from snapshots", display_names(path));
+    ApiError::conflict("excluded", message).hint("`quorumfs snapshot include` ends an exclusion")
+}
+
 fn would_lose_purged(path: &[Name]) -> ApiError {
     let path = display_names(path);
     let message = format!("the copy would delete '/{path}', which was purged from that snapshot");

@@ -85,6 +85,7 @@ fn rest_state(
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
+        backup_facts: Arc::new(|_| None),
         request_timeout,
     }
 }

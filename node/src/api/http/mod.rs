@@ -3,6 +3,7 @@
 pub mod admin;
 pub mod aliases;
 pub mod authorization;
+pub mod backup_facts;
 pub mod metrics;
 pub mod pages;
 pub mod status;

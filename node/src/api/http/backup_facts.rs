@@ -1,0 +1,23 @@
+//! Reads the facts that a backup saves and that no filesystem query returns.
+
+use quorumfs_node_gateway::files::BackupFacts;
+use quorumfs_proto::InodeNumber;
+
+use crate::api::grpc::access::filesystem_id;
+use crate::node::Node;
+
+/// Returns the facts for a backup of the directory `top`, as far as this node has applied the log. This call blocks.
+pub fn backup_facts(node: &Node, top: InodeNumber) -> Option<BackupFacts> {
+    let view = node.parts()?.context.view();
+    let quotas = view.quotas_below(top, Vec::new()).ok()?.into_iter();
+    let quotas = quotas.filter(|(_, quota)| view.has_quota(quota.directory));
+    let served = view.public_buckets().filter(|(directory, path)| {
+        view.resolve(InodeNumber::ROOT, path)
+            .is_ok_and(|found| found.inode == *directory)
+    });
+    Some(BackupFacts {
+        filesystem_id: filesystem_id(&view),
+        quotas: quotas.map(|(path, quota)| (path, quota.limits)).collect(),
+        public_buckets: served.map(|(_, path)| path.to_vec()).collect(),
+    })
+}
