@@ -4,6 +4,7 @@ mod report;
 mod s3_metadata;
 
 use std::io::{self, IsTerminal as _};
+use std::process::ExitCode;
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::snapshots::{
@@ -13,20 +14,17 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::arguments::{ScheduleChanges, SendArgs, SettingsChanges, SnapshotAction};
+use crate::backup::url_of;
 use crate::node::{Node, encoded, has_error_code, json_of, present};
 use crate::output::{complain, say};
-use crate::{backup, omissions, progress};
-
-fn url_of(name: &str) -> String {
-    format!("/snapshots/{}", encoded(name).replace('/', "%2F"))
-}
+use crate::{ATTENTION, backup, omissions, progress};
 
 /// Runs `action`. The client is created lazily, because `receive` needs no cluster.
 pub fn run(
     node: impl Fn() -> anyhow::Result<Node>,
     action: Option<&SnapshotAction>,
     json: bool,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<ExitCode> {
     match action.unwrap_or(&SnapshotAction::List { long: false }) {
         SnapshotAction::Create { name } => {
             let made = node()?.post("/snapshots", &NewSnapshot { name: name.clone() })?;
@@ -73,7 +71,7 @@ pub fn run(
         SnapshotAction::Include { path } => omissions::include(&node()?, path, json)?,
         SnapshotAction::Exclusions => omissions::list(&node()?, json)?,
         SnapshotAction::Purge(options) => omissions::purge(&node()?, options, json)?,
-        SnapshotAction::Send(options) => send(&node()?, &options.name, options)?,
+        SnapshotAction::Send(options) => return send(&node()?, options),
         SnapshotAction::RestoreS3Metadata(options) => s3_metadata::restore(&node()?, options, json)?,
         SnapshotAction::Receive { dir, remove_first } => {
             ensure!(
@@ -83,7 +81,7 @@ pub fn run(
             backup::receive(io::stdin().lock(), dir, removal(*remove_first))?;
         }
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
 fn settings(node: &Node, changes: &SettingsChanges, json: bool) -> anyhow::Result<()> {
@@ -138,7 +136,24 @@ fn removal(is_first: bool) -> backup::Removal {
     }
 }
 
-fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
+fn send(node: &Node, options: &SendArgs) -> anyhow::Result<ExitCode> {
+    if let (Some(dir), None) = (&options.to, &options.since) {
+        let pull = backup::Pull {
+            snapshot: options.name.clone(),
+            bytes_per_s: options.limit_rate,
+            accepts_other_filesystem: options.accept_other_filesystem,
+        };
+        match backup::pull_into(node, &pull, dir, removal(options.remove_first)) {
+            // A node of an earlier release can only stream.
+            Err(error) if has_error_code(&error, "no_such_endpoint") => {}
+            pulled if pulled.as_ref().is_ok_and(|outcome| outcome.skipped > 0) => return Ok(ATTENTION.into()),
+            pulled => return pulled.map(|_| ExitCode::SUCCESS),
+        }
+    }
+    stream(node, &options.name, options).map(|()| ExitCode::SUCCESS)
+}
+
+fn stream(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
     let (to, removal) = (options.to.as_deref(), removal(options.remove_first));
     let (mut since, mut reuses) = (options.since.clone(), options.reuse);
     match to {
@@ -146,7 +161,7 @@ fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
             if let Some(earlier) =
                 backup::interrupted(dir)?.filter(|earlier| earlier != name && since.is_none())
             {
-                send(node, &earlier, options).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot was deleted, start over in a new directory"))?;
+                stream(node, &earlier, options).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot was deleted, start over in a new directory"))?;
             }
             since = since.or(backup::last_received(dir)?);
             reuses = removal == backup::Removal::Last && backup::interrupted(dir)?.is_none();
@@ -162,7 +177,7 @@ fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
             .is_err_and(|error| has_error_code(&error, "no_snapshot"))
     {
         bail!(
-            "the base snapshot '{since}' does not exist; send a full backup, without --since, to a new directory"
+            "the base snapshot '{since}' does not exist; use --to without --since, or send a full backup to a new directory"
         );
     }
     let query = since
@@ -178,7 +193,8 @@ fn send(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
                 request
             }
         })?;
-        let mut stream = progress::of_bytes(None).wrap_read(response);
+        let mut stream =
+            progress::of_bytes(None).wrap_read(backup::Meter::new(options.limit_rate).wrap(response));
         match to {
             Some(dir) => backup::receive(stream, dir, removal),
             // Convert the error to text: `main` treats a broken pipe as success, but here it means that the backup failed.

@@ -25,7 +25,16 @@ pub mod wire_messages;
 )]
 #[path = "../../../node/admin/src"]
 mod admin {
-    pub mod backup;
+    pub mod backup {
+        mod base;
+        mod description;
+        mod local;
+        mod metadata;
+        mod s3_list;
+        mod side_file;
+        pub mod stream;
+        pub mod unpack;
+    }
     pub mod file_errors;
     pub mod local_time;
     pub mod output;

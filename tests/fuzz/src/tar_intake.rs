@@ -10,7 +10,8 @@ use std::path::Path;
 use nix::unistd::{Uid, geteuid, setuid};
 use tar::{EntryType, Header};
 
-use crate::admin::backup::{Removal, receive};
+use crate::admin::backup::stream::receive;
+use crate::admin::backup::unpack::Removal;
 use crate::admin::files::unpack::unpack;
 
 const NOBODY: Uid = Uid::from_raw(65_534);

@@ -3,8 +3,8 @@
 //! `node/docs/internals/formats.md` describes the pax records. A base is used only if its size and modification time are what
 //! the sender expects.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Seek as _, SeekFrom};
+use std::fs;
+use std::io::Read;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -13,8 +13,7 @@ use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use tar::Entry;
 
-/// Some filesystems round times to two seconds.
-const MTIME_ERROR_S: u64 = 2;
+use super::metadata::MTIME_ERROR_S;
 
 /// A base file is missing from the backup or cannot be used. Resending with complete files fixes this.
 #[derive(Debug, derive_more::Display)]
@@ -79,35 +78,4 @@ fn ranges(text: &str) -> Option<Vec<Range<u64>>> {
         Some(start.parse().ok()?..end.parse().ok()?).filter(|range| !range.is_empty())
     };
     text.split(',').map(range).collect()
-}
-
-/// Copies `ranges` to the same offsets. On filesystems with reflinks, the two files may share the blocks.
-pub(super) fn copy_ranges(mut from: &File, mut to: &File, ranges: &[Range<u64>]) -> io::Result<()> {
-    for range in ranges {
-        from.seek(SeekFrom::Start(range.start))?;
-        to.seek(SeekFrom::Start(range.start))?;
-        let bytes = range.end - range.start;
-        if io::copy(&mut from.take(bytes), &mut to)? != bytes {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(())
-}
-
-/// Copies a file into an empty one, preserving holes.
-pub(super) fn copy_sparse(from: &File, to: &File) -> io::Result<()> {
-    use rustix::fs::{
-        SeekFrom::{Data, Hole},
-        seek,
-    };
-
-    let mut end = 0;
-    loop {
-        let start = match seek(from, Data(end)) {
-            Err(rustix::io::Errno::NXIO) => return to.set_len(from.metadata()?.len()),
-            start => start?,
-        };
-        end = seek(from, Hole(start))?;
-        copy_ranges(from, to, std::slice::from_ref(&(start..end)))?;
-    }
 }

@@ -1,98 +1,150 @@
-//! Parses the mode, owner, modification time and extended attributes of a backup stream's entries, and compares them with local files.
+//! Reads, compares and sets the mode, owner, modification time and extended attributes of local files.
 
-use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt as _;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorumfs_api::transfer::Details;
+use quorumfs_proto::Timestamp;
 use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
-use rustix::fs::Timespec;
-use tar::Entry;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
+use rustix::io::Errno;
 
-pub(super) struct Metadata {
-    /// `None` for a symbolic link.
-    mode: Option<u32>,
-    pub(super) owner: (u32, u32),
-    pub(super) mtime: Timespec,
-    pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// The value for the list of S3 metadata.
-    pub(super) s3: Option<String>,
+use super::local::is_root;
+
+/// Some filesystems round times to two seconds.
+pub(super) const MTIME_ERROR_S: u64 = 2;
+
+/// Returns the metadata of the local file at `path`.
+pub(super) fn read(path: &Path, found: &fs::Metadata) -> io::Result<Details> {
+    let names = xattr_names(path)
+        .into_iter()
+        .filter(|name| name != b"security.selinux");
+    let with_value = |name: Vec<u8>| xattr(path, &name).ok().map(|value| (name, value));
+    let mut details = Details {
+        mode: found.mode() & 0o7777,
+        owner: (found.uid(), found.gid()),
+        mtime: mtime_of(found),
+        device: (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev())),
+        xattrs: names.filter_map(with_value).collect(),
+        ..Details::default()
+    };
+    if found.is_symlink() {
+        details.target = path.read_link()?.into_os_string().into_vec();
+    }
+    Ok(details)
 }
 
-impl Metadata {
-    pub(super) fn of(member: &mut Entry<'_, impl Read>) -> anyhow::Result<Metadata> {
-        const NS_PER_S: i128 = 1_000_000_000;
-        let header = member.header();
-        let mut metadata = Metadata {
-            mode: Some(header.mode()?).filter(|_| !header.entry_type().is_symlink()),
-            owner: (header.uid()?.try_into()?, header.gid()?.try_into()?),
-            mtime: Timespec {
-                tv_sec: header.mtime()?.try_into()?,
-                tv_nsec: 0,
-            },
-            xattrs: Vec::new(),
-            s3: None,
-        };
-        for record in member.pax_extensions()?.into_iter().flatten() {
-            let record = record?;
-            if let Some(name) = record.key_bytes().strip_prefix(b"LIBARCHIVE.xattr.") {
-                let name = percent_encoding::percent_decode(name).collect();
-                metadata
-                    .xattrs
-                    .push((name, BASE64_STANDARD.decode(record.value_bytes())?));
-            } else if record.key_bytes() == b"QUORUMFS.s3" {
-                metadata.s3 = Some(record.value()?.to_string());
-            } else if let (b"mtime", Some((seconds, part))) =
-                (record.key_bytes(), record.value()?.split_once('.'))
-            {
-                let all_ns: i128 = format!("{seconds}{part:0<9.9}").parse()?;
-                metadata.mtime.tv_sec = all_ns.div_euclid(NS_PER_S).try_into()?;
-                metadata.mtime.tv_nsec = all_ns.rem_euclid(NS_PER_S).try_into()?;
-            }
-        }
-        Ok(metadata)
+pub(super) fn mtime_of(found: &fs::Metadata) -> Timestamp {
+    Timestamp {
+        seconds: found.mtime(),
+        nanoseconds: found.mtime_nsec() as u32,
     }
+}
 
-    /// Returns the mode for the local copy. Only root can preserve ownership, so the setuid and setgid bits are cleared for other
-    /// users; otherwise the file would run as the user who makes the backup.
-    pub(super) fn mode_for(&self, is_root: bool) -> Option<u32> {
-        self.mode.map(|mode| if is_root { mode } else { mode & 0o1777 })
-    }
+/// Returns the mode for a local copy. Without its owner, it loses the setuid and setgid bits; otherwise the file would run as the
+/// user who makes the backup.
+fn mode_for(details: &Details, has_owner: bool) -> u32 {
+    details.mode & if has_owner { 0o7777 } else { 0o1777 }
+}
 
-    /// Whether the file at `path` already has this metadata, ignoring anything that the current user cannot set. Always false for
-    /// the metadata of a symbolic link.
-    pub(super) fn is_at(&self, path: &Path, is_root: bool) -> io::Result<bool> {
-        let found = path.symlink_metadata()?;
-        let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| {
-            let mut value = vec![0; XATTR_VALUE_BYTES_MAX];
-            match rustix::fs::lgetxattr(path, &name[..], &mut value[..]) {
-                Ok(length) => value[..length] == *wanted,
-                // Ignore attributes that cannot be set or read here.
-                Err(error) => {
-                    error != rustix::io::Errno::NODATA
-                        || !(is_root || name.starts_with(b"user.") || name.starts_with(b"system."))
-                }
-            }
-        };
-        Ok(self.mode_for(is_root) == Some(found.mode() & 0o7777)
-            && (!is_root || self.owner == (found.uid(), found.gid()))
-            && (self.mtime.tv_sec, self.mtime.tv_nsec) == (found.mtime(), found.mtime_nsec())
-            && self.xattrs.iter().all(has_value)
-            && replaceable_xattrs(path)
-                .iter()
-                .all(|name| self.xattrs.iter().any(|(wanted, _)| wanted == name)))
+/// Whether the file at `path` has `details`, apart from anything that this user or filesystem cannot set.
+pub(super) fn is_at(details: &Details, path: &Path) -> io::Result<bool> {
+    let found = path.symlink_metadata()?;
+    let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| match xattr(path, name) {
+        Ok(value) => value == *wanted,
+        Err(Errno::NODATA) => !(is_root() || name.starts_with(b"user.") || name.starts_with(b"system.")),
+        Err(_) => true,
+    };
+    Ok(
+        (found.is_symlink() || mode_for(details, is_root()) == found.mode() & 0o7777)
+            && (!is_root() || details.owner == (found.uid(), found.gid()))
+            && details.mtime == mtime_of(&found)
+            && details.xattrs.iter().all(has_value)
+            && replaceable_xattrs(path).all(|name| details.xattrs.iter().any(|(wanted, _)| *wanted == name)),
+    )
+}
+
+/// Whether the file at `path` has all of `details`, so that the side file need not have them.
+pub(super) fn is_stored(details: &Details, path: &Path) -> io::Result<bool> {
+    let found = path.symlink_metadata()?;
+    let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| xattr(path, name).as_ref() == Ok(wanted);
+    Ok((found.is_symlink() || details.mode == found.mode() & 0o7777)
+        && details.owner == (found.uid(), found.gid())
+        && details.mtime == mtime_of(&found)
+        && details.xattrs.iter().all(has_value))
+}
+
+/// Gives the file at `path` as much of `details` as this user and filesystem can. [`is_stored`] tells whether that was everything.
+pub(super) fn set(details: &Details, path: &Path) -> io::Result<()> {
+    let (user, group) = details.owner;
+    let has_owner = is_root() && if_supported(std::os::unix::fs::lchown(path, Some(user), Some(group)))?;
+    let is_symlink = path.symlink_metadata()?.is_symlink();
+    // An ordinary user can change extended attributes only with write permission.
+    if !is_root() && !is_symlink {
+        if_supported(fs::set_permissions(path, Permissions::from_mode(0o700)))?;
     }
+    for name in replaceable_xattrs(path) {
+        rustix::fs::lremovexattr(path, name)?;
+    }
+    // Reverse order sets `user.` attributes before the ACL, which may take away the owner's permission to set them. A failure is
+    // left to the side file: ext4 reports a large attribute like a full disk.
+    for (name, value) in details.xattrs.iter().rev() {
+        let _ = rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty());
+    }
+    if !is_symlink {
+        let mode = Permissions::from_mode(mode_for(details, has_owner));
+        if_supported(fs::set_permissions(path, mode))?;
+    }
+    let times = Timestamps {
+        last_access: Timespec {
+            tv_sec: 0,
+            tv_nsec: UTIME_OMIT,
+        },
+        last_modification: Timespec {
+            tv_sec: details.mtime.seconds,
+            tv_nsec: details.mtime.nanoseconds.into(),
+        },
+    };
+    Ok(rustix::fs::utimensat(
+        CWD,
+        path,
+        &times,
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
+}
+
+/// Returns `false` for the errors with which a filesystem or a user namespace rejects an owner or a mode.
+fn if_supported(result: io::Result<()>) -> io::Result<bool> {
+    match result.as_ref().map_err(Errno::from_io_error) {
+        Err(Some(Errno::PERM | Errno::OPNOTSUPP | Errno::INVAL)) => Ok(false),
+        _ => result.map(|()| true),
+    }
+}
+
+fn xattr(path: &Path, name: &[u8]) -> Result<Vec<u8>, Errno> {
+    let mut value = vec![0; XATTR_VALUE_BYTES_MAX];
+    let length = rustix::fs::lgetxattr(path, name, &mut value[..])?;
+    Ok(value[..length].to_vec())
+}
+
+fn xattr_names(path: &Path) -> Vec<Vec<u8>> {
+    // Most files have none, and need no buffer.
+    if rustix::fs::llistxattr_query(path).unwrap_or(0) == 0 {
+        return Vec::new();
+    }
+    let mut names = vec![0; XATTR_LIST_BYTES_MAX];
+    let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
+    let names = names[..length].split(|byte| *byte == 0);
+    names.filter(|name| !name.is_empty()).map(Vec::from).collect()
 }
 
 /// Returns the names of the extended attributes at `path` that come from an earlier snapshot or are inherited from its directory.
 /// Other attributes, such as local security labels, are left alone.
-pub(super) fn replaceable_xattrs(path: &Path) -> Vec<Vec<u8>> {
-    let mut names = [0; XATTR_LIST_BYTES_MAX];
-    let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
+fn replaceable_xattrs(path: &Path) -> impl Iterator<Item = Vec<u8>> + use<> {
     let prefixes = [&b"user."[..], b"trusted.", b"system.posix_acl_"];
-    let names = names[..length].split(|byte| *byte == 0);
-    names
-        .filter(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
-        .map(Vec::from)
-        .collect()
+    let names = xattr_names(path).into_iter();
+    names.filter(move |name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
 }

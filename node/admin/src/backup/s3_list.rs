@@ -15,9 +15,9 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
 
 use crate::file_errors::if_exists;
 
-const COMPLETE: &str = "s3-metadata";
+pub(super) const COMPLETE: &str = "s3-metadata";
 /// The lines of the stream that is being received, after those of its interrupted attempts.
-const IN_FLIGHT: &str = "s3-metadata.receiving";
+pub(super) const IN_FLIGHT: &str = "s3-metadata.receiving";
 const MERGED: &str = "s3-metadata.new";
 const IN_PATH: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
@@ -61,7 +61,7 @@ impl S3List {
                 absent.insert((file, start))
             }
         };
-        file.write_all(format!("{} {value}\n", percent_encode(path, IN_PATH)).as_bytes())
+        file.write_all(line(path, value).as_bytes())
     }
 
     /// Replaces the list. Repeating the stream after this gives the same list.
@@ -108,6 +108,14 @@ pub fn lines(list: &Path) -> io::Result<impl Iterator<Item = io::Result<Vec<u8>>
         .into_iter()
         .flat_map(|file| BufReader::new(file).split(b'\n'));
     Ok(lines.filter(|line| !line.as_ref().is_ok_and(Vec::is_empty)))
+}
+
+pub(super) fn line(path: &[u8], value: &str) -> String {
+    format!(
+        "{} {}\n",
+        percent_encode(path, IN_PATH),
+        percent_encode(value.as_bytes(), CONTROLS)
+    )
 }
 
 /// Returns the path and the value of a line.

@@ -1,7 +1,7 @@
 //! Applies the members of a backup stream to a local directory. Applying a member is idempotent, unless it has a [`Base`].
 //!
 //! The `tar` crate's unpacker does not handle devices, nanosecond timestamps, holes, or entries that change type, so this module
-//! has its own. It touches only `files`, the staging directory and the [`S3List`], whatever paths and links the stream contains.
+//! has its own. It touches only `files`, the staging directory, the side file and the [`S3List`], whatever paths and links the stream contains.
 //!
 //! Invariant: an interrupted backup still contains every file that it had before. An entry is written completely before it replaces
 //! another. Removals wait until the end of the stream, because a removed file may reappear under a new name. Only
@@ -10,27 +10,30 @@
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::io::{self, BufRead as _, ErrorKind, Read};
+use std::io::{self, BufRead as _, Read, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{
-    DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
-};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, bail, ensure};
-use nix::libc::S_IRWXU;
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorumfs_api::transfer::Details;
+use quorumfs_proto::{FileKind, Timestamp};
 use tar::{Entry, EntryType};
 
-use super::base::{Base, Unusable, copy_ranges, copy_sparse};
-use super::metadata::{Metadata, replaceable_xattrs};
+use super::base::{Base, Unusable};
+use super::local::{
+    BLOCK_BYTES, copy_ranges, copy_sparse, create_private, create_private_dirs, create_special,
+    has_own_filesystem, is_real_directory, is_root, is_zero, kind_of, open_own, open_up, remove, sync,
+};
 use super::s3_list::S3List;
+use super::{metadata, side_file};
 use crate::file_errors::FileContext as _;
 use crate::output::complain;
 
-/// An aligned block of this many zeros is stored as a hole.
-const BLOCK_BYTES: usize = 64 << 10;
+/// The name of the staging directory, before its number.
+pub(super) const STAGING_PREFIX: &str = ".quorumfs-receiving-";
 /// The maximum size of `snapshot.json`, and of each path in a removal list.
 pub(super) const TEXT_BYTES_MAX: u64 = 1 << 20;
 /// The name of the entry that is being received, in the staging directory.
@@ -54,14 +57,15 @@ pub struct Tree {
     /// The original mtime of `files`, saved if the staging directory is inside it and therefore changes it.
     top_mtime: Option<SystemTime>,
     removal: Removal,
-    is_root: bool,
     /// Directories whose timestamps and permissions are set at the end, once all their entries are written.
-    directories: Vec<(PathBuf, Metadata)>,
+    directories: Vec<(PathBuf, Details)>,
     /// The paths to remove at the end of the stream.
     removed: Vec<Vec<u8>>,
     s3_list: S3List,
-    /// The number of devices, extended attributes and long paths that were skipped because this user or filesystem cannot create them.
+    /// The number of devices and long paths that were skipped because this user or filesystem cannot create them.
     skipped: u64,
+    has_side_file: bool,
+    first_unstored: Option<PathBuf>,
 }
 
 impl Tree {
@@ -69,11 +73,7 @@ impl Tree {
     pub fn new(dir: &Path, staging: &str, removal: Removal) -> io::Result<Tree> {
         let dir = dir.canonicalize()?;
         let files = dir.join("files");
-        // rename(2) reports EXDEV before it looks up the source, so renaming a nonexistent file detects a mount point.
-        let absent = format!("{staging}.absent");
-        let is_mount_point = fs::rename(files.join(&absent), dir.join(&absent))
-            .is_err_and(|error| error.kind() == ErrorKind::CrossesDevices);
-        let (staging, top_mtime) = if is_mount_point {
+        let (staging, top_mtime) = if has_own_filesystem(&dir) {
             (files.join(staging), Some(files.metadata()?.modified()?))
         } else {
             (dir.join(staging), None)
@@ -83,14 +83,15 @@ impl Tree {
         }
         Ok(Tree {
             s3_list: S3List::new(&dir)?,
+            has_side_file: dir.join(side_file::NAME).try_exists()?,
             dir,
             staging,
             top_mtime,
             removal,
-            is_root: nix::unistd::geteuid().is_root(),
             directories: Vec::new(),
             removed: Vec::new(),
             skipped: 0,
+            first_unstored: None,
         })
     }
 
@@ -138,30 +139,65 @@ impl Tree {
     pub fn finish(mut self) -> anyhow::Result<()> {
         // Sync before removing. Otherwise a power failure could persist the removal of a renamed file's old name but lose its new copy.
         let disk = File::open(self.dir.join("files")).or_else(|_| File::open(&self.dir))?;
-        rustix::fs::syncfs(&disk)?;
+        sync(&disk)?;
         self.remove_listed()?;
         remove(&self.staging).or_cannot("remove", &self.staging)?;
         if let Some(mtime) = self.top_mtime {
             disk.set_modified(mtime)?;
         }
-        while let Some((path, metadata)) = self.directories.pop() {
-            ensure!(
-                path.canonicalize()? == path,
-                "{} was replaced by a symbolic link",
-                path.display()
-            );
-            self.set(&path, &metadata).or_cannot("write", &path)?;
-        }
+        self.set_directories()?;
         self.s3_list
             .finish()
             .context("cannot write the list of S3 metadata")?;
+        if let Some(path) = &self.first_unstored {
+            complain!(
+                "this filesystem cannot store all metadata of some entries, such as {}; it is saved in `{}`, for `quorumfs backup restore`",
+                path.display(),
+                side_file::NAME
+            );
+        }
         if self.skipped > 0 {
             complain!(
                 "skipped {} devices, extended attributes or paths longer than 4,095 bytes, which this user or filesystem cannot create",
                 self.skipped
             );
         }
-        Ok(rustix::fs::syncfs(&disk)?)
+        Ok(sync(&disk)?)
+    }
+
+    fn set_directories(&mut self) -> anyhow::Result<()> {
+        while let Some((path, details)) = self.directories.pop() {
+            ensure!(
+                is_real_directory(&path),
+                "{} is no longer a directory",
+                path.display()
+            );
+            metadata::set(&details, &path).or_cannot("write", &path)?;
+            self.note_metadata(&path, &details)?;
+        }
+        Ok(())
+    }
+
+    /// Saves the metadata of the entry at `path` in the side file if the entry lacks some of it, and otherwise cancels earlier lines.
+    fn note_metadata(&mut self, path: &Path, details: &Details) -> anyhow::Result<()> {
+        let is_stored = metadata::is_stored(details, path)?;
+        if is_stored && !self.has_side_file {
+            return Ok(());
+        }
+        self.has_side_file = true;
+        // Without root, no entry has its owner.
+        if !is_stored && is_root() {
+            self.first_unstored.get_or_insert_with(|| path.to_path_buf());
+        }
+        let saved = (!is_stored).then_some((kind_of(&path.symlink_metadata()?), details));
+        let line = side_file::line(
+            path.strip_prefix(self.dir.join("files"))?.as_os_str().as_bytes(),
+            saved,
+        );
+        let place = self.dir.join(side_file::NAME);
+        let file = File::options().append(true).create(true).mode(0o600).open(&place);
+        file.and_then(|mut file| file.write_all(&line))
+            .or_cannot("write", &place)
     }
 
     fn is_too_long(&self, path: &[u8]) -> bool {
@@ -185,7 +221,7 @@ impl Tree {
     }
 
     fn write(&mut self, path: &Path, member: &mut Entry<'_, impl Read>) -> anyhow::Result<()> {
-        let (metadata, kind) = (Metadata::of(member)?, member.header().entry_type());
+        let (metadata, kind) = (details_of(member)?, member.header().entry_type());
         ensure!(
             kind.is_dir() || path != self.dir.join("files"),
             "the root of a snapshot must be a directory"
@@ -194,8 +230,8 @@ impl Tree {
             .note(&member.path_bytes(), kind.is_dir(), metadata.s3.as_deref())?;
         let found = path.symlink_metadata().ok();
         let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
-        if was_directory {
-            fs::set_permissions(path, Permissions::from_mode(S_IRWXU))?;
+        if let Some(found) = found.as_ref().filter(|_| was_directory) {
+            open_up(path, found)?;
         }
         if found.is_some() && was_directory != kind.is_dir() {
             self.keep(path, |from, to| fs::rename(from, to))?;
@@ -203,7 +239,11 @@ impl Tree {
         }
         if kind.is_dir() {
             if !was_directory {
-                fs::DirBuilder::new().mode(S_IRWXU).create(path)?;
+                create_private_dirs(path)?;
+                // Root needs no permissions, so even a killed receiver leaves the directory with its own.
+                if is_root() {
+                    metadata::set(&metadata, path)?;
+                }
             }
             self.directories.push((path.to_path_buf(), metadata));
             return Ok(());
@@ -226,7 +266,8 @@ impl Tree {
         }
         fs::rename(&incoming, path)?;
         // A rename does nothing if both names are links to one file.
-        Ok(remove(&incoming)?)
+        remove(&incoming)?;
+        self.note_metadata(path, &metadata)
     }
 
     /// Returns the path of `name` in the staging directory, creating that directory if necessary.
@@ -278,19 +319,13 @@ impl Tree {
     }
 
     /// Creates a file at `path` with the data of the base at `place`. The caller applies `metadata` afterwards.
-    fn reuse(&self, place: &Path, path: &Path, metadata: &Metadata) -> anyhow::Result<()> {
+    fn reuse(&self, place: &Path, path: &Path, metadata: &Details) -> anyhow::Result<()> {
         let found = place.metadata()?;
         // The base may be hard-linked into older generations of the backup (`cp -al`), which must not change.
-        if found.nlink() > 1 && !metadata.is_at(place, self.is_root)? {
-            let copy = write_file(path, 0, &mut io::empty())?;
-            copy_sparse(&open_own(place)?, &copy)?;
-            return Ok(copy.sync_data()?);
+        if found.nlink() > 1 && !metadata::is_at(metadata, place)? {
+            return Ok(copy_sparse(place, path)?.sync_data()?);
         }
         fs::hard_link(place, path)?;
-        // An ordinary user can change extended attributes only with write permission.
-        if !self.is_root {
-            fs::set_permissions(path, Permissions::from_mode(found.mode() | 0o200))?;
-        }
         Ok(())
     }
 
@@ -299,7 +334,7 @@ impl Tree {
         &self,
         path: &Path,
         member: &mut Entry<'_, impl Read>,
-        metadata: &Metadata,
+        metadata: &Details,
         replaces: bool,
     ) -> anyhow::Result<()> {
         let mut earlier = None;
@@ -334,7 +369,7 @@ impl Tree {
         &mut self,
         path: &Path,
         member: &mut Entry<'_, impl Read>,
-        metadata: &Metadata,
+        metadata: &Details,
         replaces: bool,
     ) -> anyhow::Result<bool> {
         let (kind, target) = (
@@ -343,68 +378,78 @@ impl Tree {
         );
         match kind {
             // A hard link to a device that was skipped.
-            EntryType::Link if !self.is_root && self.inside(&target)?.symlink_metadata().is_err() => {
+            EntryType::Link if !is_root() && self.inside(&target)?.symlink_metadata().is_err() => {
                 return Ok(false);
             }
             EntryType::Link => {
                 fs::hard_link(self.inside(&target)?, path)?;
                 return Ok(true);
             }
-            EntryType::Symlink => std::os::unix::fs::symlink(OsStr::from_bytes(&target), path)?,
             EntryType::Regular | EntryType::GNUSparse => {
                 self.create_file(path, member, metadata, replaces)?
             }
-            EntryType::Char | EntryType::Block if !self.is_root => return Ok(false),
-            EntryType::Fifo => rustix::fs::mknodat(CWD, path, FileType::Fifo, Mode::empty(), 0)?,
-            EntryType::Char | EntryType::Block => {
-                let kind = if kind == EntryType::Char {
-                    FileType::CharacterDevice
-                } else {
-                    FileType::BlockDevice
+            EntryType::Symlink | EntryType::Fifo | EntryType::Char | EntryType::Block => {
+                let kind = match kind {
+                    EntryType::Symlink => FileKind::Symlink,
+                    EntryType::Fifo => FileKind::Fifo,
+                    EntryType::Char => FileKind::CharacterDevice,
+                    _ => FileKind::BlockDevice,
                 };
-                let (major, minor) = (member.header().device_major()?, member.header().device_minor()?);
-                let device = rustix::fs::makedev(major.unwrap_or(0), minor.unwrap_or(0));
-                rustix::fs::mknodat(CWD, path, kind, Mode::empty(), device)?;
+                if !create_special(path, kind, &target, metadata.device)? {
+                    return Ok(false);
+                }
             }
             other => bail!("the stream contains an entry of the unsupported type {other:?}"),
         }
-        self.set(path, metadata)?;
+        metadata::set(metadata, path)?;
         Ok(true)
-    }
-
-    fn set(&mut self, path: &Path, metadata: &Metadata) -> io::Result<()> {
-        if self.is_root {
-            std::os::unix::fs::lchown(path, Some(metadata.owner.0), Some(metadata.owner.1))?;
-        }
-        for name in replaceable_xattrs(path) {
-            rustix::fs::lremovexattr(path, name)?;
-        }
-        // Reverse order sets `user.` attributes before the ACL, which may take away the owner's permission to set them.
-        for (name, value) in metadata.xattrs.iter().rev() {
-            self.skipped +=
-                u64::from(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()).is_err());
-        }
-        if let Some(mode) = metadata.mode_for(self.is_root) {
-            fs::set_permissions(path, Permissions::from_mode(mode))?;
-        }
-        let times = Timestamps {
-            last_access: Timespec {
-                tv_sec: 0,
-                tv_nsec: UTIME_OMIT,
-            },
-            last_modification: metadata.mtime,
-        };
-        Ok(rustix::fs::utimensat(
-            CWD,
-            path,
-            &times,
-            AtFlags::SYMLINK_NOFOLLOW,
-        )?)
     }
 }
 
-fn create_private_dirs(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(S_IRWXU).create(path)
+/// An interrupted backup must have its directories' permissions too, because it may be the last one.
+impl Drop for Tree {
+    fn drop(&mut self) {
+        while self.set_directories().is_err() {}
+    }
+}
+
+/// Returns the metadata in the headers of `member`.
+fn details_of(member: &mut Entry<'_, impl Read>) -> anyhow::Result<Details> {
+    const NS_PER_S: i128 = 1_000_000_000;
+    let header = member.header();
+    let mut details = Details {
+        mode: header.mode()? & 0o7777,
+        owner: (header.uid()?.try_into()?, header.gid()?.try_into()?),
+        mtime: Timestamp {
+            seconds: header.mtime()?.try_into()?,
+            nanoseconds: 0,
+        },
+        ..Details::default()
+    };
+    if matches!(header.entry_type(), EntryType::Char | EntryType::Block) {
+        details.device = (
+            header.device_major()?.unwrap_or(0),
+            header.device_minor()?.unwrap_or(0),
+        );
+    }
+    for record in member.pax_extensions()?.into_iter().flatten() {
+        let record = record?;
+        if let Some(name) = record.key_bytes().strip_prefix(b"LIBARCHIVE.xattr.") {
+            let name = percent_encoding::percent_decode(name).collect();
+            details
+                .xattrs
+                .push((name, BASE64_STANDARD.decode(record.value_bytes())?));
+        } else if record.key_bytes() == b"QUORUMFS.s3" {
+            details.s3 = Some(record.value()?.to_string());
+        } else if let (b"mtime", Some((seconds, part))) =
+            (record.key_bytes(), record.value()?.split_once('.'))
+        {
+            let all_ns: i128 = format!("{seconds}{part:0<9.9}").parse()?;
+            details.mtime.seconds = all_ns.div_euclid(NS_PER_S).try_into()?;
+            details.mtime.nanoseconds = all_ns.rem_euclid(NS_PER_S).try_into()?;
+        }
+    }
+    Ok(details)
 }
 
 /// Validates a path from the stream: it must start with `files` and must not contain `..`.
@@ -420,55 +465,20 @@ fn plain(path: &[u8]) -> anyhow::Result<&Path> {
     Ok(path)
 }
 
-/// Opens a file that this user owns, temporarily granting read permission if necessary.
-fn open_own(path: &Path) -> io::Result<File> {
-    match File::open(path) {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            let permissions = path.metadata()?.permissions();
-            fs::set_permissions(path, Permissions::from_mode(permissions.mode() | 0o400))?;
-            let opened = File::open(path);
-            fs::set_permissions(path, permissions).and(opened)
-        }
-        opened => opened,
-    }
-}
-
 fn write_file(path: &Path, size: u64, content: &mut impl Read) -> anyhow::Result<File> {
-    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-    let file = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
+    let file = create_private(path)?;
     let mut block = vec![0; size.min(BLOCK_BYTES as u64) as usize];
     for offset in (0..size).step_by(BLOCK_BYTES) {
         block.truncate(usize::try_from(size - offset).unwrap_or(BLOCK_BYTES));
         content
             .read_exact(&mut block)
             .context("the stream is truncated")?;
-        if !ZEROS.starts_with(&block) {
+        if !is_zero(&block) {
             file.write_all_at(&block, offset)?;
         }
     }
     file.set_len(size)?;
     Ok(file)
-}
-
-/// Recursively removes `path`, including read-only directories.
-fn remove(path: &Path) -> io::Result<()> {
-    match path.symlink_metadata() {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Ok(found) if found.is_dir() => {
-            fs::set_permissions(path, Permissions::from_mode(S_IRWXU))?;
-            let below: Vec<PathBuf> = path
-                .read_dir()?
-                .map(|entry| Ok(entry?.path()))
-                .collect::<io::Result<_>>()?;
-            below.iter().try_for_each(|path| remove(path))?;
-            fs::remove_dir(path)
-        }
-        _ => fs::remove_file(path),
-    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,353 @@
+//! Compares a listing with the earlier backup. It writes the plan, which has every entry of the new backup, and the list of the
+//! entries that must be fetched.
+//!
+//! The survey also rereads a part of the files that the new backup keeps, and distrusts those whose digests differ.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use quorumfs_api::transfer::{Listed, Version};
+use quorumfs_proto::{FileKind, Name};
+use serde::{Deserialize, Serialize};
+
+use super::connection::Progress;
+use super::digest::Digest;
+use super::local::{child, is_real_directory, open_up, shown};
+use super::manifest::{Backup, Record};
+use super::records::{self, Writer};
+use super::staging::Staging;
+use super::{metadata, s3_list};
+
+pub(super) const LISTING: &str = "listing";
+pub(super) const PLAN: &str = "plan";
+pub(super) const WANTED: &str = "wanted";
+/// Every file is reread once in this many runs.
+const VERIFICATION_RUNS: u64 = 30;
+
+/// A step of the plan. A directory is followed by all its entries, and comes after its parent.
+#[derive(Deserialize, Serialize)]
+pub(super) enum Step {
+    /// A directory's path and version, with its record if the earlier backup has that version.
+    Directory(Vec<u8>, Version, Option<Record>),
+    Subdirectory(Vec<u8>),
+    /// An entry that the earlier backup has at the same path, with the local inode number if no other file may share it.
+    Kept(Record, Option<u64>),
+    /// An entry that comes from the staging directory.
+    Staged(Vec<u8>, Version),
+}
+
+/// An entry to fetch.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Wanted {
+    pub(super) path: Vec<u8>,
+    pub(super) version: Version,
+    pub(super) earlier: Option<Candidate>,
+}
+
+/// An entry of the earlier backup that may have some of the wanted data.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Candidate {
+    pub(super) path: Vec<u8>,
+    pub(super) size: u64,
+    /// Present if the manifest knows the file as an earlier version of the same inode.
+    pub(super) known: Option<(Version, Digest)>,
+}
+
+/// The files to reread.
+pub(super) struct Verification {
+    pub(super) run: u64,
+    /// The inodes that `backup verify` has found corrupt.
+    pub(super) corrupt: HashSet<u64>,
+    /// After an interrupted update in place, the time in seconds from which files may be newer than the manifest.
+    pub(super) changed_since_s: Option<i64>,
+}
+
+#[derive(Default)]
+pub(super) struct Findings {
+    pub(super) verified: u64,
+    /// The number of entries that differ from the manifest, and the first of them.
+    pub(super) corrupt: u64,
+    pub(super) first_corrupt: Vec<u8>,
+    pub(super) too_long: u64,
+    pub(super) excluded: Vec<String>,
+}
+
+/// The directories that an ordinary user had to open up. Dropping this closes them again.
+#[derive(Default)]
+pub(super) struct OpenedUp(pub(super) Vec<(PathBuf, Permissions)>);
+
+impl Drop for OpenedUp {
+    fn drop(&mut self) {
+        for (place, permissions) in self.0.drain(..).rev() {
+            if is_real_directory(&place) {
+                let _ = fs::set_permissions(place, permissions);
+            }
+        }
+    }
+}
+
+pub(super) struct Survey<'a> {
+    pub(super) earlier: &'a Backup,
+    pub(super) staging: &'a Staging,
+    pub(super) verification: &'a Verification,
+    /// Present if the earlier backup is updated in place.
+    pub(super) opened_up: Option<&'a mut OpenedUp>,
+    pub(super) path_bytes_max: usize,
+}
+
+/// The state of a running survey.
+struct Output {
+    plan: Writer,
+    wanted: Writer,
+    findings: Findings,
+    /// The inodes with several names that have been handled.
+    linked: HashSet<u64>,
+    progress: Progress,
+}
+
+pub(super) fn joined(names: &[Name]) -> Vec<u8> {
+    Vec::from_iter(names.iter().map(Name::as_bytes)).join(&b'/')
+}
+
+impl Survey<'_> {
+    pub(super) fn run(mut self) -> io::Result<Findings> {
+        let dir = &self.staging.dir;
+        let mut out = Output {
+            plan: Writer::create(&dir.join(PLAN))?,
+            wanted: Writer::create(&dir.join(WANTED))?,
+            findings: Findings::default(),
+            linked: HashSet::new(),
+            progress: Progress::new("verified", None),
+        };
+        let mut current = None;
+        for listed in records::read_all(&dir.join(LISTING))? {
+            let Listed::Entries {
+                path,
+                directory,
+                is_excluded,
+                entries,
+            } = listed?.1
+            else {
+                continue;
+            };
+            let path = joined(&path);
+            if current.as_ref() != Some(&path) && path.len() <= self.path_bytes_max {
+                self.directory(&path, directory, &mut out)?;
+                if is_excluded {
+                    self.keep_excluded(&path, &directory, &mut out)?;
+                }
+            }
+            for (name, version) in entries.into_iter().filter(|_| !is_excluded) {
+                let path = child(&path, name.as_bytes());
+                if path.len() > self.path_bytes_max {
+                    out.findings.too_long += 1;
+                } else if version.kind == FileKind::Directory {
+                    out.plan.push(&Step::Subdirectory(path))?;
+                } else {
+                    let step = self.entry(path, version, &mut out)?;
+                    out.plan.push(&step)?;
+                }
+            }
+            current = Some(path);
+        }
+        out.plan.finish()?;
+        out.wanted.finish()?;
+        Ok(out.findings)
+    }
+
+    /// Returns the place of the earlier backup's directory at `path`, which can then be read.
+    fn enter(&mut self, path: &[u8]) -> io::Result<Option<PathBuf>> {
+        let Some((place, found)) = self.earlier.locate(path).filter(|(_, found)| found.is_dir()) else {
+            return Ok(None);
+        };
+        if let Some(opened_up) = &mut self.opened_up
+            && let Some(permissions) = open_up(&place, &found)?
+        {
+            opened_up.0.push((place.clone(), permissions));
+        }
+        Ok(Some(place))
+    }
+
+    fn directory(&mut self, path: &[u8], version: Version, out: &mut Output) -> io::Result<()> {
+        if self.opened_up.is_some() {
+            self.enter(path)?;
+        }
+        let known = self
+            .earlier
+            .of_inode(&version)
+            .into_iter()
+            .find(|record| record.version == version);
+        if known.is_none() && !self.staging.has(&version)? {
+            let (path, earlier) = (path.to_vec(), None);
+            out.wanted.push(&Wanted {
+                path,
+                version,
+                earlier,
+            })?;
+        }
+        out.plan.push(&Step::Directory(path.to_vec(), version, known))
+    }
+
+    /// Plans an entry that is not a directory.
+    fn entry(&self, path: Vec<u8>, version: Version, out: &mut Output) -> io::Result<Step> {
+        if version.is_linked && !out.linked.insert(version.inode) {
+            return Ok(Step::Staged(path, version));
+        }
+        let mut records = self.earlier.of_inode(&version);
+        records.sort_by_key(|record| (record.version != version, record.path != path));
+        let (mut intact, mut corrupt) = (None, None);
+        for record in records {
+            match self.earlier.locate(&record.path) {
+                Some((place, found)) if self.is_intact(&record, &place, &found, out) => {
+                    intact = Some((record, place, found));
+                    break;
+                }
+                _ => corrupt = corrupt.or(Some(record.path)),
+            }
+        }
+        let earlier = match intact {
+            Some((record, place, found))
+                if record.version == version && self.has_details(&record, &place, &found)? =>
+            {
+                if record.path == path && !version.is_linked {
+                    return Ok(Step::Kept(record, Some(found.ino())));
+                }
+                self.staging.adopt(version.inode, &place, record)?;
+                return Ok(Step::Staged(path, version));
+            }
+            Some((record, ..)) => Some(Candidate {
+                known: record.digest.map(|digest| (record.version, digest)),
+                size: record.version.size,
+                path: record.path,
+            }),
+            None => {
+                if let Some(corrupt) = &corrupt {
+                    self.note_corrupt(corrupt, &version, &mut out.findings)?;
+                }
+                let mut paths = corrupt.into_iter().chain([path.clone()]);
+                paths.find_map(|path| {
+                    let (_, found) = self.earlier.locate(&path).filter(|(_, found)| found.is_file())?;
+                    let (size, known) = (found.len(), None);
+                    (version.kind == FileKind::File).then_some(Candidate { path, size, known })
+                })
+            }
+        };
+        if !self.staging.has(&version)? {
+            let path = path.clone();
+            out.wanted.push(&Wanted {
+                path,
+                version,
+                earlier,
+            })?;
+        }
+        Ok(Step::Staged(path, version))
+    }
+
+    fn note_corrupt(&self, path: &[u8], version: &Version, findings: &mut Findings) -> io::Result<()> {
+        if version.kind != FileKind::File {
+            return Ok(());
+        }
+        // An interrupted run may have staged the corrupt file itself.
+        self.staging.forget(version.inode)?;
+        // After an interrupted update, a difference is no sign of corruption.
+        if self.verification.changed_since_s.is_none() {
+            if findings.corrupt == 0 {
+                findings.first_corrupt = path.to_vec();
+            }
+            findings.corrupt += 1;
+        }
+        Ok(())
+    }
+
+    fn may_be_newer(&self, found: &fs::Metadata) -> bool {
+        self.verification
+            .changed_since_s
+            .is_some_and(|since_s| found.ctime() >= since_s)
+    }
+
+    fn has_details(&self, record: &Record, place: &Path, found: &fs::Metadata) -> io::Result<bool> {
+        Ok(!self.may_be_newer(found) || (found.is_file() && metadata::is_at(&record.details, place)?))
+    }
+
+    fn is_intact(&self, record: &Record, place: &Path, found: &fs::Metadata, out: &mut Output) -> bool {
+        let (inode, Verification { run, corrupt, .. }) = (record.version.inode, self.verification);
+        let is_due = inode % VERIFICATION_RUNS == run % VERIFICATION_RUNS || corrupt.contains(&inode);
+        if !record.matches(found) {
+            return false;
+        }
+        if !found.is_file() {
+            return !corrupt.contains(&inode);
+        }
+        if !is_due && !self.may_be_newer(found) {
+            return true;
+        }
+        out.findings.verified += 1;
+        out.progress.add(found.len());
+        record.has_data_at(place) && !(corrupt.contains(&inode) && is_altered(record, place))
+    }
+
+    /// Plans to keep the last copy of an excluded directory, unless another directory had that path.
+    fn keep_excluded(&mut self, top: &[u8], version: &Version, out: &mut Output) -> io::Result<()> {
+        out.findings
+            .excluded
+            .push(String::from_utf8_lossy(top).into_owned());
+        out.progress.warn(&format!(
+            "{} is excluded from snapshots, so its contents are not backed up",
+            shown(top)
+        ));
+        // A backup without a manifest has its S3 metadata only in the list.
+        let mut s3_values = HashMap::new();
+        match self.earlier.at_path(top) {
+            Some(record) if record.version.inode != version.inode => return Ok(()),
+            Some(_) => {}
+            None => {
+                for line in s3_list::lines(&self.earlier.dir.join(s3_list::COMPLETE))? {
+                    let line = line?;
+                    let (path, value) = s3_list::parse(&line);
+                    if path.starts_with(top) {
+                        s3_values.insert(path, String::from_utf8_lossy(value).into_owned());
+                    }
+                }
+            }
+        }
+        let mut left = vec![(top.to_vec(), None::<Record>)];
+        while let Some((path, record)) = left.pop() {
+            let Some(place) = self.enter(&path)? else {
+                continue;
+            };
+            if let Some(record) = record {
+                out.plan
+                    .push(&Step::Directory(path.clone(), record.version, Some(record)))?;
+            }
+            for entry in place.read_dir()? {
+                let path = child(&path, entry?.file_name().as_bytes());
+                let Some(mut record) = self.earlier.describe(&path)? else {
+                    continue;
+                };
+                record.details.s3 = record.details.s3.or(s3_values.remove(&path));
+                if record.version.kind == FileKind::Directory {
+                    out.plan.push(&Step::Subdirectory(path.clone()))?;
+                    left.push((path, Some(record)));
+                } else {
+                    out.plan.push(&Step::Kept(record, None))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the entry at `place` has lost metadata that it once had.
+pub(super) fn is_altered(record: &Record, place: &Path) -> bool {
+    let has_target = || {
+        place
+            .read_link()
+            .is_ok_and(|target| target.as_os_str().as_bytes() == record.details.target)
+    };
+    (record.is_stored && !metadata::is_stored(&record.details, place).unwrap_or(false))
+        || (record.version.kind == FileKind::Symlink && !has_target())
+}
