@@ -6,15 +6,18 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::ClusterHealth;
 use quorumfs_api::metrics::{ClusterIndicators, MetricsReport};
 use quorumfs_api::status::TaskReport;
+use quorumfs_api::time::rfc3339;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{FileKind, InodeNumber, Member, Name};
 use tokio::sync::Notify;
 
 use quorumfs_consensus::Consensus;
-use quorumfs_metadata::Lineage;
+use quorumfs_metadata::backups::Job;
+use quorumfs_metadata::{Lineage, View};
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::health::{HealthMonitor, Outage};
 use quorumfs_node_cluster::integrity::audit::Auditor;
@@ -136,6 +139,45 @@ impl Components {
         )
     }
 
+    /// Returns the backup jobs according to this node's own metadata, sorted by name.
+    pub fn backup_jobs(&self) -> Vec<BackupJobView> {
+        let view = self.context.view();
+        let mut jobs = Vec::from_iter(
+            view.backup_jobs()
+                .map(|(_, job)| self.describe_backup_job(&view, job)),
+        );
+        jobs.sort_by(|one, other| one.name.cmp(&other.name));
+        jobs
+    }
+
+    /// Describes a job of `view`.
+    pub fn describe_backup_job(&self, view: &View, job: &Job) -> BackupJobView {
+        let name_of = |id| {
+            Some(
+                view.snapshots()
+                    .find(|snapshot| snapshot.id == id)?
+                    .name
+                    .to_string(),
+            )
+        };
+        let names = job.settings.directory.iter();
+        BackupJobView {
+            name: job.settings.name.clone(),
+            directory: Vec::from_iter(names.map(Name::to_string)).join("/"),
+            interval_s: job.settings.interval_s,
+            created: rfc3339(job.created),
+            base: job.base.and_then(name_of),
+            pending: job.run.and_then(|run| name_of(run.snapshot)),
+            running_since: job.run.map(|run| rfc3339(run.began)),
+            last_success: job.last_success.map(rfc3339),
+            last_success_unix_s: job.last_success.map(|time| time.seconds),
+            last_verification: job.last_verification.map(rfc3339),
+            last_error: job.last_error.as_ref().map(|(_, text)| text.clone()),
+            last_error_time: job.last_error.as_ref().map(|(time, _)| rfc3339(*time)),
+            overdue: job.is_overdue(self.snapshots.observed_s()),
+        }
+    }
+
     /// Returns the number of entries in the recovery directory, according to this node's own metadata. A query through a session
     /// would need a quorum, and could wait for the write leases of a silent mount.
     fn recovered_incidents(&self) -> u64 {
@@ -243,6 +285,7 @@ impl Node {
             lost_chunks: parts.lost_chunks().ids.len() as u64,
             recovered_incidents: parts.recovered_incidents(),
             rebalance: has_data.then(|| parts.rebalancer.progress()).flatten(),
+            backups: parts.backup_jobs(),
             membership_conflict,
             partitions: health.partitions,
             clock_problems: health.clock_problems,
@@ -446,6 +489,7 @@ impl Node {
             recovery_seconds_to_go: recovery.seconds_to_go,
             lost_chunks: recovery.lost_chunks,
             recovered_incidents: parts.recovered_incidents(),
+            backups: parts.backup_jobs(),
             corrupt_replicas,
             repaired_replicas,
             clock_offset_s: offset_us.map(|offset_us| offset_us as f64 / 1e6),

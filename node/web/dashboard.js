@@ -130,6 +130,16 @@ function Events({ history }) {
     ${history.events.length > shown.length && html`<button class="plain" onClick=${() => setAll(true)}>Show all ${history.events.length}</button>`}</section>`;
 }
 
+function Backups({ jobs }) {
+  const when = text => text ? time(Date.parse(text)) : 'never';
+  return html`<section><h2>Backups</h2>
+    ${jobs.length === 0 ? html`<p class="soft">No backup job is set up. <code>quorumfs backup add NAME</code> adds one.</p>`
+    : html`<table><thead><tr><th>Job</th><th class="when">Directory</th><th class="when">Every</th><th>Last success</th><th class="when">Last verified</th><th>Remarks</th></tr></thead>
+      <tbody>${jobs.map(job => html`<tr key=${job.name}><td>${job.name}</td><td class="when"><bdi>/${job.directory}</bdi></td><td class="when">${duration(job.interval_s)}</td>
+        <td class=${job.overdue && 'bad'}>${when(job.last_success)}${job.overdue && ' (overdue)'}</td><td class="when">${when(job.last_verification)}</td>
+        <td class="remarks">${job.running_since && `Unfinished run since ${when(job.running_since)}. `}${job.last_error && html`<${Message} text=${job.last_error} />`}</td></tr>`)}</tbody></table>`}</section>`;
+}
+
 const FILE_STATES = {
   healthy: 'All replicas are intact.',
   repaired: 'Some replicas were corrupt or missing and have been repaired.',
@@ -211,6 +221,7 @@ export function Dashboard() {
           ['Corrupt replicas', `${number(repair.found_corrupt)} found, ${number(repair.repaired)} repaired`, repair.found_corrupt > repair.repaired],
           clock?.offset_us != null && ['Clock offset', micros(Math.abs(clock.offset_us)), clock.state === 'skewed']]} />`}</section>
     </div>
+    ${status.backups && html`<${Backups} jobs=${status.backups} />`}
     <${Mounts} hasLeader=${Boolean(leader && !leader.not_participating)} />
     ${history && html`<div class="columns">${PLOTS.map(plot => html`<${Plot} plot=${plot} history=${history} />`)}</div><${Events} history=${history} />`}
     <${Actions} removes=${removes} layout=${layout} onClose=${() => setRemoves(null)} />

@@ -92,5 +92,7 @@ pub const REPLACED_TICKETS: u32 = 26;
 pub const FAILOVER: u32 = 27;
 /// The row `lineage` of `meta` records where each term began. Raft requests carry it, so that nodes notice diverged histories.
 pub const LINEAGE: u32 = 28;
+/// Backup jobs (`LogBody::ChangeBackupJob` and the `backup_job` rows of `meta`).
+pub const BACKUP_JOBS: u32 = 29;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = LINEAGE;
+pub const NEWEST: u32 = BACKUP_JOBS;

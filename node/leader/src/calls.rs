@@ -258,7 +258,7 @@ impl LeaderCalls {
 
     /// Has the mounts commit before a snapshot, and returns the confined ones that did not finish in time. A modified client can
     /// feign progress forever, and looks just like a slow one, so such a mount is neither awaited nor evicted.
-    async fn commit_for_snapshot(&self, snapshot: &Name) -> Result<Vec<UnfinishedMount>, Refusal> {
+    pub(crate) async fn commit_for_snapshot(&self, snapshot: &Name) -> Result<Vec<UnfinishedMount>, Refusal> {
         let settings = self.context.view().write_back().map_err(Refusal::unavailable)?;
         // Long enough to outlast a silent holder that the mount waits for. Callers allow for the longest eviction time.
         let confined_s = (2 * settings.eviction_s).min(*WriteBackSettings::EVICTION_S.end());

@@ -3,6 +3,7 @@
 //!
 //! Followers use this crate to read chunks and to report the leader's address.
 
+pub mod backups;
 pub mod call_stream;
 pub mod calls;
 pub mod compaction;

@@ -40,6 +40,9 @@ pub enum Protection {
     /// A user created it.
     #[display("manual")]
     Manual,
+    /// A backup is reading it.
+    #[display("a backup is running")]
+    Backup,
     /// It is locked.
     #[display("locked")]
     Locked,
@@ -95,6 +98,8 @@ pub(super) struct Retention {
     /// All snapshots, oldest first.
     pub(super) all: Vec<Snapshot>,
     pub(super) locked: BTreeSet<SnapshotId>,
+    /// The snapshots of backup jobs, in order of deletion, each with its protection. They are manual, but can give way.
+    pub(super) of_backups: Vec<(SnapshotId, Option<Protection>)>,
 }
 
 impl Retention {
@@ -164,7 +169,8 @@ impl Retention {
     pub(super) fn unprotected(&self, ages: Ages) -> Vec<SnapshotId> {
         let protections = self.protections(ages);
         let ranked = self.ranked(ages).into_iter().map(|(_, id)| id);
-        ranked.filter(|id| !protections.contains_key(id)).collect()
+        let all = ranked.chain(self.of_backups.iter().map(|(id, _)| *id));
+        all.filter(|id| !protections.contains_key(id)).collect()
     }
 
     /// Returns the protected snapshots. One that has expired according to `ages` is not among them.
@@ -193,6 +199,10 @@ impl Retention {
             self.of_kind(SnapshotKind::Manual)
                 .map(|snapshot| (snapshot.id, Protection::Manual)),
         );
+        for (id, protection) in &self.of_backups {
+            found.remove(id);
+            found.extend(protection.map(|protection| (*id, protection)));
+        }
         found.extend(self.locked.iter().map(|id| (*id, Protection::Locked)));
         found
     }

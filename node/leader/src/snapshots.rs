@@ -38,6 +38,10 @@ pub(super) use self::freeing::CLOSING_TIME_MAX;
 pub use super::retention::Protection;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A snapshot that was read within this time does not expire, and the backup that reads it counts as running.
+const IN_USE_FOR: Duration = Duration::from_hours(1);
+/// For this long, a new leader assumes that every unfinished backup is running.
+const BACKUP_READERS_KNOWN_AFTER: Duration = Duration::from_mins(10);
 /// Only this many recently read snapshots outlive their expiry. Otherwise a scan of all snapshots would keep them all.
 const IN_USE_MAX: usize = 64;
 /// A snapshot is not deleted automatically for this long after a restore has used it.
@@ -256,6 +260,11 @@ impl SnapshotKeeper {
         self.led_for() >= Some(LEARNING_TIME)
     }
 
+    /// Returns the observed time.
+    pub fn observed_s(&self) -> i64 {
+        self.now().observed_s
+    }
+
     fn now(&self) -> ClockReading {
         let mut stopwatch = self.stopwatch.lock();
         // Take the view under the lock, because an outdated record would restart the count.
@@ -298,7 +307,23 @@ impl SnapshotKeeper {
             record: view.retention().clone(),
             all: view.snapshots().cloned().collect(),
             locked: ids.filter(|id| view.locked_until(*id).is_some()).collect(),
+            of_backups: self.snapshots_of_backups(&view),
         })
+    }
+
+    /// Returns the pending snapshots and then the bases, which are worth more than the snapshot of an abandoned run.
+    fn snapshots_of_backups(&self, view: &View) -> Vec<(SnapshotId, Option<Protection>)> {
+        let knows_readers = self.led_for() >= Some(BACKUP_READERS_KNOWN_AFTER);
+        let read_at = self.read_at.lock();
+        let is_read = |id| read_at.get(&id).is_some_and(|at| uptime() < *at + IN_USE_FOR);
+        let runs = view.backup_jobs().filter_map(|(_, job)| job.run);
+        let pending = runs.map(|run| {
+            let is_running = !knows_readers || is_read(run.snapshot);
+            (run.snapshot, is_running.then_some(Protection::Backup))
+        });
+        let bases = view.backup_jobs().filter_map(|(_, job)| Some((job.base?, None)));
+        let exists = |id| view.snapshots().any(|snapshot| snapshot.id == id);
+        pending.chain(bases).filter(|(id, _)| exists(*id)).collect()
     }
 
     /// Returns the snapshots that may be deleted to free space, least valuable first.

@@ -15,6 +15,7 @@ use quorumfs_proto::{
 use serde::{Deserialize, Serialize};
 
 use super::tokens::{ClusterKey, MountToken, Token, TokenId};
+use crate::backups::JobChange;
 use crate::identities::Identities;
 use crate::snapshots::retention::{ClockReading, ScheduleState};
 
@@ -67,6 +68,7 @@ impl LogCommand {
             | LogBody::OpenScopedSession { .. }
             | LogBody::SetClusterKey(_)
             | LogBody::ChangeIdentities(_)
+            | LogBody::ChangeBackupJob { .. }
             | LogBody::SetToken { .. } => false,
         }
     }
@@ -331,6 +333,14 @@ pub enum LogBody {
     FenceMount {
         /// A present or earlier session of the mount.
         session: SessionId,
+    },
+    /// Adds, changes or removes a backup job. From [`level::BACKUP_JOBS`](crate::level::BACKUP_JOBS) on.
+    #[display("change backup job {:016x}", id.0)]
+    ChangeBackupJob {
+        /// ID of the job's token.
+        id: TokenId,
+        /// The change.
+        change: JobChange,
     },
 }
 

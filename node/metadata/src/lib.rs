@@ -30,6 +30,7 @@
 //! This crate is synchronous, and knows nothing about consensus or the network. It references chunks but does not store their data.
 
 mod apply;
+pub mod backups;
 mod command;
 mod compaction;
 mod content;

@@ -30,6 +30,12 @@ groups:
         annotations:
           summary: A mount saved changes that it could not apply in /quorumfs-recovered
           description: As root, move back the files that you want to keep, then remove the directory.
+      - alert: QuorumFSBackupOverdue
+        expr: min by (job, backup) (quorumfs_backup_overdue) == 1
+        labels: { severity: warning }
+        annotations:
+          summary: The backup {{ $labels.backup }} has not succeeded for two intervals
+          description: "`quorumfs backup list` shows its last error."
       - alert: QuorumFSDiskNearlyFull
         expr: quorumfs_space_available_bytes / quorumfs_space_capacity_bytes < 0.1
         for: 10m

@@ -8,6 +8,7 @@
 mod hardware;
 mod problem;
 
+use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::{ClusterHealth, ClusterState};
 use quorumfs_api::membership::RebalanceProgress;
 use quorumfs_consensus::VoterSets;
@@ -57,6 +58,8 @@ pub struct Facts {
     pub lost_chunks: u64,
     /// Entries of the recovery directory: one for each incident in which a mount stored files there.
     pub recovered_incidents: u64,
+    /// The backup jobs.
+    pub backups: Vec<BackupJobView>,
     /// The state of the rebalance, if there is file data to move.
     pub rebalance: Option<RebalanceProgress>,
     /// The evidence that this node's peers belong to another cluster, or that two nodes have one identity.
@@ -112,6 +115,7 @@ pub fn assess(mut facts: Facts) -> Assessment {
         low_space
             .iter()
             .chain(&facts.recovered_files())
+            .chain(&facts.overdue_backups())
             .map(Finding::alert),
     );
     let health = ClusterHealth {
@@ -315,9 +319,19 @@ impl Facts {
         (incidents > 0).then_some(Finding::RecoveredFiles { incidents })
     }
 
+    /// A node without a leader may have missed the last successes.
+    fn overdue_backups(&self) -> Vec<Finding<'_>> {
+        let overdue = self
+            .backups
+            .iter()
+            .filter(|job| job.overdue && self.is_informed());
+        overdue.map(Finding::BackupOverdue).collect()
+    }
+
     fn notices(&self) -> Vec<String> {
         // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it is healthy.
         let mut notices = Vec::from_iter(self.recovered_files().as_ref().map(Finding::text));
+        notices.extend(self.overdue_backups().iter().map(Finding::text));
         notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
         notices.extend(
             self.hardware

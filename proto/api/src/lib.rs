@@ -14,6 +14,7 @@
 
 pub mod access;
 pub mod aliases;
+pub mod backups;
 pub mod errors;
 mod fields;
 pub mod files;
@@ -29,6 +30,7 @@ pub mod statistics;
 pub mod status;
 pub mod time;
 pub mod tradeoffs;
+pub mod transfer;
 
 #[cfg(test)]
 mod tests;

@@ -101,6 +101,8 @@ pub struct ClusterIndicators {
     pub lost_chunks: u64,
     /// Entries of `/quorumfs-recovered`: one for each incident in which a mount stored files there.
     pub recovered_incidents: u64,
+    /// The backup jobs, as in `/status`.
+    pub backups: Vec<crate::backups::BackupJobView>,
     /// Replicas on this node that were found to be corrupt since it started.
     pub corrupt_replicas: u64,
     /// Corrupt replicas that were replaced.

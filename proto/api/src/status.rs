@@ -146,6 +146,8 @@ pub struct StatusReport {
     pub cluster_space: Option<ClusterSpace>,
     /// The number of snapshots, and the space that only they use.
     pub snapshots: Option<SnapshotUse>,
+    /// The backup jobs; null while the node is starting.
+    pub backups: Option<Vec<crate::backups::BackupJobView>>,
     /// How much space snapshots hold and how to free it; null unless space is low.
     pub space_advice: Option<String>,
     /// Number of live sessions: mounts, and nodes that serve HTTP.

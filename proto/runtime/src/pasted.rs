@@ -15,7 +15,7 @@ pub fn encode(prefix: &str, bytes: &[u8]) -> String {
 }
 
 /// Decodes what follows the prefix. Returns `None` if it is incomplete or corrupt.
-pub(crate) fn decode(encoded: &str) -> Option<Vec<u8>> {
+pub fn decode(encoded: &str) -> Option<Vec<u8>> {
     let checked = URL_SAFE_NO_PAD.decode(encoded).ok()?;
     let (bytes, checksum) = checked.split_last_chunk()?;
     (crc32c::crc32c(bytes) == u32::from_le_bytes(*checksum)).then(|| bytes.to_vec())

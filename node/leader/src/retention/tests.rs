@@ -64,6 +64,7 @@ fn after(minutes: impl IntoIterator<Item = i64>) -> Retention {
         record: RetentionRecord::default(),
         all: Vec::new(),
         locked: BTreeSet::new(),
+        of_backups: Vec::new(),
     };
     retention.run(minutes);
     retention
@@ -184,4 +185,23 @@ fn manual_snapshots_cannot_take_all_names_of_a_minute() {
         retention.all[at].kind = SnapshotKind::Manual;
     }
     assert_eq!(retention.due_name().unwrap().to_string(), "2026-10-01T0001-3");
+}
+
+#[test]
+fn backup_snapshots_give_way_last() {
+    let mut retention = after([1, 2, 3, 4, 5, 6]);
+    for snapshot in &mut retention.all[1..5] {
+        snapshot.kind = SnapshotKind::Manual;
+    }
+    let [base, locked_base, running, abandoned] = [2, 3, 4, 5].map(SnapshotId);
+    retention.of_backups = vec![
+        (running, Some(Protection::Backup)),
+        (abandoned, None),
+        (base, None),
+        (locked_base, None),
+    ];
+    retention.locked.insert(locked_base);
+    assert_eq!(numbers(retention.unprotected(Ages::Observed)), [6, 5, 2]);
+    assert_eq!(retention.protected(), [1, 3, 4]);
+    assert!(retention.at(100 * DAY).kept().contains(&2));
 }

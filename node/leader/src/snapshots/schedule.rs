@@ -13,11 +13,9 @@ use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
 use quorumfs_runtime::{Step, StepResult};
 use tracing::{info, warn};
 
-use super::{SnapshotKeeper, uptime};
+use super::{IN_USE_FOR, SnapshotKeeper, uptime};
 use crate::retention::{Ages, DAY_S, Retention};
 
-/// A snapshot that was read within this time does not expire.
-const IN_USE_FOR: Duration = Duration::from_hours(1);
 /// A new leader lets no snapshot expire for this long, while it learns which are being read.
 const READERS_KNOWN_AFTER: Duration = Duration::from_secs(30);
 /// Of the snapshots that have expired only by the date, one is deleted in this time. That keeps up with a cluster that runs only during

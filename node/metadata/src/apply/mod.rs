@@ -169,6 +169,7 @@ impl RowWriter {
             LogBody::RemoveMountToken { id } => self.remove_mount_token(*id)?,
             LogBody::ChangeLayout { based_on, change } => self.change_layout(*based_on, change)?,
             LogBody::ChangeIdentities(next) => self.change_identities(next)?,
+            LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {
                 if self.summary.feature_level >= level::SPACE {

@@ -9,6 +9,8 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotId, SnapshotSettings};
 use quorumfs_proto::{InodeNumber, Name, SessionId, Timestamp};
 
 use super::overlay::{KeyRange, Layers};
+use crate::backups::Job;
+use crate::backups::tables::BackupJobs;
 use crate::fault::StorageFault;
 use crate::identities::Identities;
 use crate::identities::tables::IdentitiesRow;
@@ -24,6 +26,7 @@ use crate::tables::{
     ReservedBytes, Retention, Rows as _, Sessions, Silences, SnapshotCounter, SnapshotLock,
     SnapshotSettingsRow, SnapshotState, SortedDirectories,
 };
+use crate::tokens::TokenId;
 use crate::tokens::scope_index::ScopeIndex;
 
 /// The net change in referenced chunks since the store was opened or a Raft snapshot was installed. A caller that counted the
@@ -48,6 +51,7 @@ pub(crate) struct Summary {
     pub(crate) replicas: Replicas,
     pub(crate) layout: Option<Arc<LayoutTable>>,
     pub(crate) identities: Arc<Identities>,
+    pub(crate) backup_jobs: OrdMap<TokenId, Job>,
     pub(crate) next_inode: u64,
     pub(crate) inode_count: u64,
     /// Sessions that have not ended, with their chunks' low-water marks.
@@ -101,6 +105,9 @@ impl Summary {
             replicas: meta.replicas,
             layout: layers.get::<LayoutRow>(&())?.map(Arc::new),
             identities: Arc::new(layers.get::<IdentitiesRow>(&())?.unwrap_or_default()),
+            backup_jobs: layers
+                .scan::<BackupJobs>(KeyRange::prefix(BackupJobs::PREFIX))?
+                .collect::<Result<_, _>>()?,
             next_inode: meta.next_inode,
             inode_count: meta.inode_count,
             living,

@@ -61,6 +61,7 @@ macro_rules! single_layout {
 }
 
 single_layout! {
+    crate::backups::Job,
     crate::identities::Identities,
     Vec<crate::lineage::TermStart>,
     crate::sessions::mounts::AbsentMount,

@@ -2,6 +2,7 @@
 //! scripts. The other modules each cover one feature or provide helpers.
 
 mod against_model;
+mod backups;
 mod bounded;
 mod changes;
 mod compaction;

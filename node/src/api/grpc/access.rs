@@ -88,7 +88,7 @@ pub(super) fn admit<T>(
 }
 
 /// Derives a public ID from the cluster key, which never changes and survives a recovery.
-pub(super) fn filesystem_id(view: &View) -> Option<String> {
+pub(in crate::api) fn filesystem_id(view: &View) -> Option<String> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, &view.cluster_key()?.0);
     let mac = hmac::sign(&key, b"quorumfs filesystem 1");
     Some(format!(

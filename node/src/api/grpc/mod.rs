@@ -1,6 +1,6 @@
 //! The gRPC services for mounts and for other nodes.
 
-mod access;
+pub(in crate::api) mod access;
 mod calls;
 mod chunks;
 mod cluster_view;

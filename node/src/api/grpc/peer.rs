@@ -807,6 +807,11 @@ async fn administer(
                 codec::decode(&next).map_err(|error| invalid(format!("not the identities: {error}")))?;
             mounts::commit(leader, quorumfs_metadata::LogBody::ChangeIdentities(next)).await?
         }
+        Some(Action::ChangeBackupJob(change)) => {
+            let (id, change) =
+                codec::decode(&change).map_err(|error| invalid(format!("not a change of a job: {error}")))?;
+            quorumfs_node_leader::backups::change_job(leader, id, change).await?
+        }
         Some(Action::NodeStops(_)) => {
             mounts::prepare_for_stop(leader).await;
             Ok(())

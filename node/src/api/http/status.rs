@@ -69,6 +69,7 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
         }),
         cluster_space: Some(parts.space.figures()),
         snapshots: Some(parts.snapshots.in_use()),
+        backups: Some(parts.backup_jobs()),
         sessions: Some(parts.context.view().living_count()),
         clock: Some(parts.health.clock().report()),
         frees_directories: parts.context.view().is_removing_tree().ok(),

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytesize::ByteSize;
 use itertools::Itertools as _;
+use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::Problem;
 use quorumfs_node_cluster::replication::report::MemberReport;
 use quorumfs_node_cluster::replication::rpc::without_errno;
@@ -111,6 +112,7 @@ pub(super) enum Finding<'a> {
     RecoveredFiles {
         incidents: u64,
     },
+    BackupOverdue(&'a BackupJobView),
 }
 
 impl Finding<'_> {
@@ -127,6 +129,7 @@ impl Finding<'_> {
             (Finding::CertificateExpiring(_, _, Some(end)), ..) => {
                 format!("the certificate of {}", end.holder)
             }
+            (Finding::BackupOverdue(job), ..) => format!("{topic} {}", job.name),
             (_, Some(slot), Some(disk)) => format!("node {slot} {topic} {disk}"),
             (_, Some(slot), None) => format!("node {slot} {topic}"),
             (_, None, _) => topic.to_string(),
@@ -176,6 +179,7 @@ impl Finding<'_> {
             Finding::SpaceShortage(_) => ("space_shortage", "shortage", None),
             Finding::SpaceLow { .. } => ("space_low", "low space", None),
             Finding::RecoveredFiles { .. } => ("recovered_files", "recovered files", None),
+            Finding::BackupOverdue(_) => ("backup_overdue", "backup", None),
         }
     }
 
@@ -292,6 +296,7 @@ impl Finding<'_> {
                 ByteSize(*capacity_bytes),
                 advice.unwrap_or("add a disk or a node, or delete files")
             ),
+            Finding::BackupOverdue(job) => overdue(job),
             Finding::RecoveredFiles { incidents } => format!(
                 "recovered files need attention: /{RECOVERY_DIRECTORY} in the root of the cluster has files from {} in which a mount \
                  could not commit its deferred changes; as root, move back what you want to keep, then remove the directory",
@@ -299,6 +304,25 @@ impl Finding<'_> {
             ),
         }
     }
+}
+
+fn overdue(job: &BackupJobView) -> String {
+    let minute = |time: &str| format!("{} UTC", time.get(..16).unwrap_or(time).replace('T', " "));
+    let success = match &job.last_success {
+        Some(time) => format!("it last succeeded at {}", minute(time)),
+        None => "it has never succeeded".to_string(),
+    };
+    let cause = match (&job.running_since, &job.last_error) {
+        (Some(time), _) if job.running_since > job.last_error_time => {
+            format!("the run of {} has not finished", minute(time))
+        }
+        (_, Some(error)) => format!("the backup machine reports \"{error}\""),
+        _ => "the backup machine is silent".to_string(),
+    };
+    let name = &job.name;
+    format!(
+        "the backup {name} is overdue: {success}, and {cause}; try `quorumfs backup run {name}` on that machine"
+    )
 }
 
 fn healing(slot: Slot, report: &wire::NodeStatusResponse) -> String {

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
+use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::ClusterState;
 use quorumfs_api::metrics::{
     ClusterIndicators, CompactionReport, HardwareReport, HttpRow, LinkRow, MetricsReport, OperationRow,
@@ -126,6 +127,18 @@ fn indicators(families: &mut Families, report: &ClusterIndicators) {
         .map(|(code, node, disk)| gauge(&[("code", code), ("disk", disk), ("node", node)], 1.0));
     table! { families.add_gauges:
         "quorumfs_problem" "1 for each current problem, by its code and the node and disk that it concerns." problems.collect(),
+    }
+    let of_jobs = |value: fn(&BackupJobView) -> f64| {
+        Vec::from_iter(
+            report
+                .backups
+                .iter()
+                .map(|job| gauge(&[("backup", &job.name)], value(job))),
+        )
+    };
+    table! { families.add_gauges:
+        "quorumfs_backup_last_success_timestamp_seconds" "When a backup job last succeeded; 0 if it never has." of_jobs(|job| job.last_success_unix_s.unwrap_or(0) as f64),
+        "quorumfs_backup_overdue" "1 if a backup job has had no success for two intervals, else 0." of_jobs(|job| f64::from(job.overdue)),
     }
     if let Some(offset) = report.clock_offset_s {
         table! { families.add_gauge:

@@ -4,6 +4,7 @@
 //! Errors have the same format as in the file API.
 
 mod authority;
+mod backups;
 mod disks;
 mod healing;
 mod health;
@@ -72,6 +73,12 @@ fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
         .routes(routes!(authority::rotate))
         .routes(routes!(authority::issue))
         .routes(routes!(authority::revoke))
+        .routes(routes!(backups::list, backups::add))
+        .routes(routes!(backups::show, backups::remove))
+        .routes(routes!(backups::begin))
+        .routes(routes!(backups::finish))
+        .routes(routes!(backups::verified))
+        .routes(routes!(backups::authority))
         .routes(routes!(invitations::list, invitations::create))
         .routes(routes!(invitations::revoke))
         .routes(routes!(disks::list))

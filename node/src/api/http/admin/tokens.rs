@@ -115,7 +115,29 @@ fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
     for (id, token) in view.tokens()? {
         tokens.push((token.created, token_view(id, &token)));
     }
-    for (id, token) in view.mount_tokens() {
+    for (id, job) in view.backup_jobs() {
+        let token = Token {
+            secret: job.settings.secret,
+            name: job.settings.name.clone(),
+            scope: TokenScope::Read,
+            directory: job.settings.directory.clone(),
+            created: job.created,
+            expires: None,
+        };
+        let scope = "backup".into();
+        tokens.push((
+            job.created,
+            TokenView {
+                scope,
+                ..token_view(id, &token)
+            },
+        ));
+    }
+    for (id, token) in view
+        .mount_tokens()
+        .into_iter()
+        .filter(|(id, _)| view.backup_job(*id).is_none())
+    {
         tokens.extend(mount_token_view(view, id)?.map(|described| (token.created, described)));
     }
     tokens.sort_by_key(|(created, _)| *created);
@@ -253,7 +275,7 @@ pub(super) async fn create_token(
 }
 
 /// Parses a path with or without slashes around it.
-fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
+pub(super) fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     match path.trim_matches('/') {
         "" => Ok(Vec::new()),
         path => Ok(ListPrefix::from_bytes(format!("{path}/").as_bytes())?.directory),
@@ -269,6 +291,7 @@ fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     responses(
         (status = 204, description = "The token was revoked"),
         (status = 404, description = "There is no such token"),
+        (status = 409, description = "The token belongs to a backup job"),
         errors::NoLeader,
     )
 )]
@@ -286,6 +309,14 @@ pub(super) async fn revoke(
     if !is_mount_token && !is_known(parts, id)? {
         // A node that lags must not report that a working token does not exist.
         is_mount_token = confirmed_view(parts).await?.mount_token(id).is_some();
+    }
+    if let Some(job) = parts.context.view().backup_job(id) {
+        let name = &job.settings.name;
+        return Err(ApiError::conflict(
+            "token_of_backup_job",
+            format!("this token belongs to the backup job '{name}'"),
+        )
+        .hint(format!("`quorumfs backup remove {name}` revokes it")));
     }
     if is_mount_token {
         let request = wire::SetTokenRequest {
@@ -367,19 +398,7 @@ async fn create_mount_token(
         expires: token.expires,
     };
     require_support(&confirmed_view(parts).await?, "mount tokens")?;
-    let request = wire::SetTokenRequest {
-        id: id.0,
-        token: codec::encode(token),
-    };
-    administer_mounts(node, Action::SetToken(request)).await?.map_err(|error| match error {
-        FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory)
-            .hint("create it first; paths begin at the root of the filesystem, and do not include a mount point"),
-        FsError::NoSpace => ApiError::conflict("too_many_tokens", "the cluster has the maximum number of mount tokens or quotas")
-            .hint("revoke a token, remove a quota, or run `quorumfs token forget`"),
-        other => other.into(),
-    })?;
-    let is_ready = || parts.context.view().is_mount_token_ready(id);
-    let ready = parts.context.consensus.within(READY_TIMEOUT, is_ready).await;
+    let ready = store_mount_token(node, id, token).await?;
     let mut warnings = Vec::from_iter(mount_warning(node, parts));
     let view = parts.context.view();
     if !token.scope.is_read_only && matches!(blocking(move || view.finds_shared_file(id)).await, Ok(Ok(true)))
@@ -392,6 +411,28 @@ async fn create_mount_token(
         s3: None,
         view: as_created(id, token, ready),
     })
+}
+
+/// Stores a mount token, and returns whether it has become ready within `READY_TIMEOUT`.
+pub(super) async fn store_mount_token(
+    node: &Node,
+    id: TokenId,
+    token: &MountToken,
+) -> Result<bool, ApiError> {
+    let parts = parts(node)?;
+    let request = wire::SetTokenRequest {
+        id: id.0,
+        token: codec::encode(token),
+    };
+    administer_mounts(node, Action::SetToken(request)).await?.map_err(|error| match error {
+        FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory)
+            .hint("create it first; paths begin at the root of the filesystem, and do not include a mount point"),
+        FsError::NoSpace => ApiError::conflict("too_many_tokens", "the cluster has the maximum number of mount tokens or quotas")
+            .hint("revoke a token, remove a quota, or run `quorumfs token forget`"),
+        other => other.into(),
+    })?;
+    let is_ready = || parts.context.view().is_mount_token_ready(id);
+    Ok(parts.context.consensus.within(READY_TIMEOUT, is_ready).await)
 }
 
 /// Returns all that a machine needs to mount with the secret `token`.

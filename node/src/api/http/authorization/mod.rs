@@ -6,7 +6,8 @@
 //!
 //! Token digests are stored in the replicated metadata, so every node can check them even without a quorum. Each node also has a
 //! local admin token in its data directory, which is used to create the first tokens ([`own_token`]). With `--open`, no request
-//! needs a credential. S3 keys and share links are [`derived`] from tokens.
+//! needs a credential. S3 keys and share links are [`derived`] from tokens. The token of a backup job has no scope: it permits only
+//! the requests that [`is_for_job`] lists.
 
 pub(in crate::api) mod derived;
 mod freshness;
@@ -26,6 +27,7 @@ use axum::response::Response;
 use headers::authorization::{Authorization, Basic, Bearer};
 use headers::{Cookie, HeaderMapExt as _};
 use parking_lot::Mutex;
+use quorumfs_metadata::backups::JobSettings;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_proto::{Name, Timestamp};
 use quorumfs_runtime::tls::{ClientCertificate, REVOKED};
@@ -33,7 +35,7 @@ use tracing::{error, warn};
 
 use self::freshness::Freshness;
 use self::own_token::OwnToken;
-use self::requirement::{Requirement, endpoint_of, is_public, requirement_of};
+use self::requirement::{Requirement, endpoint_of, is_for_job, is_public, requirement_of};
 use super::parts;
 use crate::api::token_text::TokenText;
 use crate::node::{Node, OPEN_WARNING};
@@ -192,6 +194,13 @@ impl Authorizer {
             .ok_or_else(|| refused(format!("the token \"{}\" has expired", known.name)))
     }
 
+    /// Returns the settings of the backup job whose token the request has, if any.
+    fn backup_job(&self, headers: &HeaderMap) -> Option<JobSettings> {
+        let (token, view) = (request_token(headers).ok()??, self.view().ok()?);
+        let settings = &view.backup_job(token.id)?.settings;
+        token.has_digest(&settings.secret).then(|| settings.clone())
+    }
+
     fn view(&self) -> Result<View, ApiError> {
         Ok(parts(&self.node)?.context.view())
     }
@@ -224,7 +233,25 @@ async fn check(
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    if is_public(endpoint_of(request.uri())) || authorizer.is_open() {
+    if is_public(endpoint_of(request.uri())) {
+        return Ok(next.run(request).await);
+    }
+    // Even an open node must notice a job's token, because it selects the directory that is backed up.
+    if let Some(job) = authorizer.backup_job(request.headers()) {
+        if !is_for_job(&job, request.method(), request.uri()) {
+            let message = format!(
+                "the token of the backup job '{}' only reads snapshots and reports its runs",
+                job.name
+            );
+            return Err(ApiError::forbidden("not_permitted", message).hint("use another token"));
+        }
+        request.extensions_mut().insert(Unprivileged);
+        if !job.directory.is_empty() {
+            request.extensions_mut().insert(PermittedDirectory(job.directory));
+        }
+        return Ok(next.run(request).await);
+    }
+    if authorizer.is_open() {
         return Ok(next.run(request).await);
     }
     // Parse paths and queries only after the client has authenticated.

@@ -2,6 +2,7 @@
 
 use axum::http::{HeaderMap, Method, Uri};
 use quorumfs_metadata::TokenScope;
+use quorumfs_metadata::backups::JobSettings;
 use quorumfs_proto::Name;
 
 use quorumfs_node_gateway::dav::destination;
@@ -28,6 +29,7 @@ pub(in crate::api) fn is_public(endpoint: &str) -> bool {
         endpoint,
         // The pages and the OpenAPI document are static. The last two endpoints check the cluster secret.
         "" | "assets"
+            | "backup-authority"
             | "browse"
             | "healthz"
             | "readyz"
@@ -80,9 +82,28 @@ pub(super) fn requirement_of(
             TokenScope::Read,
             listed_directory(uri.query().unwrap_or_default())?,
         ),
+        "snapshots" if reads_backup(method, uri) => Requirement::Cluster(TokenScope::Read),
         "tokens" | "invitations" => Requirement::Cluster(TokenScope::Admin),
         _ => Requirement::Cluster(scope(TokenScope::Admin)),
     })
+}
+
+/// Whether the request reads a snapshot for a backup. A request for data has a body, and so uses POST.
+fn reads_backup(method: &Method, uri: &Uri) -> bool {
+    matches!(
+        (method.as_str(), &Vec::from_iter(uri.path().split('/'))[..]),
+        ("GET", ["", "snapshots", _] | ["", "snapshots", _, "listing"])
+            | ("POST", ["", "snapshots", _, "fetch"])
+    )
+}
+
+/// Whether the token of `job` permits a request. The handlers that read snapshots confine it to the job's directory.
+pub(super) fn is_for_job(job: &JobSettings, method: &Method, uri: &Uri) -> bool {
+    match (method.as_str(), &Vec::from_iter(uri.path().split('/'))[..]) {
+        ("GET", ["", "backups", name])
+        | ("POST", ["", "backups", name, "begin" | "finish" | "verification"]) => *name == job.name,
+        _ => reads_backup(method, uri),
+    }
 }
 
 /// Returns the parent directory, on which a removal requires permission. Otherwise a token could delete and recreate its own

@@ -1,0 +1,29 @@
+//! Changes backup jobs on the leader. Each change may be repeated, also on the next leader.
+
+use quorumfs_metadata::backups::JobChange;
+use quorumfs_metadata::{LogBody, TokenId};
+use quorumfs_proto::Name;
+
+use crate::calls::LeaderCalls;
+use crate::mounts::{Decision, commit};
+
+/// Commits `change`. The caller has initialized the lease table for this term.
+pub async fn change_job(leader: &LeaderCalls, id: TokenId, change: JobChange) -> Decision {
+    // The directory of a new job, and the snapshot of a run, must include what mounts have deferred.
+    if matches!(change, JobChange::Add(_) | JobChange::Begin { .. })
+        && let Ok(label) = Name::new("backup")
+    {
+        leader.commit_for_snapshot(&label).await?;
+    }
+    let had_mount_token = leader.context.view().mount_token(id).is_some();
+    let decision = commit(leader, LogBody::ChangeBackupJob { id, change }).await?;
+    if had_mount_token {
+        // The terms of a write lease name the enclosing boundary, which may be gone now.
+        leader.leases.recall_all_writes();
+    }
+    // A run has not read anything yet, but its snapshot already needs protection.
+    if let Some(run) = leader.context.view().backup_job(id).and_then(|job| job.run) {
+        leader.snapshots.note_read_of(run.snapshot.leased_as());
+    }
+    Ok(decision)
+}

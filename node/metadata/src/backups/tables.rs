@@ -1,0 +1,10 @@
+//! The rows of backup jobs, which are absent below feature level 29.
+
+use super::Job;
+use crate::tables::rows_of_meta;
+use crate::tokens::TokenId;
+
+rows_of_meta! {
+    /// The jobs, by the IDs of their tokens.
+    BackupJobs(b"backup_job", TokenId, Job),
+}
