@@ -2,6 +2,8 @@
 //!
 //! Setup takes no secret as an argument, because every local user could see it. The node checks zones, weights and ranges of dates.
 
+pub mod backup;
+mod durations;
 mod empty;
 
 pub use empty::reject_empty_values;
@@ -12,11 +14,13 @@ use std::path::PathBuf;
 use bytesize::ByteSize;
 use clap::builder::BoolishValueParser;
 use clap::{Args, Parser, Subcommand, value_parser};
+use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use jiff::{Span, Timestamp};
 use quorumfs_proto::Durability;
 use quorumfs_proto::durability::WriteBackSettings;
+
+use self::durations::{seconds_after, whole_seconds};
 
 /// The heading of the options that say how to reach the cluster.
 const CONNECTION: &str = "Connection options";
@@ -201,6 +205,8 @@ pub enum Command {
         #[command(subcommand)]
         action: Option<SnapshotAction>,
     },
+    /// Set up, run, check and restore backups. Without a subcommand, list the jobs.
+    Backup(backup::BackupArgs),
     /// List earlier versions of a file or directory, and the entries deleted from a directory.
     History {
         /// Path from the root of the filesystem, or on a client a local path; may refer to a deleted file or directory.
@@ -313,7 +319,7 @@ pub struct RestoreArgs {
 pub struct SendArgs {
     /// Snapshot name.
     pub name: String,
-    /// Send only the changes since this snapshot, which the receiver must have. With --to, defaults to the snapshot in that backup.
+    /// Send only the changes since this snapshot, which the receiver must have. --to finds the changes without this.
     #[arg(long, value_name = "BASE")]
     pub since: Option<String>,
     /// Update the backup in this local directory, as `receive` does, instead of writing to standard output.
@@ -327,6 +333,12 @@ pub struct SendArgs {
     /// missing from the backup.
     #[arg(long, requires = "to")]
     pub remove_first: bool,
+    /// Maximum bytes per second, such as 5MB; 0 for no limit.
+    #[arg(long, value_name = "SIZE", value_parser = backup::rate)]
+    pub limit_rate: Option<u64>,
+    /// Replace the backup even if it was made of another cluster. Files that this cluster lacks are deleted from it.
+    #[arg(long, requires = "to", conflicts_with = "since")]
+    pub accept_other_filesystem: bool,
 }
 
 /// The arguments of `ls`.
@@ -861,26 +873,11 @@ fn weight(text: &str) -> Result<Setting<u64>, &'static str> {
     }
 }
 
-fn whole_seconds(text: &str) -> Result<u32, &'static str> {
-    seconds_after(Timestamp::UNIX_EPOCH, text)
-        .ok_or("expected a time of at least one second with its unit, such as 90m, 4h or 2d")
-}
-
 fn seconds_or_never(text: &str) -> Result<Setting<u32>, String> {
     let seconds = (text != "never").then(|| whole_seconds(text)).transpose();
     seconds
         .map(Setting)
         .map_err(|expected| format!("{expected}, or `never`"))
-}
-
-/// Returns the length of a positive duration in seconds. Days and months have a length only from a given `start`.
-fn seconds_after<T: TryFrom<i64>>(start: Timestamp, text: &str) -> Option<T> {
-    let end = start
-        .to_zoned_datetime(TimeZone::UTC)
-        .checked_add(text.parse::<Span>().ok()?)
-        .ok()?;
-    let seconds = end.timestamp().as_second() - start.as_second();
-    T::try_from(seconds).ok().filter(|_| seconds > 0)
 }
 
 #[derive(Debug, Args)]

@@ -14,7 +14,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &["status", "top", "verify", "audit", "webhook", "debug", "bench"],
     ),
     ("Files", &["ls", "du", "get", "put", "rm", "share", "quota"]),
-    ("Snapshots and backups", &["snapshot", "history", "restore"]),
+    (
+        "Snapshots and backups",
+        &["snapshot", "history", "restore", "backup"],
+    ),
     (
         "Nodes, disks and mounts",
         &["members", "layout", "disk", "mounts", "durability"],
@@ -24,7 +27,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 28] = [
+const EXAMPLES: [&str; 33] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
@@ -44,6 +47,11 @@ const EXAMPLES: [&str; 28] = [
     "history projects/plan.odt",
     "restore projects/plan.odt",
     "restore projects --at 14:30 --dry-run",
+    "backup add vault --every 1d",
+    "backup init /backup/shared",
+    "backup run vault --limit-rate 5MB",
+    "backup run cloud -- restic backup .",
+    "backup restore /backup/shared",
     "members maintenance 2 --for 4h",
     "members remove 4",
     "layout wait",

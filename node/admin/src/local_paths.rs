@@ -17,6 +17,7 @@ use anyhow::ensure;
 use quorumfs_api::files::FileEntry;
 use quorumfs_runtime::mount_table;
 
+use crate::arguments::backup::BackupAction;
 use crate::arguments::{Command, PublicAction, PurgeArgs, QuotaAction, SnapshotAction, TokenAction};
 use crate::node::Node;
 use crate::output::{complain, confirm};
@@ -123,6 +124,11 @@ fn paths_of(command: &Command) -> Vec<&String> {
         Command::Snapshot {
             action: Some(SnapshotAction::RestoreS3Metadata(options)),
         } => options.to.iter().collect(),
+        Command::Backup(backup) => match &backup.action {
+            Some(BackupAction::Add(job)) => job.directory.iter().collect(),
+            Some(BackupAction::Restore(restore)) => restore.to.iter().collect(),
+            _ => Vec::new(),
+        },
         Command::Invite(invite) => invite.directory.iter().collect(),
         Command::Share(share) => vec![&share.path],
         Command::Ls(listing) => vec![&listing.prefix],

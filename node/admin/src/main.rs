@@ -18,6 +18,7 @@ mod durability;
 mod file_errors;
 mod files;
 mod help;
+mod jobs;
 mod layout;
 mod listing;
 mod local_paths;
@@ -138,7 +139,8 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Put { file, path } => files::put(&node()?, file, path)?,
         Command::Share(wanted) => share::run(&node()?, wanted, json)?,
         Command::Rm { paths, recursive } => files::remove(&node()?, paths, *recursive)?,
-        Command::Snapshot { action } => snapshot::run(node, action.as_ref(), json)?,
+        Command::Snapshot { action } => return snapshot::run(node, action.as_ref(), json),
+        Command::Backup(wanted) => return jobs::run(arguments, wanted),
         Command::History { path } => undo::history(&node()?, path, json)?,
         Command::Restore(options) => undo::restore(&node()?, options, json)?,
         Command::Top { interval } => top::run(&node()?, Duration::from_secs_f64(*interval))?,

@@ -9,14 +9,14 @@
 mod data_directory;
 mod hosts;
 pub mod init;
-mod invitation;
+pub mod invitation;
 pub mod invite;
 pub mod join;
 pub mod leave;
 mod local_node;
 mod mount;
-mod paste;
+pub mod paste;
 mod redeem;
 mod service;
 mod settings_file;
-mod system;
+pub mod system;

@@ -116,6 +116,7 @@ impl Status {
             "health": probes,
             "recovery": recovery,
             "snapshots": status["snapshots"],
+            "backups": status["backups"],
             "cluster_space": status["cluster_space"],
             "layout": layout,
             "lost_files": repair.as_ref().map(|repair| &repair.unrepairable_files),
@@ -184,6 +185,7 @@ impl Status {
                     size(used.kept_bytes)
                 ));
             }
+            lines.extend(self.own.backups.iter().flatten().map(crate::jobs::status_line));
             lines.extend(self.own.s3_endpoint.iter().map(|url| format!("S3: {url}")));
             let public = self.own.public_buckets.iter().flatten();
             lines.extend(public.map(|bucket| format!("public bucket: {}", crate::public::describe(bucket))));

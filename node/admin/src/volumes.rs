@@ -6,7 +6,7 @@
 
 mod catalog;
 mod contact;
-mod host;
+pub mod host;
 mod known;
 mod request;
 

@@ -4,7 +4,7 @@ use clap::error::ErrorKind;
 use clap::{ArgMatches, Command};
 
 /// The arguments for which an empty value is harmless, or is checked by the node.
-const MAY_BE_EMPTY: [&str; 5] = ["mount_options", "node", "time_zone", "token", "zone"];
+const MAY_BE_EMPTY: [&str; 6] = ["command", "mount_options", "node", "time_zone", "token", "zone"];
 
 /// The commands in which the root grants and destroys nothing. Scripts may name it with an empty path.
 const ACCEPT_EMPTY: [&str; 5] = ["du", "get", "ls", "put", "verify"];

@@ -15,6 +15,8 @@ use quorumfs_runtime::pasted;
 use serde::{Deserialize, Serialize};
 
 pub const PREFIX: &str = "qfsnode1.";
+/// The start of the invitation of a backup job, which `join` only recognizes.
+pub const BACKUP_PREFIX: &str = "qfsbackup1.";
 /// Maximum size of an invitation, both encoded and decoded.
 pub const BYTES_MAX: u64 = 1 << 20;
 
@@ -31,6 +33,10 @@ impl Pasted {
         ensure!(
             !text.is_empty(),
             "standard input has no invitation; `quorumfs invite` on any node prints one"
+        );
+        ensure!(
+            !text.starts_with(BACKUP_PREFIX),
+            "this is the invitation of a backup job; paste it into `quorumfs backup init DIR`"
         );
         if let Some(encoded) = text.strip_prefix(PREFIX) {
             NodeString::parse(encoded)

@@ -24,6 +24,15 @@ const CTRL_U: u8 = 0x15;
 const BACKSPACE: u8 = 0x7f;
 
 pub fn read() -> io::Result<String> {
+    read_until(is_invitation)
+}
+
+fn is_invitation(text: &str) -> bool {
+    Pasted::decode(text).is_ok()
+}
+
+/// Like [`read`], for any text whose end `is_complete` recognizes.
+pub fn read_until(is_complete: fn(&str) -> bool) -> io::Result<String> {
     let input = io::stdin();
     if !input.is_terminal() {
         return io::read_to_string(input.take(BYTES_MAX));
@@ -35,7 +44,7 @@ pub fn read() -> io::Result<String> {
     silent.control_chars[SpecialCharacterIndices::VMIN as usize] = 1;
     tcsetattr(&input, SetArg::TCSANOW, &silent)?;
     complain!("paste the invitation, and press Enter (it is not shown):");
-    let text = collect(|| until_pause(input.as_fd()));
+    let text = collect(is_complete, || until_pause(input.as_fd()));
     tcsetattr(&input, SetArg::TCSAFLUSH, &before)?;
     text
 }
@@ -54,7 +63,10 @@ fn until_pause(input: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
     }
 }
 
-fn collect(mut next_burst: impl FnMut() -> io::Result<Vec<u8>>) -> io::Result<String> {
+fn collect(
+    is_complete: fn(&str) -> bool,
+    mut next_burst: impl FnMut() -> io::Result<Vec<u8>>,
+) -> io::Result<String> {
     let mut typed = Vec::new();
     let text = |typed: &[u8]| String::from_utf8_lossy(typed).into_owned();
     loop {
@@ -63,7 +75,7 @@ fn collect(mut next_burst: impl FnMut() -> io::Result<Vec<u8>>) -> io::Result<St
             match *byte {
                 CTRL_C => return Err(io::ErrorKind::Interrupted.into()),
                 CTRL_D => return Ok(text(&typed)),
-                b'\r' | b'\n' if Pasted::decode(&text(&typed)).is_ok() => return Ok(text(&typed)),
+                b'\r' | b'\n' if is_complete(&text(&typed)) => return Ok(text(&typed)),
                 CTRL_H | BACKSPACE => typed.truncate(typed.len().saturating_sub(1)),
                 CTRL_U => typed.clear(),
                 other => typed.push(other),
@@ -99,7 +111,7 @@ mod tests {
             ([&start, "corrupt\n\nrest\n", "\n"], false),
         ] {
             let mut bursts = bursts.into_iter();
-            let read = collect(|| Ok(bursts.next().unwrap().into())).unwrap();
+            let read = collect(is_invitation, || Ok(bursts.next().unwrap().into())).unwrap();
             assert_eq!((Pasted::decode(&read).is_ok(), bursts.next()), (is_valid, None));
         }
     }

@@ -54,12 +54,7 @@ pub struct Host {
 
 impl Host {
     pub fn open(state: &Path, mount_options: Option<String>) -> anyhow::Result<Host> {
-        let beside = std::env::current_exe()?.with_file_name(PROGRAM);
-        let search = std::env::var_os("PATH").unwrap_or_default();
-        let program = std::iter::once(beside)
-            .chain(std::env::split_paths(&search).map(|directory| directory.join(PROGRAM)))
-            .find(|program| program.is_file())
-            .context("cannot find quorumfs-mount; install the package of that name")?;
+        let program = mount_program()?;
         let state = fs::create_dir_all(state)
             .and_then(|()| state.canonicalize())
             .or_cannot("create", state)?;
@@ -231,6 +226,16 @@ impl Host {
     }
 }
 
+/// Returns the path of `quorumfs-mount`.
+pub fn mount_program() -> anyhow::Result<PathBuf> {
+    let beside = std::env::current_exe()?.with_file_name(PROGRAM);
+    let search = std::env::var_os("PATH").unwrap_or_default();
+    std::iter::once(beside)
+        .chain(std::env::split_paths(&search).map(|directory| directory.join(PROGRAM)))
+        .find(|program| program.is_file())
+        .context("cannot find quorumfs-mount; install the package of that name")
+}
+
 fn check_mount(path: &Path) -> anyhow::Result<()> {
     rustix::fs::statfs(path)?;
     ensure!(path.metadata()?.nlink() > 0, "its directory was deleted");
@@ -267,8 +272,8 @@ pub fn check_state(state: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs a command without the plugin's environment, which may contain an administrator's token.
-fn run(command: &mut Command) -> anyhow::Result<()> {
+/// Runs a command without this process's environment, which may contain an administrator's token.
+pub fn run(command: &mut Command) -> anyhow::Result<()> {
     let kept = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "QUORUMFS_LOG");
     let output = command
         .env_clear()

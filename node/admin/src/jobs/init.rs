@@ -1,0 +1,164 @@
+//! `quorumfs backup init`: sets up a job on the backup machine, or changes it.
+//!
+//! Invariants: it may be interrupted and repeated. It changes nothing before the cluster has accepted the job's token.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use quorumfs_api::backups::BackupContact;
+use quorumfs_api::snapshots::SnapshotView;
+use serde_json::json;
+
+use super::invitation::JobInvitation;
+use super::local::{LocalJob, Store, random_text};
+use super::marker::{CONSENT, Marker};
+use super::schedule::Schedule;
+use super::{contact, report, timer};
+use crate::arguments::backup::InitJobArgs;
+use crate::backup::{self, Destination};
+use crate::node::{Node, encoded};
+use crate::output::say;
+use crate::setup::invitation::BACKUP_PREFIX;
+use crate::setup::paste;
+use crate::volumes::host::mount_program;
+
+const DEFAULT_KEEP: u32 = 30;
+const DEFAULT_OFFSET_S: i32 = 2 * 3600;
+
+pub fn run(store: &Store, wanted: &InitJobArgs, json: bool) -> anyhow::Result<()> {
+    ensure!(
+        !wanted
+            .dir
+            .as_ref()
+            .is_some_and(|dir| dir.to_string_lossy().starts_with(BACKUP_PREFIX)),
+        "give the backup directory as the argument, and paste the invitation afterwards, because every local user can see arguments"
+    );
+    let invitation = match &wanted.job {
+        Some(name) => store.get(name)?.access,
+        None => JobInvitation::decode(&paste::read_until(|text| JobInvitation::decode(text).is_ok())?)?,
+    };
+    let (name, options) = (invitation.name.clone(), &wanted.options);
+    let lock = store.lock(&name)?;
+    let mut job = invited(store.find(&name)?, invitation);
+    let (node, contact) = contact::connect(&mut job)?;
+    ensure!(
+        job.filesystem.is_empty() || job.filesystem == contact.filesystem || options.accept_other_filesystem,
+        "this machine's job '{name}' backs up another filesystem; give the new job another name, or {CONSENT}"
+    );
+    job.filesystem.clone_from(&contact.filesystem);
+    if let Some(dir) = &wanted.dir {
+        let dir = std::path::absolute(dir)?;
+        prepare(&dir, &job, &node, &contact, options.accept_other_filesystem)?;
+        job.destinations.retain(|known| *known != dir);
+        job.destinations.insert(0, dir);
+        job.command.clear();
+    } else if !options.command.is_empty() {
+        mount_program()?;
+        job.command.clone_from(&options.command);
+    }
+    if wanted.dir.is_some() || !options.command.is_empty() {
+        (job.schedule.stored_s, job.schedule.failed_s) = (None, None);
+    }
+    job.keep = wanted.keep.unwrap_or(job.keep);
+    job.bytes_per_s = options.limit_rate.unwrap_or(job.bytes_per_s);
+    job.schedule.interval_s = contact.job.interval_s;
+    if let Some(at) = wanted.at {
+        job.schedule.offset_s = i32::from(at.hour()) * 3600 + i32::from(at.minute()) * 60;
+    }
+    store.save(&job)?;
+    // The timer's first run needs the lock.
+    drop(lock);
+    let instructions = (!wanted.no_timer)
+        .then(|| timer::enable(store, &name))
+        .transpose()?;
+    if json {
+        say!("{}", json!({"job": contact.job, "instructions": instructions}));
+        return Ok(());
+    }
+    let target = match job.destinations.first().filter(|_| job.command.is_empty()) {
+        Some(dir) => format!("to {}, and keeps {} generations", dir.display(), job.keep),
+        None => format!("with {}", job.command.first().map_or("", String::as_str)),
+    };
+    say!(
+        "The job {name} backs up /{} every {} {target}.",
+        contact.job.directory,
+        report::interval(&contact.job)
+    );
+    say!(
+        "{}",
+        instructions.unwrap_or_else(|| format!("`quorumfs backup run {name}` makes a backup."))
+    );
+    Ok(())
+}
+
+/// Returns the job for an invitation. It keeps the settings of an earlier job with the same name.
+fn invited(known: Option<LocalJob>, access: JobInvitation) -> LocalJob {
+    let (contact_secret, next_contact_secret) = (access.token_parts().1.to_string(), random_text());
+    match known {
+        // The stored addresses and CAs are newer than those of the invitation.
+        Some(known) if known.access.token == access.token => known,
+        Some(known) => LocalJob {
+            access,
+            contact_secret,
+            next_contact_secret,
+            ..known
+        },
+        None => LocalJob {
+            access,
+            contact_secret,
+            next_contact_secret,
+            filesystem: String::new(),
+            destinations: Vec::new(),
+            command: Vec::new(),
+            keep: DEFAULT_KEEP,
+            bytes_per_s: 0,
+            schedule: Schedule {
+                offset_s: DEFAULT_OFFSET_S,
+                ..Schedule::default()
+            },
+        },
+    }
+}
+
+/// Creates or adopts the destination, and marks it.
+fn prepare(
+    dir: &Path,
+    job: &LocalJob,
+    node: &Node,
+    contact: &BackupContact,
+    has_consent: bool,
+) -> anyhow::Result<()> {
+    if !dir.is_dir() {
+        // A backup contains every user's setuid programs and devices.
+        let created = DirBuilder::new().mode(0o700).create(dir);
+        created
+            .with_context(|| format!("cannot create {}; check that its disk is mounted", dir.display()))?;
+    }
+    let destination = Destination::lock(dir)?;
+    let mut marker = Marker::new(job, contact, has_consent);
+    if !has_consent {
+        if let Ok(Some(old)) = Marker::read(dir) {
+            old.require_same_source(dir, contact)?;
+            marker.has_consent = old.has_consent;
+        } else if let Ok(newest) = backup::find(dir, None) {
+            // An older version did not record the filesystem, but its script kept the last snapshot.
+            let has_snapshot = || {
+                let found = node.get::<SnapshotView>(&format!("/snapshots/{}", encoded(&newest.snapshot)));
+                found.is_ok_and(|found| found.time == newest.time)
+            };
+            let is_same = newest
+                .filesystem
+                .as_ref()
+                .map_or_else(has_snapshot, |id| *id == contact.filesystem);
+            ensure!(
+                is_same && newest.directory == contact.job.directory,
+                "{} may be the backup of another filesystem or directory; {CONSENT}",
+                dir.display()
+            );
+        }
+    }
+    destination.adopt()?;
+    marker.write(dir)
+}
