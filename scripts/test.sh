@@ -218,6 +218,7 @@ test_packages() {
 test_all_packages() {
   test_packages "$@"
   test_packages --scenario replacement
+  test_packages --scenario drill
 }
 
 # Runs the randomized simulation (tests/sim).

@@ -14,12 +14,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 import debs
+import drill
 import replacement
 from lifecycle import Lifecycle
 from machines import ENVIRONMENT, Machine, call, remove_group
 
 SOURCE = Path(__file__).resolve().parents[2]
 TOOLS = ("/lib/systemd/systemd", "adduser", "curl", "deb-systemd-helper", "dnsmasq", "dpkg-deb", "ip", "setpriv", "strip", "unshare")
+NAMES = {"lifecycle": ("a", "b", "c", "desk"), "replacement": replacement.NAMES, "drill": drill.NAMES}
 ISOLATE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
 PROBE = """
 mount -t tmpfs tmpfs /mnt; cd /mnt; mkdir root upper work
@@ -33,7 +35,7 @@ ls root/lib/systemd/systemd /dev/fuse /proc/1/task/1/children
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", type=Path, help="directory with the three programs")
-    parser.add_argument("--scenario", choices=("lifecycle", "replacement"), default="lifecycle", help="the module whose steps to run")
+    parser.add_argument("--scenario", choices=NAMES, default="lifecycle", help="the module whose steps to run")
     parser.add_argument("--packages", type=Path, help="test the packages in this directory, instead of packing the programs")
     parser.add_argument("--earlier", type=Path, help="upgrade from the programs in this directory, which is named after their commit")
     parser.add_argument("--cuts", type=int, default=1, help="number of power cuts")
@@ -44,9 +46,10 @@ def parse() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def prepare_host() -> Path:
+def prepare_host(scenario: str) -> Path:
     """Returns a new control group. Raises OSError if this host cannot run the machines."""
-    missing = [tool for tool in TOOLS if not shutil.which(tool, path=ENVIRONMENT["PATH"])]
+    tools = TOOLS + (drill.TOOLS if scenario == "drill" else ())
+    missing = [tool for tool in tools if not shutil.which(tool, path=ENVIRONMENT["PATH"])]
     if not (debs.FRAGMENTS / "postinst-systemd-enable").exists():
         missing.append("libdebhelper-perl")
     if missing:
@@ -61,10 +64,10 @@ def prepare_host() -> Path:
     raise OSError("cgroup2 is not mounted")
 
 
-def isolate() -> int:
+def isolate(scenario: str) -> int:
     """Runs this program again in namespaces, with which all its processes and mounts end."""
     try:
-        groups = prepare_host()
+        groups = prepare_host(scenario)
     except OSError as error:
         print(f"NOT TESTED: the packages under systemd: {error}")
         return 0
@@ -120,16 +123,27 @@ def test_replacement(machines: list[Machine]) -> None:
     step("client's reboot", cluster.reboot_client)
 
 
+def test_drill(machines: list[Machine]) -> None:
+    backups = drill.Drill(machines)
+    step("installation", backups.set_up)
+    step("first backups", backups.back_up)
+    step("downtime and rotation", backups.catch_up)
+    step("loss of the cluster", backups.destroy)
+    step("restore", backups.restore)
+    step("restic and second cluster", backups.check_other_backups)
+
+
 def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
     assert os.getpid() == 1, "--inside is not for users"
     os.umask(0o022)
     call("mount", "-t", "tmpfs", "tmpfs", scratch)
     step("packing", lambda: make_packages(options, scratch))
-    names = ("a", "b", "c", "desk") if options.scenario == "lifecycle" else replacement.NAMES
-    machines = [Machine(name, number, scratch, groups) for number, name in enumerate(names, 1)]
+    machines = [Machine(name, number, scratch, groups) for number, name in enumerate(NAMES[options.scenario], 1)]
     try:
         if options.scenario == "lifecycle":
             test_lifecycle(options, machines)
+        elif options.scenario == "drill":
+            test_drill(machines)
         else:
             test_replacement(machines)
     except Exception:
@@ -143,5 +157,5 @@ def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
 if __name__ == "__main__":
     arguments = parse()
     if not arguments.inside:
-        sys.exit(isolate())
+        sys.exit(isolate(arguments.scenario))
     test(arguments, *arguments.inside)

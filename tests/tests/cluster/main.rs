@@ -5,6 +5,8 @@
 mod admin;
 mod archives;
 mod authorization;
+mod backup_jobs;
+mod backup_transfer;
 mod bad_day;
 mod bad_disk;
 mod bad_input;

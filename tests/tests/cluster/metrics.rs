@@ -76,11 +76,12 @@ fn monitoring_names_what_there_is(samples: &[(String, f64)]) {
     for file in ["alerts.yml", "grafana.json"] {
         let text = fs::read_to_string(folder.join(file)).expect("a file of the repository");
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        // There are no NTP servers here, no task fails, and the cluster has no problem.
+        // There are no NTP servers here, no task fails, and the cluster has no problem and no backup job.
         let absent = [
             "quorumfs_clock_offset_seconds",
             "quorumfs_task_failures_total",
             "quorumfs_problem",
+            "quorumfs_backup_overdue",
         ];
         for name in words.filter(|word| word.starts_with("quorumfs_") && !absent.contains(word)) {
             let is_there = samples.iter().any(|(sample, _)| sample.starts_with(name));

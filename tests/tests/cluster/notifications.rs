@@ -143,6 +143,42 @@ fn each_change_is_sent_once() {
 }
 
 #[test]
+fn overdue_backup_raises_alarm() {
+    let sandbox = Sandbox::light("webhook-backup");
+    let mut receiver = Receiver::start(&sandbox);
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .arguments(&FAST)
+        .variable(1, "QUORUMFS_WEBHOOK", &receiver.url("http"))
+        .start();
+    let run = |script: &str| {
+        let script = format!("exec 2>&1; export QUORUMFS_BACKUP_STATE=state; {script}");
+        shell(&cluster.script_in(sandbox.folder(), &script))
+    };
+    let metrics = || cluster.http(1).get("/metrics?format=prometheus").text();
+    run("quorumfs backup add quiet; quorumfs backup add vault --every 3s | quorumfs backup init disk");
+    assert_eq!(
+        receiver.expect("New: the backup vault is overdue: it has never")["state"],
+        "healthy"
+    );
+    let (code, shown) = cluster.wait_status(1, "backup vault: every 3s; last success: never; overdue");
+    assert!(code == 0 && !shown.contains("quiet is overdue"), "{shown}");
+    assert!(metrics().contains("quorumfs_backup_overdue{backup=\"vault\"} 1\n"));
+    run("quorumfs backup list || code=$?; test $code = 1");
+
+    wait_for("the alarm ends", HANG, || {
+        run("quorumfs backup run vault");
+        Value::from(receiver.requests())
+            .to_string()
+            .contains("Ended: the backup vault")
+    });
+    assert!(metrics().contains("quorumfs_backup_last_success_timestamp_seconds{backup=\"vault\"} 1"));
+    run("mv disk away; fails 'not mounted' quorumfs backup run vault");
+    receiver.expect("New: the backup vault is overdue: it last succeeded");
+    cluster.wait_status(1, "the backup machine reports");
+}
+
+#[test]
 fn low_space_reaches_slack() {
     let sandbox = Sandbox::light("webhook-space");
     let mut receiver = Receiver::start(&sandbox);

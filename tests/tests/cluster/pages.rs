@@ -323,6 +323,29 @@ fn without_a_majority_the_dashboard_gives_advice_and_offers_no_removal() {
 }
 
 #[test]
+fn dashboard_shows_backup_jobs() {
+    let sandbox = Sandbox::light("dashboard-backups");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let http = cluster.http(1);
+    browser.open(&format!("http://{}/", http.address()));
+    browser.wait_text("No backup job is set up");
+    http.post("/backups", r#"{"name": "vault", "interval_s": 1}"#)
+        .expect(&[201]);
+    let error = format!("<b>{}</b>", "long".repeat(50));
+    http.post("/backups/vault/finish", format!(r#"{{"error": "{error}"}}"#))
+        .expect(&[204]);
+    for text in ["The backup vault is overdue", "never (overdue)", &error] {
+        browser.wait_text(text);
+    }
+    browser.picture("backups");
+    browser.be_a_phone();
+    browser.wait_fits();
+}
+
+#[test]
 fn names_are_in_natural_order_across_pages() {
     let sandbox = Sandbox::light("browser-order");
     let Some(browser) = Browser::start(&sandbox) else {

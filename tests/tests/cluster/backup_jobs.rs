@@ -1,0 +1,254 @@
+//! Backup jobs: their commands, their token and their snapshots. `notifications` tests the alarm's way to the webhook.
+
+use std::fs;
+
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::{Cluster, Sandbox, shell};
+use serde_json::{Value, json};
+
+/// Runs `script` in the sandbox as an administrator, and returns its output. `set_up NAME DIR OPTION…` adds and initializes a job.
+fn run(sandbox: &Sandbox, cluster: &Cluster<'_>, script: &str) -> String {
+    let token = cluster.data_directory(1).join("admin-token");
+    let prelude = r#"exec 2>&1; export QUORUMFS_BACKUP_STATE="$PWD/state"
+        set_up() { name=$1 dir=$2; shift 2; quorumfs backup add $name "$@" >$name.invitation; quorumfs backup init $dir <$name.invitation; }"#;
+    let credential = format!(
+        "! test -e '{0}' || export QUORUMFS_TOKEN_FILE='{0}'",
+        token.display()
+    );
+    shell(&cluster.script_in(sandbox.folder(), &format!("{prelude}\n{credential}\n{script}")))
+}
+
+fn job(cluster: &Cluster<'_>, name: &str) -> Value {
+    cluster
+        .http(1)
+        .get(&format!("/backups/{name}"))
+        .expect(&[200])
+        .json::<Value>()["job"]
+        .take()
+}
+
+fn manual_snapshots(cluster: &Cluster<'_>) -> Vec<Value> {
+    let all: Value = cluster.http(1).get("/snapshots").json();
+    let manual = all["snapshots"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .filter(|one| one["kind"] == "manual");
+    manual.map(|one| one["name"].clone()).collect()
+}
+
+#[test]
+fn job_token_only_reads_its_directory() {
+    let sandbox = Sandbox::light("job-token");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let run = |script: &str| run(&sandbox, &cluster, script);
+    run("echo inside | quorumfs put - team/file; echo outside | quorumfs put - other/secret
+        quorumfs snapshot create kept; set_up vault vault --directory team; set_up second second
+        quorumfs backup run vault; test $(ls vault/latest/files) = file; ! grep -ra -e secret -e outside -e qfs_ vault || exit 1
+        fails 'with --allow-mount' quorumfs backup run vault -- true");
+    let stored: Value =
+        serde_json::from_slice(&fs::read(sandbox.path("state/vault/job.json")).expect("read")).expect("JSON");
+    let token = stored["access"]["token"].as_str().expect("a token");
+    let client = cluster.http(1).clone().without_token();
+    let status = |method: &str, path: &str| {
+        client
+            .ask_with(method, path, &[("authorization", &format!("Bearer {token}"))], "")
+            .status
+    };
+
+    let document: Value = client.get("/openapi.json").json();
+    let mut permitted = Vec::new();
+    for (route, operations) in document["paths"].as_object().expect("paths") {
+        let name = if route.starts_with("/backups") {
+            "vault"
+        } else {
+            "kept"
+        };
+        let path = route
+            .replace("{name}", name)
+            .replace("{path}", "team/file")
+            .replace(['{', '}'], "");
+        for (method, operation) in operations.as_object().expect("operations") {
+            let needs_token =
+                operation["responses"]["403"]["description"] == "The token does not permit this request";
+            if needs_token && status(&method.to_uppercase(), &path) != 403 {
+                permitted.push(format!("{method} {path}"));
+            }
+        }
+    }
+    permitted.sort();
+    let expected = [
+        "get /backups/vault",
+        "get /snapshots/kept",
+        "get /snapshots/kept/listing",
+        "post /backups/vault/begin",
+        "post /backups/vault/finish",
+        "post /backups/vault/verification",
+        "post /snapshots/kept/fetch",
+    ];
+    assert_eq!(permitted, expected);
+    for (method, path) in [
+        ("POST", "/backups/second/begin"),
+        ("PUT", "/upload/team/file"),
+        ("PUT", "/dav/team/file"),
+    ] {
+        assert_eq!(status(method, path), 403, "{path}");
+    }
+    assert_eq!(status("GET", "/s3-credentials"), 401);
+    let id = token.split('_').nth(1).expect("an ID");
+    run(&format!(
+        "test $(quorumfs get team/file) = inside; quorumfs token list | grep '{id}.*backup'
+        fails 'backup remove vault' quorumfs token revoke {id}
+        quorumfs backup remove vault; test ! -e state/vault; test -e vault/latest/files/file"
+    ));
+    assert_eq!(status("GET", "/snapshots/kept/listing"), 401);
+    assert_eq!(manual_snapshots(&cluster), ["kept"]);
+}
+
+#[test]
+fn job_survives_absent_disk_and_lost_node() {
+    let sandbox = Sandbox::light("job-nights");
+    let cluster = Cluster::builder(&sandbox).founders(1).for_faults().start();
+    let run = |script: &str| run(&sandbox, &cluster, script);
+    let said = run("echo one | quorumfs put - file; set_up vault disk; quorumfs backup init --job vault --keep 2 --no-timer
+        for check in 1 2; do quorumfs backup run vault --if-due; done; test $(ls -d disk/2* | wc -l) = 1
+        mv disk away; fails 'not mounted' quorumfs backup run vault; test ! -e disk
+        mkdir disk; fails 'not mounted' quorumfs backup run vault; rmdir disk");
+    assert!(said.contains("backup run vault --if-due"), "no cron line: {said}");
+    let failed = job(&cluster, "vault");
+    assert!(
+        failed["last_error"]
+            .as_str()
+            .is_some_and(|text| text.contains("not mounted")),
+        "{failed}"
+    );
+    assert_eq!(manual_snapshots(&cluster), [failed["base"].clone()]);
+
+    // The cluster grows, a second disk takes its turn, and the only node of the invitation fails.
+    [2, 3].into_iter().for_each(|slot| cluster.start_node(slot));
+    cluster.wait_voters(&[1, 2, 3], HANG);
+    run(
+        "quorumfs backup init spare --job vault; echo two | quorumfs put - file; quorumfs backup run vault
+        test $(cat spare/latest/files/file) = two; mv spare spare-away; mv away disk",
+    );
+    cluster.kill(1);
+    cluster.wait_ready();
+    run(
+        "quorumfs backup run vault; quorumfs backup run vault; quorumfs backup verify vault
+        test $(cat disk/latest/files/file) = two; test $(ls -d disk/2* | wc -l) = 2
+        quorumfs backup restore vault copy --only file; test $(cat copy) = two",
+    );
+    cluster.start_node(1);
+    cluster.wait_ready();
+    let healed = job(&cluster, "vault");
+    assert!(
+        healed["last_error"].is_null() && healed["last_verification"].is_string(),
+        "{healed}"
+    );
+    assert_eq!(manual_snapshots(&cluster), [healed["base"].clone()]);
+}
+
+#[test]
+fn new_cluster_needs_consent() {
+    let sandbox = Sandbox::light("job-consent");
+    let [old, new] = ["old", "new"].map(|name| Cluster::builder(&sandbox).nodes(1).name(name).start());
+    run(
+        &sandbox,
+        &old,
+        "echo kept | quorumfs put - team/file; quorumfs quota set team --bytes 1GiB
+        quorumfs snapshot send $(quorumfs snapshot create) --to disk; inode=$(stat -c %i disk/files/team/file)
+        set_up vault disk; quorumfs backup run vault; test $(stat -c %i disk/latest/files/team/file) = $inode",
+    );
+    run(
+        &sandbox,
+        &new,
+        "quorumfs backup add vault >invitation; fails 'another filesystem' quorumfs backup init elsewhere <invitation
+        rm -r state; fails 'another filesystem' quorumfs backup init disk <invitation
+        quorumfs backup restore disk; test $(quorumfs get team/file) = kept; quorumfs quota get team | grep '1.0 GiB'
+        quorumfs backup restore disk --only team/file --to new/place; test $(quorumfs get new/place) = kept
+        ! quorumfs token list | grep restore || exit 1
+        quorumfs backup init disk --accept-other-filesystem <invitation; quorumfs backup run vault
+        test -e disk/latest/files/new/place; test $(ls -d disk/2* | wc -l) = 3",
+    );
+}
+
+#[test]
+fn program_reads_snapshot_and_reports_result() {
+    let sandbox = Sandbox::light("job-program");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let run = |script: &str| run(&sandbox, &cluster, script);
+    run(
+        r#"echo one | quorumfs put - team/file; echo other | quorumfs put - other
+        quorumfs backup add cloud --directory team --allow-mount | quorumfs backup init -- sh -c 'exit 3'
+        fails 'exit status: 3' quorumfs backup run cloud; quorumfs backup list | grep 'never.*exit status: 3'
+        fails 'cannot run' quorumfs backup run cloud -- no-such-program
+        fails 'was deleted' quorumfs backup run cloud -- sh -c 'quorumfs snapshot delete $QUORUMFS_SNAPSHOT'
+        ! quorumfs backup run cloud -- sh -c 'kill -9 $PPID' || exit 1"#,
+    );
+    let killed = job(&cluster, "cloud");
+    assert!(killed["last_success"].is_null(), "{killed}");
+    assert_eq!(manual_snapshots(&cluster), [killed["pending"].clone()]);
+    run(r#"quorumfs --json snapshot list | grep 'a backup is running'
+        quorumfs backup run cloud -- sh -ec 'echo two | quorumfs put - team/file; test "$(ls -A) $(cat file)" = "file one"; ! touch new'
+        test "$(ls state/cloud)" = job.json"#);
+    assert!(job(&cluster, "cloud")["last_success"].is_string());
+    assert!(manual_snapshots(&cluster).is_empty());
+}
+
+#[test]
+fn base_gives_way_when_space_is_short() {
+    let sandbox = Sandbox::light("job-space");
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .data_directory(1, sandbox.small_disk("ssd", 256))
+        .start();
+    let status: Value = cluster.http(1).get("/status").json();
+    let bytes = status["cluster_space"]["available_bytes"]
+        .as_u64()
+        .expect("a number")
+        / 100
+        * 60;
+    let run = |script: &str| run(&sandbox, &cluster, script);
+    let fill = format!("head -c {bytes} /dev/urandom | quorumfs put - image");
+    run(&format!("quorumfs backup add vault; {fill}"));
+    for (action, body) in [
+        ("begin", json!({"run": 1, "contact_secret": ""})),
+        ("finish", json!({"run": 1, "stored": true})),
+    ] {
+        cluster
+            .http(1)
+            .post(&format!("/backups/vault/{action}"), body.to_string())
+            .expect(&[200, 204]);
+    }
+    assert!(job(&cluster, "vault")["base"].is_string());
+    run(&format!("quorumfs rm image; {fill}"));
+    wait_for("the base is gone", HANG, || {
+        job(&cluster, "vault")["base"].is_null()
+    });
+}
+
+#[test]
+fn bad_job_input_is_explained() {
+    let sandbox = Sandbox::light("job-input");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    run(
+        &sandbox,
+        &cluster,
+        r#"quorumfs backup | grep 'no backup jobs'; quorumfs backup add vault >invitation
+        fails 'already exists' quorumfs backup add vault
+        fails 'letters, digits' quorumfs backup add ../x
+        fails 'with its unit' quorumfs backup add x --every 1
+        fails 'root of the filesystem' quorumfs backup add x --directory missing
+        fails 'no invitation' quorumfs backup init disk </dev/null
+        head -c 100 invitation | fails 'copy all of it' quorumfs backup init disk
+        fails 'paste the invitation' quorumfs backup init "$(cat invitation)"
+        fails 'disk is mounted' quorumfs backup init absent/disk <invitation
+        fails "no backup job 'vault'" quorumfs backup run vault
+        fails 'no backup job' quorumfs backup remove other
+        fails 'neither a backup job' quorumfs backup verify nowhere
+        quorumfs backup init disk <invitation; quorumfs backup run vault
+        fails 'must not contain' quorumfs backup restore disk --to ../x
+        fails 'is running' flock state/vault quorumfs backup run vault; flock state/vault quorumfs backup run vault --if-due
+        quorumfs backup remove vault --state elsewhere; fails 'does not know the job' quorumfs backup run vault"#,
+    );
+}
