@@ -208,13 +208,14 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     let run = |printed: &str| {
         let here = printed
             .replace("/mnt/shared", ".")
-            .replace("/backup/shared", "../backup");
+            .replace("/backup/", "../backup-");
         shell(
             &cluster.script_in(
                 mount.directory(),
                 &here
                     .replace("yesterday 18:00", "0 minutes ago")
-                    .replace("| less", "| cat"),
+                    .replace("| less", "| cat")
+                    .replace("quorumfs backup", "quorumfs backup --state ../state 2>&1"),
             ),
         )
     };
@@ -223,17 +224,24 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     run("rm -r projects/*; touch projects/added");
     run(&block(SNAPSHOTS, "snapshot lock"));
     run(&block(SNAPSHOTS, "snapshot space"));
-    let nightly = block(BACKUP, "snapshot send");
+    let set_up = block(BACKUP, "backup add vault");
+    let [add, init] = without_comments(&set_up)[..] else {
+        panic!("the set-up is not two commands: {set_up}");
+    };
+    run(&format!("{add} | grep ^qfs | {init}"));
+    let nightly = block(BACKUP, "backup run vault") + &block(BACKUP, "snapshot send");
     run(&block(SNAPSHOTS, "ls .snapshots"));
-    run(&nightly.replace("+%FT", "+0%FT"));
+    run(&nightly);
     run(&block(SNAPSHOTS, "quorumfs history"));
     run(&nightly);
     assert_eq!(
-        run("ls projects; diff -r . ../backup/files; ls .snapshots | grep -c backup-"),
+        run(
+            "ls projects; diff -r . /backup/shared/latest/files; diff -r . /backup/copy/files; ls .snapshots | grep -c backup-"
+        ),
         "drafts\nplan.odt\n1\n"
     );
     run("rm -r projects");
-    run(&format!("exec 2>&1\n{}", block(BACKUP, "restore-s3-metadata")));
+    run(&block(BACKUP, "backup restore"));
     assert_eq!(run("cat projects/plan.odt"), "plan\n");
     run(&block(SEMANTICS, "sync /mnt/shared"));
     // The status may report warnings.
@@ -278,42 +286,47 @@ fn restic_and_borg_read_only_changed_files_from_a_newer_snapshot() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (mount, home) = (cluster.mount(), sandbox.make_directory("backup"));
     let run = |script: &str| {
-        let settings = "export RESTIC_PASSWORD=test RESTIC_CACHE_DIR=$PWD/cache BORG_BASE_DIR=$PWD";
+        let settings = "exec 2>&1; export RESTIC_PASSWORD=test RESTIC_CACHE_DIR=$PWD/cache BORG_BASE_DIR=$PWD QUORUMFS_BACKUP_STATE=state";
         let live = mount.directory().display();
-        shell(&cluster.script_in(&home, &format!("{settings} live='{live}'\n{script}")))
+        shell(&cluster.script_in(&home, &format!("{settings} home=$PWD live='{live}'\n{script}")))
     };
-    let statistics = "getfattr --only-values -n user.quorumfs.statistics mounted >statistics; umount";
+    // Each program runs inside a script, which then saves the statistics of the mount.
+    let counted =
+        r#"-- sh -ec '"$@"; getfattr --only-values -n user.quorumfs.statistics . >>$home/statistics' - "#;
     let printed = block(BACKUP, "restic --repo")
-        .replace("a.example.org:3030", &cluster.members())
-        .replace("/mnt/snapshot", "mounted")
-        .replace("/backup/", "")
-        .replace("umount", statistics);
-    // The programs share the page cache, so this counts the bytes that either of them has read.
-    let bytes_read = |night: u32| {
-        run(&printed.replace("export-", &format!("export-{night}-")));
-        let statistics: serde_json::Value = serde_json::from_str(&run("cat statistics")).expect("JSON");
-        let verbs = statistics["verbs"].as_array().expect("a list");
-        verbs
-            .iter()
-            .filter_map(|verb| verb["bytes"].as_u64())
-            .sum::<u64>()
+        .replace("/etc/restic.key", "/backup/key")
+        .replace("/backup/", &format!("{}/", home.display()))
+        .replace("-- ", counted);
+    let (set_up, borg) = printed.trim_end().rsplit_once('\n').expect("two commands");
+    let bytes_read = || {
+        run(&format!(": >statistics; quorumfs backup run cloud; {borg}"));
+        let of_mount = |line: &str| {
+            let statistics: serde_json::Value = serde_json::from_str(line).expect("JSON");
+            let verbs = statistics["verbs"].as_array().expect("a list");
+            verbs
+                .iter()
+                .filter_map(|verb| verb["bytes"].as_u64())
+                .sum::<u64>()
+        };
+        run("cat statistics").lines().map(of_mount).sum::<u64>()
     };
+    run(&format!("echo test >key; {set_up}"));
     run(
         "restic --repo restic init; borg init -e none borg; cd $live; mkdir -p a/b
         for file in one a/two a/b/three; do head -c 1M /dev/urandom >$file; done
         head -c 100K /dev/urandom >a/changed; echo small >newest",
     );
-    assert!(bytes_read(1) > 3 << 20);
+    assert!(bytes_read() > 6 << 20);
     // Only the ctime reveals this change.
     run(
         "touch -r $live/a/changed times; head -c 100K /dev/urandom >$live/a/changed
         touch -r times $live/a/changed; cat $live/one >/dev/null",
     );
-    let again = bytes_read(2);
-    assert!((100 << 10..300 << 10).contains(&again), "{again} bytes");
+    let again = bytes_read();
+    assert!((200 << 10..500 << 10).contains(&again), "{again} bytes");
     run(
-        "restic --repo restic restore latest --target restored; diff -r $live restored/mounted
-        borg extract borg::$(borg list --short --last 1 borg); diff -r $live mounted",
+        "restic --repo restic restore latest --target restored; diff -r $live restored
+        mkdir extracted; cd extracted; borg extract ../borg::$(borg list --short --last 1 ../borg); diff -r $live .",
     );
 }
 
