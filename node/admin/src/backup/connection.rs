@@ -81,6 +81,10 @@ impl<R: Read> Read for Metered<R> {
     }
 }
 
+#[derive(Debug, derive_more::Display)]
+#[display("the transfer was interrupted")]
+pub(super) struct Interrupted;
+
 /// A response of frames, which another thread receives.
 pub(super) struct Frames {
     pieces: Receiver<anyhow::Result<Vec<u8>>>,
@@ -137,7 +141,7 @@ impl Frames {
     }
 
     pub(super) fn next<T: DeserializeOwned>(&mut self) -> anyhow::Result<T> {
-        let frame = read_frame(self).context("the transfer was interrupted")?;
+        let frame = read_frame(self).context(Interrupted)?;
         codec::decode(&frame).context("cannot parse the node's response; upgrade `quorumfs` on this machine")
     }
 }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use quorumfs_api::transfer::{BLOCK_BYTES, Details, Fetched, Has, Want};
 use quorumfs_proto::{FileKind, Name, codec};
 
-use super::connection::{Frames, Meter, Progress};
+use super::connection::{Frames, Interrupted, Meter, Progress};
 use super::digest::{self, Digest, Hasher};
 use super::local::{self, close, is_disk_full, is_zero, open_own, punch, shown};
 use super::manifest::{Backup, Record};
@@ -24,6 +24,7 @@ use super::records;
 use super::staging::Staging;
 use super::survey::{WANTED, Wanted};
 use crate::node::Node;
+use crate::output::complain;
 
 const THREADS: usize = 2;
 /// The limits of one request: its entries, the size of their files, and its own size before the last entry.
@@ -34,6 +35,8 @@ const BATCH_REQUEST_BYTES_MAX: usize = 2 << 20;
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// The maximum number of unreadable entries whose reason is kept.
 const REASONS_MAX: usize = 1000;
+/// A round continues after an interruption if it had received this much.
+const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 const INVALID: &str = "the node's response does not fit the request";
 
 /// A pass over the entries that are not ready yet.
@@ -80,7 +83,20 @@ impl Fetcher<'_> {
             .filter_map(move |next| unless_ready(next).transpose()))
     }
 
+    /// Runs a round. A transfer of days outlives its connections, so one that was making progress is resumed.
     pub(super) fn run(&self, round: Round) -> anyhow::Result<()> {
+        loop {
+            let enough_bytes = self.meter.received_bytes() + PROGRESS_BYTES_MIN;
+            match self.attempt(round) {
+                Err(error) if error.is::<Interrupted>() && self.meter.received_bytes() >= enough_bytes => {
+                    complain!("{error:#}; resuming");
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn attempt(&self, round: Round) -> anyhow::Result<()> {
         let is_due = |next: &io::Result<Wanted>| {
             round != Round::Compare || next.as_ref().map_or(true, is_probably_same)
         };
@@ -268,7 +284,7 @@ impl Fetcher<'_> {
                         .chunks_mut(local::BLOCK_BYTES)
                         .zip((offset..).step_by(local::BLOCK_BYTES))
                     {
-                        frames.read_exact(part).context("the transfer was interrupted")?;
+                        frames.read_exact(part).context(Interrupted)?;
                         if hasher.is_none() || !is_zero(part) {
                             file.write_all_at(part, at)?;
                         }
