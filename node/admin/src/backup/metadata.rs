@@ -19,16 +19,16 @@ pub(super) const MTIME_ERROR_S: u64 = 2;
 
 /// Returns the metadata of the local file at `path`.
 pub(super) fn read(path: &Path, found: &fs::Metadata) -> io::Result<Details> {
-    let names = xattr_names(path)
+    let names = xattr_names(path)?
         .into_iter()
         .filter(|name| name != b"security.selinux");
-    let with_value = |name: Vec<u8>| xattr(path, &name).ok().map(|value| (name, value));
+    let with_value = |name: Vec<u8>| xattr(path, &name).map(|value| (name, value));
     let mut details = Details {
         mode: found.mode() & 0o7777,
         owner: (found.uid(), found.gid()),
         mtime: mtime_of(found),
         device: (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev())),
-        xattrs: names.filter_map(with_value).collect(),
+        xattrs: names.map(with_value).collect::<Result<_, _>>()?,
         ..Details::default()
     };
     if found.is_symlink() {
@@ -63,7 +63,7 @@ pub(super) fn is_at(details: &Details, path: &Path) -> io::Result<bool> {
             && (!is_root() || details.owner == (found.uid(), found.gid()))
             && details.mtime == mtime_of(&found)
             && details.xattrs.iter().all(has_value)
-            && replaceable_xattrs(path).all(|name| details.xattrs.iter().any(|(wanted, _)| *wanted == name)),
+            && replaceable_xattrs(path)?.all(|name| details.xattrs.iter().any(|(wanted, _)| *wanted == name)),
     )
 }
 
@@ -86,7 +86,7 @@ pub(super) fn set(details: &Details, path: &Path) -> io::Result<()> {
     if !is_root() && !is_symlink {
         if_supported(fs::set_permissions(path, Permissions::from_mode(0o700)))?;
     }
-    for name in replaceable_xattrs(path) {
+    for name in replaceable_xattrs(path)? {
         rustix::fs::lremovexattr(path, name)?;
     }
     // Reverse order sets `user.` attributes before the ACL, which may take away the owner's permission to set them. A failure is
@@ -130,21 +130,21 @@ fn xattr(path: &Path, name: &[u8]) -> Result<Vec<u8>, Errno> {
     Ok(value[..length].to_vec())
 }
 
-fn xattr_names(path: &Path) -> Vec<Vec<u8>> {
+fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     // Most files have none, and need no buffer.
-    if rustix::fs::llistxattr_query(path).unwrap_or(0) == 0 {
-        return Vec::new();
+    if matches!(rustix::fs::llistxattr_query(path), Ok(0) | Err(Errno::OPNOTSUPP)) {
+        return Ok(Vec::new());
     }
     let mut names = vec![0; XATTR_LIST_BYTES_MAX];
-    let length = rustix::fs::llistxattr(path, &mut names[..]).unwrap_or(0);
+    let length = rustix::fs::llistxattr(path, &mut names[..])?;
     let names = names[..length].split(|byte| *byte == 0);
-    names.filter(|name| !name.is_empty()).map(Vec::from).collect()
+    Ok(names.filter(|name| !name.is_empty()).map(Vec::from).collect())
 }
 
 /// Returns the names of the extended attributes at `path` that come from an earlier snapshot or are inherited from its directory.
 /// Other attributes, such as local security labels, are left alone.
-fn replaceable_xattrs(path: &Path) -> impl Iterator<Item = Vec<u8>> + use<> {
+fn replaceable_xattrs(path: &Path) -> io::Result<impl Iterator<Item = Vec<u8>> + use<>> {
     let prefixes = [&b"user."[..], b"trusted.", b"system.posix_acl_"];
-    let names = xattr_names(path).into_iter();
-    names.filter(move |name| prefixes.iter().any(|prefix| name.starts_with(prefix)))
+    let names = xattr_names(path)?.into_iter();
+    Ok(names.filter(move |name| prefixes.iter().any(|prefix| name.starts_with(prefix))))
 }
