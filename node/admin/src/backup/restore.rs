@@ -22,10 +22,10 @@ use super::description::Description;
 use super::generations::Generation;
 use super::local::{
     below, child, close, copy_sparse, create_private_dirs, create_special, is_disk_full, is_root, kind_of,
-    open_up, remove, shown, sync,
+    open_own, open_up, remove, shown, sync,
 };
 use super::manifest::Backup;
-use super::{metadata, side_file};
+use super::{digest, metadata, side_file};
 use crate::file_errors::{FileContext as _, if_exists};
 
 /// The name of the file that is being copied.
@@ -248,9 +248,15 @@ impl Restorer<'_> {
             return self.set(&details, to);
         }
         let size = found.as_ref().map_or(0, fs::Metadata::len);
-        let is_same = existing.as_ref().is_some_and(|existing| {
+        let mut is_same = existing.as_ref().is_some_and(|existing| {
             (kind_of(existing), existing.len(), metadata::mtime_of(existing)) == (kind, size, details.mtime)
         });
+        if is_same && self.options.overwrite {
+            // An earlier restore may have copied a corrupt file, which has the right size and time.
+            let digest = |place: &Path| digest::of_file(&open_own(place)?);
+            is_same =
+                kind == FileKind::File && metadata::is_at(&details, to)? && digest(to)? == digest(&source)?;
+        }
         let number = found.map(|found| found.ino());
         let mut checked = Ok(());
         if !is_same {
