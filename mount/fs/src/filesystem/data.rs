@@ -257,7 +257,8 @@ impl<C: Cluster> Filesystem<C> {
             file.note_sync();
             return self.write_back.report_to_sync(file.node.inode);
         }
-        let bypasses_page_cache = file.flags.append || file.flags.direct;
+        // O_DIRECT may have been set after the open, as InnoDB does.
+        let bypasses_page_cache = file.flags.append || file.flags.direct || flags.direct;
         // The call has not returned yet, and an append is atomic only if its parts are committed together.
         let continues = matches!(
             position,
