@@ -26,6 +26,7 @@ mod payloads;
 mod places;
 mod readers;
 mod replies;
+mod rollbacks;
 mod session;
 mod snapshot_inodes;
 mod status_calls;
@@ -176,6 +177,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let (view, owners) = (self.view.clone(), self.view.owners);
         let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
         let thread = request.pid();
+        let truncated = handle.filter(|_| size.is_some());
+        let expected_size = truncated.and_then(|handle| self.rollbacks.take(handle.0, thread));
         self.serve(
             (Verb::SetAttributes, request, reply),
             move |fs| async move {
@@ -190,6 +193,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 fs.require_unfenced(inode, || caller.process())?;
                 if changes.size.is_some() && handle.is_none() {
                     fs.require_truncatable(thread, inode).await?;
+                }
+                if let Some((handle_id, expected)) = handle.zip(expected_size) {
+                    let expected = expected.min(fs.reported_size(handle_id).unwrap_or(u64::MAX));
+                    let current = Box::pin(fs.attributes(inode, handle)).await?;
+                    if Box::pin(rollbacks::is_rollback(thread, current.size > expected)).await {
+                        return Err(FsError::Io);
+                    }
                 }
                 let changed = fs.set_attributes(inode, handle, changes).await?;
                 if !may_clear_setgid {
@@ -480,7 +490,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 InterruptedBy::FatalSignals,
                 (request, reply),
                 data,
-                move |fs, data| async move { fs.write_pages(handle.0, offset, data).await },
+                move |fs, payload| async move {
+                    let (data, _permit) = payload.bytes().await?;
+                    fs.write_pages(handle.0, offset, data).await
+                },
             );
         }
         let (order, thread) = (Order(request.request_id().0), request.pid());
@@ -488,20 +501,35 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let caller = self.caller(request);
         let mut part = (position != WritePosition::At(offset))
             .then(|| self.appends.arrive((inode, thread), offset, order.0));
+        let rollbacks = (flags.0 & (libc::O_DIRECT | libc::O_APPEND) != 0).then(|| self.rollbacks.clone());
         self.serve_write(
             transfer_interrupted_by(flags),
             (request, reply),
             data,
-            move |fs, data| async move {
-                if let Some(part) = &mut part {
-                    part.wait_for_turn(|| fs.reported_size(handle.0)).await?;
+            move |fs, payload| async move {
+                let write = async {
+                    // This comes first, because waiting parts must not hold the memory that their predecessor needs.
+                    if let Some(part) = &mut part {
+                        part.wait_for_turn(|| fs.reported_size(handle.0)).await?;
+                    }
+                    let (data, _permit) = payload.bytes().await?;
+                    let position = system_call::with_rest(position, thread, data.len()).await;
+                    let written = fs.write(handle.0, position, data, privileges, order).await?;
+                    fs.sync_after_write(handle.0, position, flags.0.into()).await?;
+                    fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await?;
+                    Ok(written)
+                };
+                let written = write.await;
+                match (written, rollbacks) {
+                    (Err(error), Some(rollbacks)) => {
+                        part.iter().for_each(|part| part.fail(error));
+                        rollbacks.note_failure(handle.0, thread, part.as_ref().map_or(u64::MAX, |_| offset));
+                    }
+                    // The parts of an append end in order, so this one belongs to a later call.
+                    (Ok(_), Some(rollbacks)) if part.is_some() => drop(rollbacks.take(handle.0, thread)),
+                    _ => {}
                 }
-                let position = system_call::with_rest(position, thread, data.len()).await;
-                let written = fs.write(handle.0, position, data, privileges, order).await;
-                let written = written.inspect_err(|error| part.iter().for_each(|part| part.fail(*error)))?;
-                fs.sync_after_write(handle.0, position, flags.0.into()).await?;
-                fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await?;
-                Ok(written)
+                written
             },
         );
     }
@@ -616,6 +644,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyEmpty,
     ) {
         let owners = self.lock_owners.released(handle.0);
+        self.rollbacks.released(handle.0);
         self.serve(
             (Verb::Release, request, reply),
             move |fs| async move {

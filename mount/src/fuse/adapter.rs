@@ -27,9 +27,10 @@ use super::kernel_caches::{KernelCaches, KernelLeases};
 use super::lock_owners::LockOwners;
 use super::notifications::Notifications;
 use super::owner_map::OwnerMap;
-use super::payloads::WaitingPayloads;
+use super::payloads::{Payload, WaitingPayloads};
 use super::places::Places;
 use super::replies::View;
+use super::rollbacks::Rollbacks;
 use crate::errno::errno;
 use crate::options::Access;
 use crate::statistics::{Statistics, Verb};
@@ -80,6 +81,7 @@ pub struct FuseAdapter<C: Cluster> {
     pub(crate) access_time: Arc<Mutex<AccessTime>>,
     pub(super) payloads: WaitingPayloads,
     pub(super) appends: Arc<AppendOrder>,
+    pub(super) rollbacks: Arc<Rollbacks>,
 }
 
 /// The filesystem that fuser owns. INIT needs only `access`, so the adapter can follow once the cluster has been reached.
@@ -183,6 +185,7 @@ impl<C: Cluster> FuseAdapter<C> {
             statistics: Arc::new(Statistics::new(tasks)),
             payloads: WaitingPayloads::new(),
             appends: Arc::default(),
+            rollbacks: Arc::default(),
         }
     }
 
@@ -312,17 +315,14 @@ impl<C: Cluster> FuseAdapter<C> {
         interrupted_by: InterruptedBy,
         (request, reply): (&Request, ReplyWrite),
         data: &[u8],
-        work: impl FnOnce(Arc<Filesystem<C>>, Bytes) -> Work + Send + 'static,
+        work: impl FnOnce(Arc<Filesystem<C>>, Payload) -> Work + Send + 'static,
     ) {
         let payload = self.payloads.take(data);
         self.serve_until(
             interrupted_by,
             (Verb::Write, request, reply),
             Yield::Data(|written: &u32| u64::from(*written)),
-            move |fs| async move {
-                let (data, _permit) = payload.bytes().await?;
-                work(fs, data).await
-            },
+            move |fs| work(fs, payload),
             |reply, written: u32| reply.written(written),
         );
     }

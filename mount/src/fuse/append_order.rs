@@ -4,8 +4,8 @@
 //! later part first. Each request states the offset that the kernel expects. A part whose offset is beyond the size that the kernel was
 //! told therefore has a predecessor, and waits for it.
 //!
-//! Invariants: the parts of one call run one at a time, in the order of their offsets, and none runs after an earlier one has failed.
-//! The kernel holds the inode's lock throughout an append, so all concurrent parts of one inode and thread belong to one call.
+//! Invariants: the parts of one call run one at a time, in the order of their offsets, and those that are waiting fail with an earlier
+//! one. The kernel holds the inode's lock throughout an append, so all concurrent parts of one inode and thread belong to one call.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -159,3 +159,50 @@ fn blocked_asynchronous_writer_can_be_killed() {
     drop(gate);
     mount.unmount();
 }
+
+/// Runs `script` with these paths as its arguments.
+#[track_caller]
+fn run_with_aio(script: &str, paths: &[&Path]) {
+    assert!(python_with_aio(script).args(paths).status().unwrap().success());
+}
+
+#[test]
+fn failed_append_keeps_data_of_other_mount() {
+    let cluster = MemoryCluster::new();
+    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let script = "
+os.setxattr(os.path.dirname(sys.argv[1]), 'user.quorumfs.quota', b'bytes=4MiB')
+file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_DIRECT)
+os.write(file, b'a' * 4096)
+with open(sys.argv[2], 'ab') as theirs:
+    theirs.write(b'b' * (2 << 20)); theirs.flush(); os.fsync(theirs)
+data = b'c' * (3 << 20)
+submit(file, data)
+assert wait() < len(data)
+assert open(sys.argv[2], 'rb').read().count(b'b') == 2 << 20
+try: os.write(file, data)
+except OSError: pass
+os.ftruncate(file, 5)
+assert open(sys.argv[2], 'rb').read() == b'aaaaa'";
+    fs::create_dir(one.path("limited")).unwrap();
+    run_with_aio(script, &[&one.path("limited/log"), &other.path("limited/log")]);
+    one.unmount();
+    other.unmount();
+}
+
+#[test]
+fn late_direct_flag_keeps_writes_synchronous() {
+    let cluster = MemoryCluster::new();
+    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    fs::write(one.path("table"), [0; 4096]).unwrap();
+    let script = "
+import fcntl
+file, data = os.open(sys.argv[1], os.O_RDWR | os.O_DSYNC), b'x' * 4096
+theirs = os.open(sys.argv[2], os.O_RDONLY | os.O_DIRECT)
+fcntl.fcntl(file, fcntl.F_SETFL, os.O_DIRECT)
+submit(file, data)
+assert wait() == len(data) and os.read(theirs, 4096) == data";
+    run_with_aio(script, &[&one.path("table"), &other.path("table")]);
+    one.unmount();
+    other.unmount();
+}
