@@ -35,6 +35,10 @@ const LAST_BYTE_TIMEOUT: Duration = Duration::from_millis(1000);
 /// reply, which blocks the drop. Timing out is safe in that case, because applications cannot see the zeros in a locked page.
 const WRITTEN_TIMEOUT: Duration = Duration::from_millis(10);
 
+/// Maximum time that a direct write waits for the drop of pages. The holder of a page's lock may be waiting for this very reply: the
+/// writer itself, or a reader behind the kernel's limit of background requests.
+const OVERWRITTEN_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Maximum time that a recall waits for the drop of pages.
 const RECALLED_TIMEOUT: Duration = Duration::from_millis(20);
 
@@ -274,7 +278,9 @@ impl<C: Cluster> KernelPages<C> {
         let has_cached_reads = node.state.lock().has_cached_reads;
         if let Some(page_cache) = self.page_cache.get().filter(|_| has_cached_reads).cloned() {
             let inode = node.inode;
-            let _ = quorumfs_runtime::blocking(move || page_cache.drop_range(inode, range)).await;
+            let dropped = quorumfs_runtime::blocking(move || page_cache.drop_range(inode, range));
+            // The drop continues after a timeout.
+            let _ = tokio::time::timeout(OVERWRITTEN_TIMEOUT, dropped).await;
         }
     }
 
