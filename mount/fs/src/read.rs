@@ -236,7 +236,7 @@ impl<C: Cluster> Reads<C> {
 
     /// Like [`Self::view`], but queries the extents that are not cached.
     async fn look_up_view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
-        let mut outdated = 0;
+        let (mut outdated, mut last_version) = (0, None);
         loop {
             if node.state.lock().pending.held_append().is_some() {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
@@ -265,6 +265,11 @@ impl<C: Cluster> Reads<C> {
             let (from, extents_max) = match next_query() {
                 Ok(view) => return Ok(view),
                 Err(query) => query,
+            };
+            // A change by another mount discards the earlier replies, so several small queries might never cover the range.
+            let (from, extents_max) = match last_version.replace(version) {
+                Some(last) if last != version => (range.start, QUERY_EXTENTS_MAX),
+                _ => (from, extents_max),
             };
             let is_current = if outdated < OUTDATED_LOOKUPS_MAX {
                 self.look_up_extents(node, from, extents_max).await?

@@ -182,7 +182,12 @@ impl ExtentCache {
             kept_from = earlier
                 .nth_back(KEPT_BEFORE_EXTENTS)
                 .map_or(0, |(offset, _)| *offset);
-            kept_to = self.newest.end;
+            // A reply that reaches the end of the file also covers all that this mount writes there later.
+            let beyond = self
+                .extents
+                .range(self.newest.start..)
+                .nth(QUERY_EXTENTS_MAX as usize);
+            kept_to = beyond.map_or(self.newest.end, |(offset, _)| self.newest.end.min(*offset));
         }
         let first_kept = self.extents.range(..kept_from).nth(count);
         self.forget(0..first_kept.map_or(kept_from, |(offset, _)| *offset));
