@@ -25,10 +25,13 @@ use super::object_metadata;
 use super::source::{Source, respond, since_in, version_of};
 use crate::files::access::{Caller, if_present};
 use crate::files::content::Content;
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, CallError};
 use crate::files::json_body::ReceivedBody;
 use crate::files::limiter::RequestPermit;
 
+/// The limits of a request, which are twice what `quorumfs backup` needs.
+const WANTS_MAX: usize = 4096;
+const PATH_NAMES_MAX: usize = 4096;
 /// The number of entries that are prepared concurrently. Each needs several queries, which would leave the link idle.
 const PREPARED_MAX: usize = 16;
 /// A file of at most this size is read while its entry is prepared, with its holes as zeros.
@@ -60,12 +63,7 @@ pub(crate) async fn fetch_for_backup(
     let since = since_in(&uri)?;
     let body =
         body.map_err(|rejected| ApiError::new(rejected.status(), "body_refused", rejected.body_text()))?;
-    let is_valid = |want: &Want| match want.has {
-        Has::Blocks { block_bytes, .. } => BLOCK_BYTES.contains(&block_bytes),
-        Has::Nothing | Has::Base(_) => true,
-    };
-    let wants = codec::decode::<Vec<Want>>(&body).ok();
-    let wants = wants.filter(|wants| wants.iter().all(is_valid)).ok_or_else(|| {
+    let wants = Wants::of(&body).ok_or_else(|| {
         ApiError::bad_request("body_refused", "the body is not a list of entries")
             .hint("this route serves `quorumfs backup`; use /download/PATH to read a file")
     })?;
@@ -79,6 +77,39 @@ pub(crate) async fn fetch_for_backup(
         source,
     };
     Ok(respond(Arc::new(fetch).frames(wants), progress))
+}
+
+/// The encoded wants of a request. Each is decoded when its turn comes, because that takes up to 30 times its size.
+#[derive(Clone)]
+struct Wants(Bytes);
+
+impl Wants {
+    /// Returns `None` unless `body` is a list of valid wants.
+    fn of(body: &Bytes) -> Option<Wants> {
+        let (count, rest) = postcard::take_from_bytes::<usize>(body.strip_prefix(&[codec::VERSION])?).ok()?;
+        let wants = Wants(body.slice_ref(rest));
+        let mut checked = wants.clone();
+        let is_valid = count <= WANTS_MAX && checked.by_ref().take(count).count() == count;
+        (is_valid && checked.0.is_empty()).then_some(wants)
+    }
+}
+
+impl Iterator for Wants {
+    type Item = Want;
+
+    /// Ends at the first invalid want.
+    fn next(&mut self) -> Option<Want> {
+        // A want begins with the length of its path.
+        if postcard::from_bytes::<usize>(&self.0).ok()? > PATH_NAMES_MAX {
+            return None;
+        }
+        let (want, rest) = postcard::take_from_bytes::<Want>(&self.0).ok()?;
+        self.0 = self.0.slice_ref(rest);
+        match want.has {
+            Has::Blocks { block_bytes, .. } if !BLOCK_BYTES.contains(&block_bytes) => None,
+            _ => Some(want),
+        }
+    }
 }
 
 struct Fetch {
@@ -104,7 +135,7 @@ fn data(offset: u64, bytes: Bytes) -> [Bytes; 2] {
 }
 
 impl Fetch {
-    fn frames(self: Arc<Self>, wants: Vec<Want>) -> impl Stream<Item = Bytes> {
+    fn frames(self: Arc<Self>, wants: Wants) -> impl Stream<Item = Bytes> {
         // These are tasks, because futures would time out unpolled while a large file is sent.
         let shared = Arc::clone(&self);
         let tasks = futures::stream::iter(wants)
@@ -125,6 +156,11 @@ impl Fetch {
                     Err(error) => failure = Some(error),
                 }
                 if let Some(failure) = failure {
+                    // A query that has timed out says nothing about the entry. Errors in reading data have another type.
+                    if let Some(CallError::Unavailable(reason)) = failure.downcast_ref::<CallError>() {
+                        yield framed(&Fetched::Failed(reason.clone()));
+                        return;
+                    }
                     if let Err(error) = self.source.require_snapshot().await {
                         yield framed(&Fetched::Failed(error.to_string()));
                         return;
