@@ -39,11 +39,15 @@ impl Source {
         }
         let query = Query::resolve(InodeNumber::ROOT.in_snapshot(snapshot.id), home.to_vec());
         let top = if_exists(access.query(query).await)?.filter(|top| top.kind == FileKind::Directory);
-        Ok(Source {
-            top: top.ok_or_else(|| no_directory(&home))?,
-            access,
-            snapshot,
-        })
+        match top {
+            // The path may have named another directory at that time.
+            Some(top) if access.may_see(top.inode, snapshot.id).await? => Ok(Source {
+                access,
+                snapshot,
+                top,
+            }),
+            _ => Err(no_directory(&home)),
+        }
     }
 
     /// Fails if the snapshot has been deleted, or if the cluster is unavailable.
