@@ -219,10 +219,7 @@ pub async fn serve_http(
         .layer(axum::middleware::map_response(aliases::add_to_response))
         .merge(admin::share_downloads(authorizer.clone(), gateway.clone()))
         .merge(pages::routes());
-    let mut router = gateway.rest(admin);
-    if !config.open {
-        router = authorization::protected(router, authorizer.clone());
-    }
+    let router = authorization::protected(gateway.rest(admin), authorizer.clone());
     let router = with_request_metrics(until_stopping::<ApiError>(router, stopping.clone()), &node);
     let stop = becomes_true(stopped.clone());
     let http = connections::serve_isolated(port.listener, tls.clone(), router, "/healthz", limits, stop);

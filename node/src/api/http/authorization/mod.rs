@@ -221,11 +221,12 @@ fn refused(message: impl Into<String>) -> ApiError {
         .hint(TOKEN_HINT)
 }
 
-/// Adds `/login` to `router`, and wraps it in the authorization check.
-pub fn protected(router: Router, authorizer: Arc<Authorizer>) -> Router {
-    router
-        .merge(login::routes(authorizer.clone()))
-        .layer(from_fn_with_state(authorizer, check))
+/// Wraps `router` in the authorization check, and adds `/login` unless the node runs with `--open`.
+pub fn protected(mut router: Router, authorizer: Arc<Authorizer>) -> Router {
+    if authorizer.own.is_some() {
+        router = router.merge(login::routes(authorizer.clone()));
+    }
+    router.layer(from_fn_with_state(authorizer, check))
 }
 
 async fn check(
@@ -252,6 +253,13 @@ async fn check(
         return Ok(next.run(request).await);
     }
     if authorizer.is_open() {
+        // The machine of a removed job must not run a new job with the same name.
+        if endpoint_of(request.uri()) == "backups"
+            && let Ok(Some(token)) = request_token(request.headers())
+            && token.id != OwnToken::ID
+        {
+            authorizer.permission(&token)?;
+        }
         return Ok(next.run(request).await);
     }
     // Parse paths and queries only after the client has authenticated.
