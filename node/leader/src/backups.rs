@@ -8,12 +8,20 @@ use crate::calls::LeaderCalls;
 use crate::mounts::{Decision, commit};
 
 /// Commits `change`. The caller has initialized the lease table for this term.
-pub async fn change_job(leader: &LeaderCalls, id: TokenId, change: JobChange) -> Decision {
+pub async fn change_job(leader: &LeaderCalls, id: TokenId, mut change: JobChange) -> Decision {
     // The directory of a new job, and the snapshot of a run, must include what mounts have deferred.
     if matches!(change, JobChange::Add(_) | JobChange::Begin { .. })
         && let Ok(label) = Name::new("backup")
     {
         leader.commit_for_snapshot(&label).await?;
+    }
+    // An unfinished disaster recovery keeps the snapshots from before it, so the run gives up its own instead.
+    if let JobChange::Finish { is_stored, .. } = &mut change
+        && !leader.context.placement.quorum().awaited().is_empty()
+    {
+        let view = leader.context.view();
+        let base = view.backup_job(id).and_then(|job| job.base);
+        *is_stored &= view.snapshots().all(|snapshot| Some(snapshot.id) != base);
     }
     let had_mount_token = leader.context.view().mount_token(id).is_some();
     let decision = commit(leader, LogBody::ChangeBackupJob { id, change }).await?;

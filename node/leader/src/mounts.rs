@@ -47,10 +47,10 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
             .await;
         leader.read_path.barrier().await?;
         let view = leader.context.view();
-        if view
-            .mount_token(id)
-            .is_some_and(|known| known.secret == token.secret)
-        {
+        let known = view.mount_token(id).filter(|known| known.secret == token.secret);
+        let known_root = known.map(|known| known.scope.root);
+        // The token of a backup job follows its path. It is left over from a killed run, and the path may name another directory now.
+        if known_root.is_some() && view.backup_job(id).is_none() {
             return Ok(Ok(()));
         }
         token.scope.root = match view.resolve(InodeNumber::ROOT, &token.directory) {
@@ -59,6 +59,16 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
             Err(Failure::Fault(fault)) => return Err(Refusal::unavailable(fault)),
         };
         drop(view);
+        if known_root == Some(token.scope.root) {
+            return Ok(Ok(()));
+        }
+        if known_root.is_some() {
+            let removed = commit(&leader, LogBody::RemoveMountToken { id }).await;
+            leader.leases.recall_all_writes();
+            if let Err(error) = removed? {
+                return Ok(Err(error));
+            }
+        }
         let cluster_key = ClusterKey(rand::random());
         commit(
             &leader,

@@ -4,7 +4,7 @@
 //! - A job owns at most two snapshots, because the command that creates or replaces one also deletes its predecessor.
 //! - The base is replaced only by a snapshot that the destination has stored.
 //! - A job deletes no snapshot but its own. One that an administrator has locked stays, as an ordinary manual snapshot.
-//! - A mount token with the job's ID ends with the run for which it was created.
+//! - A mount token with the job's ID ends when a run finishes. Until then, a later run may reuse it.
 
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
@@ -115,7 +115,7 @@ impl RowWriter {
         let id = SnapshotId(self.summary.snapshot_counter.last.0 + 1);
         // Like a mount, a job must not use up the IDs.
         if id.0 > SnapshotId::LIST.0 / 2 {
-            return Err(FsError::TooManyLinks.into());
+            return Err(FsError::Range.into());
         }
         let first = format!("backup-{job}-{}", id.0);
         let numbered = (2..=self.summary.snapshots.len() + 1).map(|number| format!("{first}.{number}"));

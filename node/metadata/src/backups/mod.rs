@@ -78,7 +78,8 @@ pub enum JobChange {
     Add(JobSettings),
     /// Removes the job and its snapshots.
     Remove,
-    /// Begins a run with a new snapshot, and abandons any earlier run. Fails with `TooManyLinks` if there are too many snapshots.
+    /// Begins a run with a new snapshot, and abandons any earlier run. Fails with `TooManyLinks` if there are too many snapshots,
+    /// and with `Range` if half of the snapshot IDs have been used.
     Begin {
         /// The new [`Run::id`].
         run: u64,

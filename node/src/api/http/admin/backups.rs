@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use quorumfs_api::backups::{
     BackupAuthority, BackupBegin, BackupContact, BackupFinish, BackupJobRequest, BackupJobView, NAME_RULE,
     NewBackupJob, is_job_name,
@@ -166,17 +166,25 @@ pub(super) async fn add(
     get,
     path = "/backups/{name}",
     tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the job")),
+    params(
+        ("name" = String, Path, description = "The name of the job"),
+        ("mount" = Option<bool>, Query, description = "Fail unless the job may mount its directory"),
+    ),
     responses(
         (status = 200, description = "The job", body = BackupContact),
         (status = 404, description = "There is no such job"),
+        (status = 409, description = "The job may not mount"),
         errors::NoLeader,
     )
 )]
 pub(super) async fn show(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
+    uri: Uri,
 ) -> Result<Json<BackupContact>, ApiError> {
+    if uri.query() == Some("mount=true") {
+        require_may_mount(&current_job(&node, &name).await?.1)?;
+    }
     contact(parts(&node)?, &name).await.map(Json)
 }
 
@@ -246,26 +254,36 @@ pub(super) async fn begin(
             "the limit of snapshots has been reached",
         )
         .hint("delete some with `quorumfs snapshot delete`")),
+        Err(FsError::Range) => Err(ApiError::conflict(
+            "too_many_snapshots",
+            "this filesystem has used all snapshot IDs that jobs may use",
+        )
+        .hint("back up with `quorumfs snapshot create` and `quorumfs snapshot send`")),
         Err(other) => Err(other.into()),
     }
 }
 
+fn require_may_mount(job: &Job) -> Result<(), ApiError> {
+    if job.settings.may_mount {
+        return Ok(());
+    }
+    let message = format!(
+        "the backup job '{}' may not mount its directory",
+        job.settings.name
+    );
+    Err(ApiError::conflict("mount_not_allowed", message)
+        .hint("remove the job, and add it again with --allow-mount"))
+}
+
 /// Makes the job's token a read-only mount token too.
 async fn allow_mount(node: &Node, id: TokenId, job: &Job) -> Result<(), ApiError> {
+    require_may_mount(job)?;
     let JobSettings {
         name,
         secret,
         directory,
-        may_mount,
         ..
     } = &job.settings;
-    if !may_mount {
-        return Err(ApiError::conflict(
-            "mount_not_allowed",
-            format!("the backup job '{name}' may not mount its directory"),
-        )
-        .hint("remove the job, and add it again with --allow-mount"));
-    }
     let token = MountToken {
         secret: *secret,
         name: format!("backup {name}"),
