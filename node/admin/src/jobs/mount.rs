@@ -5,9 +5,9 @@
 use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use nix::mount::{MntFlags, umount2};
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use quorumfs_runtime::mount_table;
@@ -86,4 +86,30 @@ pub fn clean_up(directory: &Path) -> anyhow::Result<()> {
     if_exists(fs::remove_dir(&point))
         .map(drop)
         .or_cannot("remove", &point)
+}
+
+/// A process that detaches the mount in a directory and removes that directory when it is dropped, or when this process is killed.
+pub struct Watchdog(Child);
+
+impl Watchdog {
+    pub fn start(directory: &Path) -> anyhow::Result<Watchdog> {
+        // `read` returns when the pipe is closed.
+        let script = r#"trap '' HUP INT TERM; read -r _; rm -f "$2"; rmdir "$1" || { umount -il "$1"; rmdir "$1"; }; rmdir "$0""#;
+        let started = Command::new("/bin/sh")
+            .args(["-c", script])
+            .args([directory, &directory.join(MOUNT_POINT), &directory.join(TOKEN)])
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn();
+        started.map(Watchdog).context("cannot run /bin/sh")
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        // This closes the pipe first.
+        let _ = self.0.wait();
+    }
 }

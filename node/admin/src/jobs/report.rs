@@ -27,6 +27,11 @@ pub fn interval(job: &BackupJobView) -> String {
     format!("{}{unit}", job.interval_s / unit_s)
 }
 
+/// Formats a number of files.
+pub fn files(count: u64) -> String {
+    format!("{count} file{}", if count == 1 { "" } else { "s" })
+}
+
 fn time_or_never(time: Option<&String>) -> String {
     time.map_or_else(|| "never".to_string(), |time| shown(time))
 }
@@ -160,9 +165,9 @@ pub fn verify(store: &Store, source: &GenerationArgs, json: bool) -> anyhow::Res
         say!("{}", json!(found));
     } else if found.corrupt == 0 {
         say!(
-            "{}: {} files with {} are intact",
+            "{} is intact: {} with {}",
             generation.path.display(),
-            found.files,
+            files(found.files),
             ByteSize(found.bytes)
         );
     } else {

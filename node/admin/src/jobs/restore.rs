@@ -14,7 +14,8 @@ use serde_json::json;
 
 use super::local::{Store, random_text};
 use super::marker::locate;
-use super::mount::TemporaryMount;
+use super::mount::{TemporaryMount, Watchdog};
+use super::report::files;
 use crate::ATTENTION;
 use crate::arguments::Arguments;
 use crate::arguments::backup::RestoreBackupArgs;
@@ -23,7 +24,7 @@ use crate::file_errors::{FileContext as _, if_exists};
 use crate::node::{Node, decode};
 use crate::output::{complain, say};
 
-/// The token of a restore that was killed expires after this time.
+/// The token of a restore that was killed, whose secret is then deleted, expires after this time.
 const TOKEN_DAYS: u32 = 30;
 
 pub fn run(arguments: &Arguments, store: &Store, wanted: &RestoreBackupArgs) -> anyhow::Result<ExitCode> {
@@ -38,15 +39,15 @@ pub fn run(arguments: &Arguments, store: &Store, wanted: &RestoreBackupArgs) -> 
         None => {
             let original = format!("{}/{}", generation.directory, options.only.display());
             let to = relative(wanted.to.as_ref().unwrap_or(&original))?;
-            into_cluster(&Node::of(arguments)?, &generation, &to, &options)?
+            into_cluster(&Node::of(arguments)?, store, &generation, &to, &options)?
         }
     };
     if arguments.json {
         say!("{}", json!(restored));
     } else {
         say!(
-            "Restored {} files with {} from {}.",
-            restored.files,
+            "Restored {} with {} from {}.",
+            files(restored.files),
             ByteSize(restored.bytes),
             generation.path.display()
         );
@@ -81,6 +82,7 @@ fn relative(path: &str) -> anyhow::Result<PathBuf> {
 
 fn into_cluster(
     node: &Node,
+    store: &Store,
     generation: &Generation,
     to: &Path,
     options: &Restore,
@@ -99,13 +101,15 @@ fn into_cluster(
         s3: false,
     };
     let token: NewToken = decode(&node.post("/tokens", &request)?)?;
-    // A `TempDir` would be removed recursively, even if the cluster were still mounted in it.
-    let scratch = std::env::temp_dir().join(format!("quorumfs-restore-{}", random_text()));
+    // A temporary directory could be removed recursively while the cluster is mounted in it.
+    let scratch = store.directory.join(format!(".restore-{}", random_text()));
     let copy = || {
         DirBuilder::new()
+            .recursive(true)
             .mode(0o700)
             .create(&scratch)
             .or_cannot("create", &scratch)?;
+        let _watchdog = Watchdog::start(&scratch)?;
         let mount = TemporaryMount::new(&scratch, &token.token, "rw")?;
         let restored = backup::restore_files(generation, &create_parents(&mount.point, to)?, options)?;
         mount.commit().map(|()| restored)
