@@ -6,29 +6,38 @@
 //!   not, its alarm notices the silence.
 //! - Generations are pruned only after a new one was published.
 
-use std::path::PathBuf;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use bytesize::ByteSize;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use percent_encoding::percent_decode_str;
 use quorumfs_api::backups::{BackupBegin, BackupContact, BackupFinish, BackupJobView};
+use quorumfs_api::transfer::{FRAME_BYTES_MAX, Listed, Overview};
+use quorumfs_proto::codec;
 use quorumfs_runtime::mount_string::MountString;
+use reqwest::Method;
 use serde_json::json;
 
 use super::contact;
 use super::local::{LocalJob, Running, Store, random_text};
 use super::marker::{self, CONSENT, Marker};
 use super::mount::TemporaryMount;
+use super::report::files;
 use crate::ATTENTION;
 use crate::arguments::backup::{RunJobArgs, RunOptions};
-use crate::backup::{Destination, Generation, OtherFilesystem, Outcome, Pull};
+use crate::backup::{Destination, Generation, OtherFilesystem, Outcome, Pull, url_of};
 use crate::node::{Node, decode};
-use crate::output::{complain, say};
+use crate::output::{complain, printable, say};
 
 /// Maximum number of nodes from which one run tries to receive.
 const NODES_MAX: usize = 3;
+/// An unattended run must end, so that the next one can begin.
+const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Run<'a> {
     store: &'a Store,
@@ -139,8 +148,17 @@ impl Run<'_> {
             marker.require_same_source(&dir, &self.contact)?;
         }
         let destination = Destination::lock(&dir)?;
+        let earlier = snapshots_of(&dir);
+        let snapshot = self.begin(false)?;
+        // Each run would copy all earlier generations. A second cluster may have an older snapshot with the same name.
+        ensure!(
+            earlier.contains(&snapshot) || !snapshots_of(&dir).contains(&snapshot),
+            "{} is inside the filesystem that it should back up; choose another disk with `quorumfs backup init DIR --job {}`",
+            dir.display(),
+            self.job.access.name
+        );
         let pull = Pull {
-            snapshot: self.begin(false)?,
+            snapshot,
             bytes_per_s: Some(options.limit_rate.unwrap_or(self.job.bytes_per_s)).filter(|rate| *rate > 0),
             accepts_other_filesystem: has_consent,
         };
@@ -151,7 +169,7 @@ impl Run<'_> {
         let skipped = outcome
             .skipped_paths
             .first()
-            .map(|first| format!("{} files were skipped, such as {first}", outcome.skipped));
+            .map(|first| format!("skipped {}, such as {first}", files(outcome.skipped)));
         self.finish(true, skipped)?;
         let pruned = destination.prune(self.job.keep as usize)?;
         if json {
@@ -162,9 +180,9 @@ impl Run<'_> {
         } else {
             let [size, received] = [outcome.bytes, outcome.received_bytes].map(ByteSize);
             say!(
-                "{}: {} files with {size}; {received} received",
+                "{}: {} with {size}; {received} received",
                 generation.path.display(),
-                outcome.files
+                files(outcome.files)
             );
         }
         Ok(if outcome.skipped > 0 {
@@ -203,6 +221,11 @@ impl Run<'_> {
             PathBuf::from(program)
         };
         let snapshot = self.begin(true)?;
+        // An excluded directory looks empty. The node refuses this request if that is the job's entire directory.
+        for path in overview(&self.node, &snapshot)?.settings.exclusions {
+            let path = printable(&percent_decode_str(&path).decode_utf8_lossy());
+            complain!("./{path} is excluded from snapshots, so its contents are not backed up");
+        }
         let access = &self.job.access;
         let mount_string = MountString {
             addresses: self.contact.grpc_addresses.clone(),
@@ -231,5 +254,25 @@ impl Run<'_> {
             "the snapshot was deleted while {program} was reading it"
         );
         self.finish(false, None)
+    }
+}
+
+/// Returns the names of the snapshots that contain `dir`, if it is on a mount of a cluster.
+fn snapshots_of(dir: &Path) -> Vec<String> {
+    let entries = dir.join(".snapshots").read_dir().into_iter().flatten();
+    Vec::from_iter(entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()))
+}
+
+/// Returns the first frame of a snapshot's listing.
+fn overview(node: &Node, snapshot: &str) -> anyhow::Result<Overview> {
+    let url = format!("{}/listing", url_of(snapshot));
+    let mut response = node.send_with(&Method::GET, &url, |request| request.timeout(OVERVIEW_TIMEOUT))?;
+    let (mut length, mut frame) = ([0; 4], Vec::new());
+    response.read_exact(&mut length)?;
+    let length = u64::from(u32::from_le_bytes(length)).min(FRAME_BYTES_MAX as u64);
+    response.take(length).read_to_end(&mut frame)?;
+    match codec::decode(&frame) {
+        Ok(Listed::Overview(overview)) => Ok(serde_json::from_str(&overview)?),
+        _ => bail!("the node's listing has no overview"),
     }
 }
