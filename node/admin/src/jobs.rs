@@ -41,7 +41,7 @@ pub fn run(arguments: &Arguments, wanted: &BackupArgs) -> anyhow::Result<ExitCod
         .unwrap_or(&BackupAction::List { backup: None })
     {
         BackupAction::Add(job) => add(&Node::of(arguments)?, job, json)?,
-        BackupAction::Init(job) => init::run(store, job, json)?,
+        BackupAction::Init(job) => init::run(store, job, &arguments.node, json)?,
         BackupAction::Run(job) => return run::run(store, job, json),
         BackupAction::List { backup: None } => return report::jobs(arguments, store),
         BackupAction::List { backup: Some(backup) } => report::generations(&locate(store, backup)?.0, json)?,
@@ -87,13 +87,17 @@ fn add(node: &Node, wanted: &AddJobArgs, json: bool) -> anyhow::Result<()> {
 
 fn remove(arguments: &Arguments, store: &Store, name: &str) -> anyhow::Result<()> {
     let url = format!("/backups/{name}");
-    let Some(local) = store.find(name)? else {
+    // A job whose file is corrupt is removed from this machine only.
+    let Some(local) = store.find(name).transpose() else {
         return Node::of(arguments)?.delete(&url);
     };
     // This machine may be a node of a second cluster, which has its own job of this name.
     let is_source = |node: &Node| {
-        node.get(&url)
-            .is_ok_and(|found: BackupContact| found.filesystem == local.filesystem)
+        node.get(&url).is_ok_and(|found: BackupContact| {
+            local
+                .as_ref()
+                .is_ok_and(|local| found.filesystem == local.filesystem)
+        })
     };
     let source = knows_cluster(arguments)
         .then(|| Node::of(arguments))

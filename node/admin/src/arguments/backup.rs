@@ -26,7 +26,7 @@ pub enum BackupAction {
     /// On the backup machine: set up a job with the invitation from standard input, and schedule it.
     ///
     /// Repeat it for each disk that takes turns with the first. A directory that `snapshot send --to` has filled becomes the first
-    /// generation.
+    /// generation. The job keeps a --node that works, such as the end of a tunnel.
     Init(InitJobArgs),
     /// On the backup machine: make a backup now. Exits with 1 if files were skipped.
     Run(RunJobArgs),

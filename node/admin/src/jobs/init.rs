@@ -4,9 +4,11 @@
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
+use itertools::Itertools as _;
+use nix::unistd::{AccessFlags, access};
 use quorumfs_api::backups::BackupContact;
 use quorumfs_api::snapshots::SnapshotView;
 use serde_json::json;
@@ -27,7 +29,7 @@ use crate::volumes::host::mount_program;
 const DEFAULT_KEEP: u32 = 30;
 const DEFAULT_OFFSET_S: i32 = 2 * 3600;
 
-pub fn run(store: &Store, wanted: &InitJobArgs, json: bool) -> anyhow::Result<()> {
+pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool) -> anyhow::Result<()> {
     ensure!(
         !wanted
             .dir
@@ -42,6 +44,9 @@ pub fn run(store: &Store, wanted: &InitJobArgs, json: bool) -> anyhow::Result<()
     let (name, options) = (invitation.name.clone(), &wanted.options);
     let lock = store.lock(&name)?;
     let mut job = invited(store.find(&name)?, invitation);
+    // The advertised addresses may be outdated, or unreachable without a tunnel.
+    let given = addresses.iter().filter(|address| !address.is_empty());
+    job.access.addresses = given.chain(&job.access.addresses).unique().cloned().collect();
     let (node, contact) = contact::connect(&mut job)?;
     ensure!(
         job.filesystem.is_empty() || job.filesystem == contact.filesystem || options.accept_other_filesystem,
@@ -50,13 +55,17 @@ pub fn run(store: &Store, wanted: &InitJobArgs, json: bool) -> anyhow::Result<()
     job.filesystem.clone_from(&contact.filesystem);
     if let Some(dir) = &wanted.dir {
         let dir = std::path::absolute(dir)?;
+        require_unused(store, &name, &dir)?;
         prepare(&dir, &job, &node, &contact, options.accept_other_filesystem)?;
         job.destinations.retain(|known| *known != dir);
         job.destinations.insert(0, dir);
         job.command.clear();
-    } else if !options.command.is_empty() {
+    } else if let Some(program) = options.command.first() {
         mount_program()?;
+        // This fails unless the job may mount.
+        node.json(&format!("/backups/{name}?mount=true"))?;
         job.command.clone_from(&options.command);
+        job.command[0] = absolute_program(program)?;
     }
     if wanted.dir.is_some() || !options.command.is_empty() {
         (job.schedule.stored_s, job.schedule.failed_s) = (None, None);
@@ -120,6 +129,37 @@ fn invited(known: Option<LocalJob>, access: JobInvitation) -> LocalJob {
             },
         },
     }
+}
+
+/// Returns the absolute path of `program`, because the timer has another working directory and `PATH`.
+fn absolute_program(program: &str) -> anyhow::Result<String> {
+    let search = std::env::var_os("PATH").filter(|_| !program.contains('/'));
+    // An empty search path has one empty entry, which leaves `program` as it is.
+    let found = std::env::split_paths(&search.unwrap_or_default())
+        .map(|directory| directory.join(program))
+        .find(|path| path.is_file() && access(path, AccessFlags::X_OK).is_ok())
+        .with_context(|| format!("cannot find an executable program '{program}'"))?;
+    let path = std::path::absolute(found)?;
+    let text = path
+        .to_str()
+        .with_context(|| format!("{} is not valid UTF-8", path.display()))?;
+    Ok(text.to_string())
+}
+
+/// Fails if another job of this machine writes to `dir`, because each would prune the other's generations.
+fn require_unused(store: &Store, name: &str, dir: &Path) -> anyhow::Result<()> {
+    let is_same = |known: &PathBuf| known.canonicalize().ok() == dir.canonicalize().ok();
+    if let Ok(Some(Marker { job: other, .. })) = Marker::read(dir)
+        && other != name
+        && let Ok(Some(job)) = store.find(&other)
+    {
+        ensure!(
+            !job.command.is_empty() || !job.destinations.iter().any(is_same),
+            "{} belongs to the job '{other}'; use another directory, or first run `quorumfs backup remove {other}`",
+            dir.display()
+        );
+    }
+    Ok(())
 }
 
 /// Creates or adopts the destination, and marks it.

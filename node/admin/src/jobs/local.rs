@@ -77,7 +77,7 @@ impl Store {
         let job = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose();
         job.with_context(|| {
             format!(
-                "{} is corrupt; delete it, and repeat `quorumfs backup init`",
+                "{} is corrupt; run `quorumfs backup remove {name}` here and on a node, and then `add` and `init` again",
                 file.display()
             )
         })

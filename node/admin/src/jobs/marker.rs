@@ -108,7 +108,7 @@ pub fn locate(store: &Store, backup: &Path) -> anyhow::Result<(PathBuf, Option<L
         None => {
             ensure!(
                 backup.is_dir(),
-                "{} is neither a backup job on this machine nor a directory",
+                "{} is neither a backup job on this machine nor a directory; a job's generations are on its backup machine",
                 backup.display()
             );
             Ok((backup.to_path_buf(), None))
