@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use quorumfs_proto::codec;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::{Cluster, Sandbox, shell};
 use serde_json::{Value, json};
@@ -35,6 +36,13 @@ fn manual_snapshots(cluster: &Cluster<'_>) -> Vec<Value> {
         .iter()
         .filter(|one| one["kind"] == "manual");
     manual.map(|one| one["name"].clone()).collect()
+}
+
+fn rename_team(cluster: &Cluster<'_>) {
+    cluster
+        .http(1)
+        .ask_with("MOVE", "/dav/team", &[("destination", "/dav/archive")], "")
+        .expect(&[201]);
 }
 
 #[test]
@@ -196,6 +204,103 @@ fn program_reads_snapshot_and_reports_result() {
 }
 
 #[test]
+fn job_cannot_read_earlier_directory() {
+    let sandbox = Sandbox::light("job-tenant");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let run = |script: &str| run(&sandbox, &cluster, script);
+    run("echo old | quorumfs put - team/secret; quorumfs snapshot create early");
+    rename_team(&cluster);
+    run(
+        r#"echo new | quorumfs put - team/file; set_up vault disk --directory team; quorumfs snapshot create late
+        grep -o 'qfs_[^"]*' state/vault/job.json >token; export QUORUMFS_TOKEN_FILE=token
+        quorumfs snapshot send late --to late; fails team quorumfs snapshot send early --to early; test ! -e early/files/secret"#,
+    );
+}
+
+#[test]
+fn open_node_honours_job_directory() {
+    let sandbox = Sandbox::light("job-open");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    run(
+        &sandbox,
+        &cluster,
+        "echo inside | quorumfs put - team/file; echo outside | quorumfs put - other
+        set_up vault disk --directory team; quorumfs backup run vault; test $(ls disk/latest/files) = file
+        quorumfs backup remove vault --state elsewhere; quorumfs backup add vault
+        fails 'does not know the job' quorumfs backup run vault",
+    );
+}
+
+#[test]
+fn program_fails_on_excluded_directory() {
+    let sandbox = Sandbox::light("job-excluded");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    run(
+        &sandbox,
+        &cluster,
+        "echo one | quorumfs put - scratch/file; quorumfs snapshot exclude scratch
+        quorumfs backup add part --directory scratch --allow-mount | quorumfs backup init -- true
+        fails excluded quorumfs backup run part
+        quorumfs backup add all | quorumfs backup init -- true; quorumfs backup run all 2>log; grep 'scratch is excluded' log",
+    );
+}
+
+#[test]
+fn program_follows_replaced_directory() {
+    let sandbox = Sandbox::light("job-replaced");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let run = |script: &str| run(&sandbox, &cluster, script);
+    run("echo one | quorumfs put - team/old
+        quorumfs backup add cloud --directory team --allow-mount | quorumfs backup init -- test -e new
+        ! quorumfs backup run cloud -- sh -c 'kill -9 $PPID' || exit 1");
+    rename_team(&cluster);
+    run("echo two | quorumfs put - team/new; quorumfs backup run cloud");
+}
+
+#[test]
+fn job_refuses_its_own_filesystem() {
+    let sandbox = Sandbox::light("job-self");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let script = format!(
+        "set_up vault '{}'; fails 'inside the filesystem' quorumfs backup run vault",
+        mount.path("disk").display()
+    );
+    run(&sandbox, &cluster, &script);
+}
+
+#[test]
+fn killed_restore_leaves_no_mount() {
+    let sandbox = Sandbox::light("job-killed");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    run(
+        &sandbox,
+        &cluster,
+        r#"head -c 50M /dev/urandom | quorumfs put - file; set_up vault disk; quorumfs backup run vault
+        quorumfs backup restore disk --to copy &
+        until grep -q "$PWD/state" /proc/mounts; do kill -0 $!; done; kill -9 $!"#,
+    );
+    wait_for("the mount point is gone", HANG, || {
+        fs::read_dir(sandbox.path("state")).expect("list").count() == 1
+    });
+}
+
+#[test]
+fn fetch_request_is_limited() {
+    let sandbox = Sandbox::light("job-fetch");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    run(&sandbox, &cluster, "quorumfs snapshot create kept");
+    for (wants, names, status) in [(2048, 0, 200), (1, 2048, 200), (5000, 0, 400), (1, 5000, 400)] {
+        // A want has a path, `Has::Nothing` and `only_compare`.
+        let body = codec::encode(&vec![(vec!["a"; names], 0_u8, false); wants]);
+        cluster
+            .http(1)
+            .post("/snapshots/kept/fetch", body.to_vec())
+            .expect(&[status]);
+    }
+}
+
+#[test]
 fn base_gives_way_when_space_is_short() {
     let sandbox = Sandbox::light("job-space");
     let cluster = Cluster::builder(&sandbox)
@@ -246,7 +351,11 @@ fn bad_job_input_is_explained() {
         fails "no backup job 'vault'" quorumfs backup run vault
         fails 'no backup job' quorumfs backup remove other
         fails 'neither a backup job' quorumfs backup verify nowhere
+        fails 'cannot find' quorumfs backup init -- no-such-program <invitation
         quorumfs backup init disk <invitation; quorumfs backup run vault
+        quorumfs backup add twin | fails "belongs to the job 'vault'" quorumfs backup init disk
+        echo one | quorumfs put - team/file; quorumfs backup add team --directory team | fails allow-mount quorumfs backup init -- true
+        echo corrupt >state/twin/job.json; quorumfs backup remove twin; test ! -e state/twin
         fails 'must not contain' quorumfs backup restore disk --to ../x
         fails 'is running' flock state/vault quorumfs backup run vault; flock state/vault quorumfs backup run vault --if-due
         quorumfs backup remove vault --state elsewhere; fails 'does not know the job' quorumfs backup run vault"#,
