@@ -282,3 +282,73 @@ fn side_file_restores_what_a_user_cannot_store() {
     );
     script(&sandbox, &cluster, &text);
 }
+
+/// Runs `text` with a cluster of one node that is mounted at `$m`.
+#[track_caller]
+fn on_mount(name: &str, text: &str) -> String {
+    let sandbox = Sandbox::light(name);
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    script(
+        &sandbox,
+        &cluster,
+        &format!("m={}; {text}", mount.directory().display()),
+    )
+}
+
+#[test]
+fn generations_follow_metadata() {
+    on_mount(
+        "backup-metadata",
+        r#"echo text >$m/file; ln $m/file $m/twin; setfattr -n security.NTACL -v a $m/file; set_up vault; quorumfs backup run vault
+        setfattr -x security.NTACL $m/file; quorumfs backup run vault; same $m vault/latest/files
+        mkdir links; python3 -c "import os; [os.link('vault/latest/files/file', f'links/{n}') for n in range(32000)]"
+        quorumfs backup run vault; same $m vault/latest/files; test ! vault/latest/files/file -ef links/0
+        quorumfs snapshot send $(quorumfs snapshot create one) --to plain; chmod 777 plain/files/file
+        for run in $(seq 30); do quorumfs snapshot send one --to plain; done; same $m plain/files"#,
+    );
+}
+
+#[test]
+fn limits_of_ext4_stop_nothing() {
+    let said = on_mount(
+        "backup-ext4",
+        r#"truncate -s 16M image; mkfs.ext4 -q -b 4096 image; mkdir disk; mount -o loop image disk
+        echo text >$m/file; ln $m/file $m/twin; setfattr -n user.large -v $(seq -s- 3000) $m/file
+        set_up disk/vault --keep 2; quorumfs backup run vault; first=$(realpath disk/vault/latest)
+        truncate -s 20T $m/huge; fails 'huge.*too large' quorumfs backup run vault; rm $m/huge
+        test disk/vault/latest/files/file -ef $first/files/file
+        chattr +i $first/manifest; fails removing quorumfs backup run vault
+        echo new >$m/new; fails removing quorumfs backup run vault; grep new disk/vault/latest/files/new
+        chattr -i disk/vault/.removing/manifest; rm -r disk/vault $m/file $m/twin
+        quorumfs snapshot send $(quorumfs snapshot create one) --to plain; mount --bind disk plain/files
+        quorumfs snapshot send one --to plain; test -d plain/files/lost+found; umount plain/files disk"#,
+    );
+    assert_eq!(said.matches("cannot store all metadata").count(), 1, "{said}");
+}
+
+#[test]
+fn adopted_backup_resumes_and_stays_unchanged() {
+    on_mount(
+        "backup-adopted",
+        "quorumfs snapshot send $(quorumfs snapshot create one) --to vault; head -c 3M /dev/urandom >$m/file
+        quorumfs snapshot send $(quorumfs snapshot create two) --to vault --limit-rate 1MB &
+        until find vault -type f -size +1500k 2>/dev/null | grep -q .; do kill -0 $!; sleep 0.02; done; kill -9 $!; wait
+        set_up vault; adopted=$(realpath vault/latest); fails generation quorumfs snapshot send two --to vault/latest
+        received_below 2000000; same $m vault/latest/files; test ! -e vault/.quorumfs-staging
+        fails inside quorumfs backup restore vault $adopted/files/new/copy; test -z \"$(ls $adopted/files)\"",
+    );
+}
+
+#[test]
+fn restore_destroys_nothing() {
+    on_mount(
+        "backup-careful-restore",
+        "echo good >$m/file; echo text >$m/name; mkdir $m/team; echo text >$m/team/file; set_up vault; quorumfs backup run vault
+        quorumfs backup restore vault copy; chmod 750 copy/team; quorumfs backup restore vault copy; test $(stat -c %a copy/team) = 750
+        chmod 700 copy/team; quorumfs backup restore vault copy; same $m copy
+        rm copy/name; mkdir copy/name; echo mine >copy/name/file
+        fails 'directory with entries' quorumfs backup restore vault copy --overwrite; grep mine copy/name/file; rm copy/name/file
+        flip vault/latest/files/file; fails corrupt quorumfs backup restore vault copy --overwrite; same $m copy",
+    );
+}

@@ -3,9 +3,11 @@
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 use quorumfs_api::transfer::SavedSettings;
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +19,9 @@ pub(super) const FILES: &str = "files";
 pub(super) const MANIFEST: &str = "manifest";
 /// In the destination of a job, a symbolic link to the newest generation.
 pub(super) const LATEST: &str = "latest";
+/// The file that `backup init` writes there, and the format of the generations' names.
+const MARKER: &str = "quorumfs-backup.json";
+pub(super) const NAME_FORMAT: &str = "%Y-%m-%dT%H%M%SZ";
 /// The stream formats: format 1 carries complete files, while format 2 may carry deltas against their earlier versions.
 pub(super) const FORMAT_WHOLE: u32 = 1;
 pub(super) const FORMAT_REUSING: u32 = 2;
@@ -92,8 +97,37 @@ impl Description {
     }
 }
 
+/// Returns the time in the name of a generation.
+pub(super) fn time_of(name: &str) -> Option<Timestamp> {
+    let time = jiff::fmt::strtime::parse(NAME_FORMAT, name)
+        .ok()?
+        .to_datetime()
+        .ok()?;
+    TimeZone::UTC.to_timestamp(time).ok()
+}
+
+/// Returns the canonical form of the part of `path` that exists.
+pub(super) fn existing_part(path: &Path) -> anyhow::Result<PathBuf> {
+    let path = std::path::absolute(path)?;
+    Ok(path
+        .ancestors()
+        .find_map(|part| part.canonicalize().ok())
+        .unwrap_or_default())
+}
+
+/// Whether the canonical path `place` is a generation of a job, or is inside one. An adopted generation does not say so itself.
+pub(super) fn is_in_generation(place: &Path) -> bool {
+    place.ancestors().any(|dir| {
+        let time = dir.file_name().and_then(|name| time_of(name.to_str()?));
+        time.is_some() && dir.with_file_name(MARKER).exists()
+    })
+}
+
 /// Creates and locks a directory for `snapshot send --to` or `receive`.
 pub(super) fn lock_plain(dir: &Path) -> anyhow::Result<File> {
+    const IS_GENERATION: &str =
+        "it is a generation of a backup job, which must not change; choose a new directory";
+    ensure!(!is_in_generation(&existing_part(dir)?), IS_GENERATION);
     // Keep other users out: the backup contains setuid programs and device nodes from other machines.
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let locked = File::open(dir)?;
@@ -111,7 +145,7 @@ pub(super) fn lock_plain(dir: &Path) -> anyhow::Result<File> {
         ),
         Some(has) => ensure!(
             !has.pulled.is_some_and(|pulled| pulled.is_generation),
-            "it is a generation of a backup job, which must not change; choose a new directory"
+            IS_GENERATION
         ),
     }
     Ok(locked)

@@ -151,6 +151,13 @@ impl Fetcher<'_> {
             && let Some(wanted) = next()
         {
             let wanted = wanted?;
+            if !self.staging.allows(wanted.version.size) {
+                self.note_reason(
+                    wanted.version.inode,
+                    "it is too large for the backup's filesystem",
+                );
+                continue;
+            }
             let (has, target) = match self.prepare(&wanted, round) {
                 Ok(prepared) => prepared,
                 Err(error) if is_disk_full(&error) => {
@@ -197,6 +204,13 @@ impl Fetcher<'_> {
             self.finish(wanted, target, details, digest)?;
         }
         Ok(true)
+    }
+
+    fn note_reason(&self, inode: u64, reason: &str) {
+        let mut reasons = self.reasons.lock();
+        if reasons.len() < REASONS_MAX {
+            reasons.insert(inode, reason.chars().take(500).collect());
+        }
     }
 
     /// Finds the local data from which `wanted` can be made.
@@ -306,10 +320,7 @@ impl Fetcher<'_> {
                 Fetched::Done(details) => break Some(details),
                 Fetched::Differs => break None,
                 Fetched::Unreadable(reason) => {
-                    let mut reasons = self.reasons.lock();
-                    if reasons.len() < REASONS_MAX {
-                        reasons.insert(inode, reason.chars().take(500).collect());
-                    }
+                    self.note_reason(inode, &reason);
                     break None;
                 }
                 Fetched::Failed(reason) => bail!("{reason}"),

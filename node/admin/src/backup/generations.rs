@@ -7,20 +7,19 @@ use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 
-use super::description::{COMPLETE, Description, FILES, IN_FLIGHT, LATEST, MANIFEST, is_plain_backup};
+use super::description::{
+    COMPLETE, Description, FILES, IN_FLIGHT, LATEST, MANIFEST, NAME_FORMAT, is_plain_backup, time_of,
+};
 use super::local::{create_private_dirs, has_own_filesystem, is_disk_full, open_up, remove};
-use super::pull::{self, CORRUPT, Listing, Outcome, Places, Pull};
+use super::pull::{self, CORRUPT, Listing, Outcome, Places, Pull, STAGING};
 use super::unpack::{Removal, STAGING_PREFIX};
 use super::{s3_list, side_file};
 use crate::file_errors::{FileContext as _, if_exists};
 use crate::node::Node;
 use crate::output::complain;
-
-const NAME_FORMAT: &str = "%Y-%m-%dT%H%M%SZ";
 
 /// The directories of a generation that is being built, adopted or removed.
 const INCOMING: &str = ".incoming";
@@ -77,14 +76,6 @@ impl Generation {
         let parent = self.path.parent().filter(|_| time_of(&self.name).is_some());
         parent.unwrap_or(&self.path)
     }
-}
-
-fn time_of(name: &str) -> Option<Timestamp> {
-    let time = jiff::fmt::strtime::parse(NAME_FORMAT, name)
-        .ok()?
-        .to_datetime()
-        .ok()?;
-    TimeZone::UTC.to_timestamp(time).ok()
 }
 
 /// Returns the names of the generations in `dir`, oldest first.
@@ -154,6 +145,14 @@ impl Destination {
     /// Turns the backup that `snapshot send --to` or `receive` has written here into a generation, or finishes doing so.
     pub fn adopt(&self) -> anyhow::Result<Option<Generation>> {
         let (dir, adopting) = (&self.dir, self.dir.join(ADOPTING));
+        // The first run resumes an interrupted `snapshot send --to`.
+        let (staging, resumed) = (dir.join(STAGING), dir.join(INCOMING).join(STAGING));
+        if staging.try_exists()? {
+            create_private_dirs(&dir.join(INCOMING))?;
+            remove(&resumed)
+                .and_then(|()| fs::rename(&staging, resumed))
+                .or_cannot("move", &staging)?;
+        }
         if !is_plain_backup(dir) && !adopting.try_exists()? {
             return Ok(None);
         }
@@ -208,9 +207,9 @@ impl Destination {
                 pull::remove_leftovers(&incoming)?;
                 self.publish(&incoming)?;
             }
-            for leftover in [self.dir.join(REMOVING), incoming.join(FILES)] {
-                remove(&leftover).or_cannot("remove", &leftover)?;
-            }
+            // This only makes space. A file that cannot be removed must not stop the backups, and pruning reports it.
+            let _ = remove(&self.dir.join(REMOVING));
+            remove(&incoming.join(FILES)).or_cannot("remove", &incoming.join(FILES))?;
             create_private_dirs(&incoming)?;
             let newest = generations(&self.dir)?.pop().map(|newest| newest.path);
             let places = Places {
@@ -263,13 +262,11 @@ impl Destination {
         names.retain(|name| Some(name) != spared.as_ref());
         let removing = self.dir.join(REMOVING);
         for name in &names {
-            let discard = || {
-                remove(&removing)?;
-                fs::rename(self.dir.join(name), &removing)?;
-                self.locked.sync_all()?;
-                remove(&removing)
-            };
-            discard().or_cannot("remove", &self.dir.join(name))?;
+            let generation = self.dir.join(name);
+            remove(&removing).or_cannot("remove", &removing)?;
+            fs::rename(&generation, &removing).or_cannot("remove", &generation)?;
+            self.locked.sync_all()?;
+            remove(&removing).or_cannot("remove", &removing)?;
         }
         Ok(names)
     }

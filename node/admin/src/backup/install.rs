@@ -33,6 +33,8 @@ use crate::output::complain;
 const LISTS: [&str; 3] = [MANIFEST, side_file::NAME, s3_list::COMPLETE];
 /// The maximum number of entries for which the side file is mentioned.
 const WARNINGS_MAX: u64 = 10;
+/// A file with more links is copied, so that all its names fit: ext4 allows 65,000, in all generations together.
+const SHARED_LINKS_MAX: u64 = 32_000;
 
 fn draft_of(dir: &Path, list: &str) -> PathBuf {
     dir.join(format!("{list}.new"))
@@ -60,11 +62,12 @@ impl Names {
         self.0.insert(self.1.hash_one(place.file_name()));
     }
 
-    /// Removes the other entries of `directory`, except `staging`.
+    /// Removes the other entries of `directory`, except `staging` and the `lost+found` of its filesystem.
     fn remove_others(&self, directory: &Path, staging: &Path) -> anyhow::Result<()> {
+        let spared = [staging, &staging.with_file_name("lost+found")];
         for entry in directory.read_dir().or_cannot("read", directory)? {
             let place = entry?.path();
-            if !self.0.contains(&self.1.hash_one(place.file_name())) && place != staging {
+            if !self.0.contains(&self.1.hash_one(place.file_name())) && !spared.contains(&place.as_path()) {
                 remove(&place).or_cannot("remove", &place)?;
             }
         }
@@ -82,7 +85,12 @@ pub(super) fn remove_first(earlier: &Backup, staging: &Staging) -> anyhow::Resul
             (Some(Step::Directory(path, ..)), _) => Some((below(&earlier.files, &path), Names::default())),
             (Some(Step::Staged(_, version)), _) if !staging.has(&version)? => continue,
             (
-                Some(Step::Subdirectory(path) | Step::Staged(path, _) | Step::Kept(Record { path, .. }, _)),
+                Some(
+                    Step::Subdirectory(path)
+                    | Step::Staged(path, _)
+                    | Step::Unchanged(path, _)
+                    | Step::Kept(Record { path, .. }, _),
+                ),
                 Some((_, names)),
             ) => {
                 names.add(&below(&earlier.files, &path));
@@ -217,7 +225,7 @@ impl Installer<'_> {
             return Ok(());
         };
         if self.is_in_place {
-            names.remove_others(&below(&self.files, &record.path), &self.staging.dir)?;
+            names.remove_others(&self.directory_at(&record.path)?, &self.staging.dir)?;
         }
         if record.path.is_empty() || (!is_root() && record.details.mode & 0o100 == 0) {
             last.push(record);
@@ -262,7 +270,9 @@ impl Installer<'_> {
         let (Step::Directory(path, ..)
         | Step::Subdirectory(path)
         | Step::Kept(Record { path, .. }, _)
-        | Step::Staged(path, _)) = &step;
+        | Step::Staged(path, _)
+        | Step::Unchanged(path, _)) = &step;
+        let is_unchanged = matches!(step, Step::Unchanged(..));
         let place = below(&self.files, path);
         ensure!(
             place != self.staging.dir,
@@ -272,7 +282,9 @@ impl Installer<'_> {
         let is_placed = match step {
             Step::Directory(..) | Step::Subdirectory(_) => self.subdirectory(&place).map(|()| true),
             Step::Kept(record, local_inode) => self.keep(record, local_inode, &place),
-            Step::Staged(path, version) => self.take_staged(path, &version, &place),
+            Step::Staged(path, version) | Step::Unchanged(path, version) => {
+                self.take_staged(path, &version, &place, is_unchanged)
+            }
         };
         if is_placed.or_cannot("write", &place)? && self.is_in_place {
             names.add(&place);
@@ -314,7 +326,13 @@ impl Installer<'_> {
     }
 
     /// Returns `false` if the entry was unreadable and has no earlier copy, or cannot be created here.
-    fn take_staged(&mut self, path: Vec<u8>, version: &Version, place: &Path) -> io::Result<bool> {
+    fn take_staged(
+        &mut self,
+        path: Vec<u8>,
+        version: &Version,
+        place: &Path,
+        is_unchanged: bool,
+    ) -> io::Result<bool> {
         let Some(record) = self.staging.record(version)? else {
             return Ok(false);
         };
@@ -322,7 +340,7 @@ impl Installer<'_> {
         let is_first = !version.is_linked || self.linked.insert(version.inode);
         let source = if version.kind == FileKind::File {
             if is_first {
-                self.prepare_file(&record, version.inode, place)?;
+                self.prepare_file(&record, version.inode, place, is_unchanged)?;
             }
             self.staging.place(version.inode)
         } else {
@@ -349,17 +367,27 @@ impl Installer<'_> {
             Err(_) => return self.copy_to(&source, &mut record, place),
         };
         record.is_stored = metadata::is_stored(&record.details, place)?;
-        self.warn_unless_stored(&record);
+        if is_first && !is_unchanged {
+            self.warn_unless_stored(&record);
+        }
         self.list(&record).map(|()| is_placed)
     }
 
     /// Gives the staged file `inode` its metadata, after copying it if it is shared.
-    fn prepare_file(&mut self, record: &Record, inode: u64, place: &Path) -> io::Result<()> {
+    fn prepare_file(
+        &mut self,
+        record: &Record,
+        inode: u64,
+        place: &Path,
+        is_unchanged: bool,
+    ) -> io::Result<()> {
         let (source, details) = (self.staging.place(inode), self.local_details(record));
         let found = source.symlink_metadata()?;
         if found.nlink() > 1 {
             let is_own = self.claimed.insert(found.ino());
-            if is_own && metadata::is_at(&details, &source)? {
+            // A copy could not store more of the metadata.
+            let is_final = (is_unchanged && !record.is_stored) || metadata::is_at(&details, &source)?;
+            if is_own && is_final && found.nlink() <= SHARED_LINKS_MAX {
                 return Ok(());
             }
             let is_only_here =

@@ -142,9 +142,19 @@ fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
 }
 
 /// Returns the names of the extended attributes at `path` that come from an earlier snapshot or are inherited from its directory.
-/// Other attributes, such as local security labels, are left alone.
+/// Other attributes, such as the labels of this machine's security modules, are left alone.
 fn replaceable_xattrs(path: &Path) -> io::Result<impl Iterator<Item = Vec<u8>> + use<>> {
-    let prefixes = [&b"user."[..], b"trusted.", b"system.posix_acl_"];
+    const PREFIXES: &[&str] = &["user.", "trusted.", "system.posix_acl_", "security."];
+    const LABELS: &[&str] = &[
+        "security.selinux",
+        "security.SMACK64",
+        "security.apparmor",
+        "security.ima",
+        "security.evm",
+        "security.bpf.",
+    ];
+    let has_any =
+        |name: &[u8], prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
     let names = xattr_names(path)?.into_iter();
-    Ok(names.filter(move |name| prefixes.iter().any(|prefix| name.starts_with(prefix))))
+    Ok(names.filter(move |name| has_any(name, PREFIXES) && !has_any(name, LABELS)))
 }

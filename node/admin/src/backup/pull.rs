@@ -38,11 +38,13 @@ use crate::file_errors::{FileContext as _, if_exists};
 use crate::node::{Node, encoded, has_error_code};
 use crate::output::{complain, printable};
 
-const STAGING: &str = ".quorumfs-staging";
+pub(super) const STAGING: &str = ".quorumfs-staging";
 /// The file in which `backup verify` lists the inodes that the next run must reread.
 pub(super) const CORRUPT: &str = ".corrupt";
 /// The maximum number of skipped paths that are named.
 const NAMED_MAX: usize = 100;
+/// The part of a path that is shown if it is too long.
+const SHOWN_BYTES_MAX: usize = 300;
 /// A generation's name is up to this much longer than that of the directory in which it is built.
 const RENAME_BYTES_MAX: usize = 16;
 
@@ -361,10 +363,11 @@ fn warn_of(findings: &Findings) {
             shown(&findings.first_corrupt)
         );
     }
-    if findings.too_long > 0 {
+    if let Some(first) = &findings.first_too_long {
         complain!(
-            "skipped {} devices, extended attributes or paths longer than 4,095 bytes, which this user or filesystem cannot create",
-            findings.too_long
+            "skipped {} devices, extended attributes or paths longer than 4,095 bytes, which this user or filesystem cannot create; the first begins with {}",
+            findings.too_long,
+            shown(&first[..first.len().min(SHOWN_BYTES_MAX)])
         );
     }
 }

@@ -2,7 +2,7 @@
 //! manifest if there is one.
 //!
 //! Invariants: a file gets its name only when it is complete, so a restore can be repeated after an interruption. An existing entry
-//! that differs is replaced only on request.
+//! that differs is replaced only on request, and never by a corrupt file. A directory with entries is never removed.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ use quorumfs_proto::FileKind;
 use serde::Serialize;
 
 use super::connection::Progress;
-use super::description::Description;
+use super::description::{Description, IN_FLIGHT, existing_part, is_in_generation};
 use super::generations::Generation;
 use super::local::{
     below, child, close, copy_sparse, create_private_dirs, create_special, is_disk_full, is_root, kind_of,
@@ -114,7 +114,10 @@ struct Restorer<'a> {
 pub fn restore_files(generation: &Generation, to: &Path, options: &Restore) -> anyhow::Result<Restored> {
     let only = relative(&options.only)?;
     let top = only.as_os_str().as_bytes();
-    let backup = Backup::open(&generation.path, Description::of(&generation.path)?.as_ref());
+    // After an interrupted update, files may be newer than the manifest.
+    let description =
+        Description::of(&generation.path)?.filter(|_| !generation.path.join(IN_FLIGHT).exists());
+    let backup = Backup::open(&generation.path, description.as_ref());
     let (source, found) = backup.locate(top).with_context(|| {
         format!(
             "the backup does not contain {}; give a path relative to {}",
@@ -123,6 +126,13 @@ pub fn restore_files(generation: &Generation, to: &Path, options: &Restore) -> a
         )
     })?;
     let mut to = std::path::absolute(to)?;
+    // A symbolic link is followed only to a directory, and otherwise replaced.
+    let existing = existing_part(to.parent().filter(|_| !to.is_dir()).unwrap_or(&to))?;
+    ensure!(
+        !existing.starts_with(&generation.path) && !is_in_generation(&existing),
+        "{} is inside the backup, which must not change; choose another directory",
+        to.display()
+    );
     fs::create_dir_all(to.parent().unwrap_or(&to)).or_cannot("create", &to)?;
     if to.is_dir() {
         to = to.canonicalize()?;
@@ -131,13 +141,6 @@ pub fn restore_files(generation: &Generation, to: &Path, options: &Restore) -> a
         }
     }
     let parent = to.parent().unwrap_or(&to).canonicalize()?;
-    ensure!(
-        !parent
-            .join(to.file_name().unwrap_or_default())
-            .starts_with(&generation.path),
-        "{} is inside the backup, which must not change; choose another directory",
-        to.display()
-    );
     let side = generation.path.join(side_file::NAME);
     let (linked, total_bytes) = survey(&source).or_cannot("read", &source)?;
     let mut restorer = Restorer {
@@ -237,7 +240,15 @@ impl Restorer<'_> {
         if kind == FileKind::Directory {
             match existing {
                 Some(existing) if existing.is_dir() => {
-                    open_up(to, &existing)?;
+                    let closed = open_up(to, &existing)?;
+                    if !self.options.overwrite && is_customized(to, &existing, &details)? {
+                        self.progress.warn(&format!(
+                            "{}: the existing directory keeps its owner, mode and attributes; --overwrite restores them",
+                            shown(path)
+                        ));
+                        self.entries(path, &source, to)?;
+                        return Ok(closed.map_or(Ok(()), |closed| fs::set_permissions(to, closed))?);
+                    }
                 }
                 _ => {
                     self.may_replace(existing.as_ref())?;
@@ -261,18 +272,30 @@ impl Restorer<'_> {
         let mut checked = Ok(());
         if !is_same {
             self.may_replace(existing.as_ref())?;
+            let is_directory = existing.as_ref().is_some_and(fs::Metadata::is_dir);
+            ensure!(
+                !is_directory || to.read_dir()?.next().is_none(),
+                "a directory with entries exists there; move it away first"
+            );
+            let first = number.and_then(|number| self.linked.get(&number)?.as_ref());
+            let is_corrupt = kind == FileKind::File
+                && (first.is_none() || existing.is_some())
+                && self
+                    .backup
+                    .at_path(path)
+                    .is_some_and(|record| !record.has_data_at(&source));
+            ensure!(
+                !is_corrupt || existing.is_none(),
+                "it is corrupt in the backup, so the existing entry stays; try another generation"
+            );
             let partial = to.with_file_name(PARTIAL);
             remove(&partial)?;
-            match (number.and_then(|number| self.linked.get(&number)?.as_ref()), kind) {
+            match (first, kind) {
                 (Some(first), _) => fs::hard_link(first, &partial)?,
                 (None, FileKind::File) => {
-                    let is_intact = self
-                        .backup
-                        .at_path(path)
-                        .is_none_or(|record| record.has_data_at(&source));
                     close(copy_sparse(&source, &partial)?)?;
                     checked = self.set(&details, &partial);
-                    if !is_intact {
+                    if is_corrupt {
                         checked = Err(anyhow::anyhow!(
                             "it was restored, but is corrupt in the backup; try another generation with --overwrite"
                         ));
@@ -284,8 +307,8 @@ impl Restorer<'_> {
                     checked = self.set(&details, &partial);
                 }
             }
-            if existing.is_some_and(|existing| existing.is_dir()) {
-                remove(to)?;
+            if is_directory {
+                fs::remove_dir(to)?;
             }
             fs::rename(partial, to)?;
         }
@@ -343,6 +366,22 @@ impl Restorer<'_> {
         );
         Ok(())
     }
+}
+
+/// Whether the directory at `place` is in use, with permissions that differ from `details`. Those with which a restore creates
+/// directories and their parents do not count, so that it can be repeated.
+fn is_customized(place: &Path, found: &fs::Metadata, details: &Details) -> io::Result<bool> {
+    let own = metadata::read(place, found)?;
+    let is_as_created =
+        own.owner.0 == nix::unistd::geteuid().as_raw() && [0o700, 0o755].contains(&(own.mode & 0o1777));
+    let is_same = metadata::is_at(
+        &Details {
+            mtime: own.mtime,
+            ..details.clone()
+        },
+        place,
+    )?;
+    Ok(!is_as_created && !is_same && place.read_dir()?.next().is_some())
 }
 
 /// Whether the destination is full, read-only or gone.

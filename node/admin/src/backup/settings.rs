@@ -32,7 +32,9 @@ pub fn restore_settings(node: &Node, generation: &Generation, only: &Path, to: &
     };
     let copy_of = |saved: &str| {
         let saved = Vec::from_iter(percent_decode_str(saved));
-        let below = Path::new(OsStr::from_bytes(&saved)).strip_prefix(&only).ok()?;
+        // In a URL, `..` would lead to another route.
+        let saved = relative(Path::new(OsStr::from_bytes(&saved))).ok()?;
+        let below = saved.strip_prefix(&only).ok()?;
         Some(PathBuf::from_iter(to.components().chain(below.components())))
     };
     let url = |route: &str, path: &Path| format!("/{route}/{}", encoded(path.as_os_str().as_bytes()));

@@ -9,7 +9,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -140,6 +140,12 @@ impl Staging {
             .record(version)?
             .is_some_and(|record| record.version == *version);
         Ok(is_recorded && (version.kind != FileKind::File || has_data()))
+    }
+
+    /// Whether this filesystem allows files of `size`. Linux rejects a seek beyond that limit.
+    pub(super) fn allows(&self, size: u64) -> bool {
+        let sought = self.journal.lock().file.seek(SeekFrom::Start(size));
+        !sought.is_err_and(|error| error.kind() == ErrorKind::InvalidInput)
     }
 
     pub(super) fn set_ready(&self, inode: u64, mut record: Record) -> io::Result<()> {

@@ -38,6 +38,8 @@ pub(super) enum Step {
     Kept(Record, Option<u64>),
     /// An entry that comes from the staging directory.
     Staged(Vec<u8>, Version),
+    /// Like `Staged`, for the earlier backup's copy of this very version.
+    Unchanged(Vec<u8>, Version),
 }
 
 /// An entry to fetch.
@@ -72,7 +74,9 @@ pub(super) struct Findings {
     /// The number of entries that differ from the manifest, and the first of them.
     pub(super) corrupt: u64,
     pub(super) first_corrupt: Vec<u8>,
+    /// The number of paths that are too long, and the first of them.
     pub(super) too_long: u64,
+    pub(super) first_too_long: Option<Vec<u8>>,
     pub(super) excluded: Vec<String>,
 }
 
@@ -145,6 +149,7 @@ impl Survey<'_> {
                 let path = child(&path, name.as_bytes());
                 if path.len() > self.path_bytes_max {
                     out.findings.too_long += 1;
+                    out.findings.first_too_long.get_or_insert(path);
                 } else if version.kind == FileKind::Directory {
                     out.plan.push(&Step::Subdirectory(path))?;
                 } else {
@@ -217,7 +222,7 @@ impl Survey<'_> {
                     return Ok(Step::Kept(record, Some(found.ino())));
                 }
                 self.staging.adopt(version.inode, &place, record)?;
-                return Ok(Step::Staged(path, version));
+                return Ok(Step::Unchanged(path, version));
             }
             Some((record, ..)) => Some(Candidate {
                 known: record.digest.map(|digest| (record.version, digest)),
@@ -287,7 +292,7 @@ impl Survey<'_> {
         }
         out.findings.verified += 1;
         out.progress.add(found.len());
-        record.has_data_at(place) && !(corrupt.contains(&inode) && is_altered(record, place))
+        record.has_data_at(place) && !(is_due && is_altered(record, place))
     }
 
     /// Plans to keep the last copy of an excluded directory, unless another directory had that path.

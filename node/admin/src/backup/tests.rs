@@ -23,7 +23,7 @@ const SIZE: u64 = 100_000;
 /// A name that the node sends as `..`, which [`Name`] cannot hold.
 const DOTS: &str = "@@";
 
-/// A directory's path, and its entries with their kinds, inode numbers and versions.
+/// A directory's path, after a `!` if it is excluded, and its entries with their kinds, inode numbers and versions.
 type Group = (&'static str, &'static [(&'static str, FileKind, u64, u8)]);
 
 #[derive(Clone, Copy)]
@@ -35,12 +35,28 @@ struct Night {
 }
 
 const HONEST: Night = Night {
-    listing: &[("", &[("file", File, 2, 1), ("link", Symlink, 3, 1)])],
+    listing: &[
+        (
+            "",
+            &[
+                ("file", File, 2, 1),
+                ("link", Symlink, 3, 1),
+                ("cache", Directory, 5, 1),
+            ],
+        ),
+        ("cache", &[("inner", Directory, 5, 1)]),
+        ("cache/inner", &[]),
+    ],
     mode: 0o750,
     data_at: Some(0),
 };
 
-const LIES: [&[Group]; 9] = [
+const LIES: [&[Group]; 10] = [
+    &[
+        ("", &[("cache", Directory, 5, 1)]),
+        ("!cache", &[]),
+        ("cache", &[("inner", Symlink, 6, 1)]),
+    ],
     &[("", &[("link", Symlink, 3, 1)]), ("link", &[("x", File, 4, 1)])],
     &[("", &[("link", Directory, 5, 1)]), ("link", &[("x", File, 4, 1)])],
     &[
@@ -103,9 +119,13 @@ fn respond(mut connection: TcpStream, night: Night, outside: &Path) {
                 .iter()
                 .map(|&(text, kind, inode, number)| (name(text), version(kind, inode, number)));
             body.extend(frame(&Listed::Entries {
-                path: path.split_terminator('/').map(name).collect(),
+                path: path
+                    .trim_start_matches('!')
+                    .split_terminator('/')
+                    .map(name)
+                    .collect(),
                 directory: version(Directory, if path.is_empty() { 1 } else { 5 }, 1),
-                is_excluded: false,
+                is_excluded: path.starts_with('!'),
                 entries: entries.collect(),
             }));
         }
