@@ -5,6 +5,7 @@
 pub mod backup;
 mod durations;
 mod empty;
+pub mod volumes;
 
 pub use empty::reject_empty_values;
 
@@ -21,6 +22,7 @@ use quorumfs_proto::Durability;
 use quorumfs_proto::durability::WriteBackSettings;
 
 use self::durations::{seconds_after, whole_seconds};
+use self::volumes::{KubernetesAction, VolumePluginArgs};
 
 /// The heading of the options that say how to reach the cluster.
 const CONNECTION: &str = "Connection options";
@@ -95,9 +97,9 @@ pub struct Identity {
 pub enum Command {
     /// Create a cluster with TLS on this machine, and print invitations for the other nodes.
     Init(InitArgs),
-    /// Print the invitation with which another machine becomes a node or mounts the filesystem.
+    /// Print the invitation with which another machine becomes a node, mounts the filesystem or provides volumes.
     Invite(InviteArgs),
-    /// Make this machine a node, or mount the filesystem, with an invitation from standard input.
+    /// Make this machine a node, mount the filesystem or provide volumes, with an invitation from standard input.
     Join(JoinArgs),
     /// Undo `join`: remove a mount from this machine, or take its node out of the cluster.
     ///
@@ -250,11 +252,16 @@ pub enum Command {
         #[command(subcommand)]
         action: DebugAction,
     },
-    /// Provide volumes to Docker and Podman on this machine.
+    /// Provide volumes to Docker, Podman, Kubernetes and Nomad on this machine.
     ///
     /// Runs until it is terminated, usually as quorumfs-volumes.service. It needs root and an administrator's credential.
     /// Volumes stay mounted when it stops.
     VolumePlugin(VolumePluginArgs),
+    /// Connect a Kubernetes cluster to the volume plugins on its workers.
+    Kubernetes {
+        #[command(subcommand)]
+        action: KubernetesAction,
+    },
     /// Print a shell completion script.
     Completions {
         /// Shell to generate the script for.
@@ -759,31 +766,6 @@ pub enum S3Format {
     Rclone,
 }
 
-#[derive(Debug, Args)]
-pub struct VolumePluginArgs {
-    /// Directory that contains the volumes, as a path from the root of the filesystem.
-    #[arg(
-        long,
-        env = "QUORUMFS_VOLUME_DIRECTORY",
-        default_value = "volumes",
-        value_name = "PATH"
-    )]
-    pub directory: String,
-    /// Further mount options for every volume, such as durability=close.
-    #[arg(long, env = "QUORUMFS_VOLUME_MOUNT_OPTIONS", value_name = "OPTIONS")]
-    pub mount_options: Option<String>,
-    /// Unix socket to listen on. Docker takes the driver's name from the socket's.
-    #[arg(
-        long,
-        default_value = "/run/docker/plugins/quorumfs.sock",
-        value_name = "FILE"
-    )]
-    pub socket: PathBuf,
-    /// Local directory for the mount points and their tokens.
-    #[arg(long, default_value = "/run/quorumfs-volumes", value_name = "DIR")]
-    pub state: PathBuf,
-}
-
 #[derive(Debug, Subcommand)]
 pub enum MembersAction {
     /// Add a node that is waiting to join.
@@ -911,7 +893,7 @@ pub struct NodeOptions {
 
 #[derive(Debug, Args)]
 pub struct InviteArgs {
-    /// The name or IP address by which others reach the new node. With --mount, any label.
+    /// The name or IP address by which others reach the new node. With --mount or --volumes, any label.
     #[arg(value_name = "HOST", required_unless_present_any = ["list", "revoke"])]
     pub name: Option<String>,
     /// Time within which the invitation must be used, such as 30m, 12h or 7d [default: 1d].
@@ -932,6 +914,9 @@ pub struct InviteArgs {
     /// Directory of the CA, if the cluster does not hold its key.
     #[arg(long, value_name = "DIR", default_value = crate::settings::CA_DIRECTORY, conflicts_with = "mount")]
     pub ca_dir: PathBuf,
+    /// Invite a machine that runs containers. It gets an administrator's token, with which it manages their volumes.
+    #[arg(long, conflicts_with_all = ["mount", "witness", "ca_dir", "long", "seconds", "list", "revoke"])]
+    pub volumes: bool,
     /// Invite a machine that mounts the filesystem.
     #[arg(long)]
     pub mount: bool,

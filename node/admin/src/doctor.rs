@@ -6,6 +6,7 @@ mod certificate;
 mod disks;
 mod fuse;
 mod service_user;
+mod volumes;
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
@@ -196,6 +197,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
             );
         }
     }
+    volumes::check(&mut found);
     match fuse::check() {
         Ok(text) => found.note(Good, "FUSE", text),
         Err(error) => found.note(

@@ -23,15 +23,19 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &["members", "layout", "disk", "mounts", "durability"],
     ),
     ("Access", &["token", "public", "tls"]),
-    ("Integration", &["volume-plugin", "completions", "man"]),
+    (
+        "Integration",
+        &["volume-plugin", "kubernetes", "completions", "man"],
+    ),
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 33] = [
+const EXAMPLES: [&str; 35] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
     "invite laptop --mount --directory projects",
+    "invite worker1 --volumes",
     "join",
     "join /mnt/shared",
     "status --node a:8081 --tls-ca ca.pem --token-file admin-token",
@@ -61,6 +65,7 @@ const EXAMPLES: [&str; 33] = [
     "token create backups --s3",
     "public add apps/media",
     "verify projects/plan.odt",
+    "kubernetes manifest --snapshots",
 ];
 
 /// Returns the definition of the command line, with its help.

@@ -11,7 +11,6 @@ mod init;
 mod invitation;
 mod local;
 mod marker;
-mod mount;
 mod report;
 mod restore;
 mod run;

@@ -28,6 +28,7 @@ mod mounts;
 mod node;
 mod omissions;
 mod output;
+mod programs;
 mod progress;
 mod public;
 mod quota;
@@ -38,6 +39,7 @@ mod share;
 mod snapshot;
 mod status;
 mod tar_members;
+mod temporary_mount;
 mod tls;
 mod token;
 mod top;
@@ -158,6 +160,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
             action: DebugAction::Bundle { file },
         } => bundle::write(&node()?, &arguments.config, file)?,
         Command::VolumePlugin(options) => volumes::run(arguments, options)?,
+        Command::Kubernetes { action } => volumes::kubernetes::run(action),
         Command::Completions { shell } => {
             // Generate into a buffer, because `generate` panics on write errors.
             let mut script = Vec::new();

@@ -21,7 +21,7 @@ use crate::client;
 use crate::output::{complain, say};
 use crate::settings::{DEFAULT_FILE, Settings};
 
-/// Only connecting has a timeout. A request, such as a file transfer or a node removal, can take arbitrarily long.
+/// By default, only connecting has a timeout. A request, such as a file transfer or a node removal, can take arbitrarily long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const UNPARSABLE: &str =
@@ -80,6 +80,8 @@ pub struct Node {
     client: Client,
     addresses: Vec<String>,
     token: Option<String>,
+    /// Maximum duration of each request.
+    timeout: Option<Duration>,
     /// The file with the CA certificate, if the client uses TLS.
     pub ca_file: Option<PathBuf>,
 }
@@ -178,6 +180,7 @@ impl Node {
             client: client.build().context("cannot create the HTTP client")?,
             addresses: addresses.to_vec(),
             ca_file: identity.tls_ca.clone(),
+            timeout: None,
             token: token.map(|token| token.trim().to_string()),
         })
     }
@@ -193,6 +196,14 @@ impl Node {
     /// Returns a client for the nodes at these addresses.
     pub fn among(self, addresses: Vec<String>) -> Node {
         Node { addresses, ..self }
+    }
+
+    /// Returns a client that gives up a request after `timeout`.
+    pub fn with_timeout(&self, timeout: Option<Duration>) -> Node {
+        Node {
+            timeout,
+            ..self.clone()
+        }
     }
 
     pub fn addresses(&self) -> &[String] {
@@ -219,9 +230,12 @@ impl Node {
     fn request(&self, method: &Method, address: &str, path: &str) -> RequestBuilder {
         Names::prepare(address);
         let scheme = if self.ca_file.is_some() { "https" } else { "http" };
-        let request = self
+        let mut request = self
             .client
             .request(method.clone(), format!("{scheme}://{address}{path}"));
+        if let Some(timeout) = self.timeout {
+            request = request.timeout(timeout);
+        }
         match &self.token {
             Some(token) => request.bearer_auth(token),
             None => request,

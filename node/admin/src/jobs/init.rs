@@ -22,9 +22,9 @@ use crate::arguments::backup::InitJobArgs;
 use crate::backup::{self, Destination};
 use crate::node::{Node, encoded};
 use crate::output::say;
+use crate::programs::mount_program;
 use crate::setup::invitation::BACKUP_PREFIX;
 use crate::setup::paste;
-use crate::volumes::host::mount_program;
 
 const DEFAULT_KEEP: u32 = 30;
 const DEFAULT_OFFSET_S: i32 = 2 * 3600;

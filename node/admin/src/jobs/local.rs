@@ -131,7 +131,7 @@ impl Store {
 
     pub fn remove(&self, name: &str) -> anyhow::Result<()> {
         let path = self.directory.join(name);
-        super::mount::clean_up(&path)?;
+        crate::temporary_mount::clean_up(&path)?;
         fs::remove_dir_all(&path).or_cannot("remove", &path)
     }
 }

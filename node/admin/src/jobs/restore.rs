@@ -14,7 +14,6 @@ use serde_json::json;
 
 use super::local::{Store, random_text};
 use super::marker::locate;
-use super::mount::{TemporaryMount, Watchdog};
 use super::report::files;
 use crate::ATTENTION;
 use crate::arguments::Arguments;
@@ -23,6 +22,7 @@ use crate::backup::{self, Generation, Restore, Restored};
 use crate::file_errors::{FileContext as _, if_exists};
 use crate::node::{Node, decode};
 use crate::output::{complain, say};
+use crate::temporary_mount::{TemporaryMount, Watchdog};
 
 /// The token of a restore that was killed, whose secret is then deleted, expires after this time.
 const TOKEN_DAYS: u32 = 30;

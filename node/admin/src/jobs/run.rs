@@ -26,13 +26,13 @@ use serde_json::json;
 use super::contact;
 use super::local::{LocalJob, Running, Store, random_text};
 use super::marker::{self, CONSENT, Marker};
-use super::mount::TemporaryMount;
 use super::report::files;
 use crate::ATTENTION;
 use crate::arguments::backup::{RunJobArgs, RunOptions};
 use crate::backup::{Destination, Generation, OtherFilesystem, Outcome, Pull, url_of};
 use crate::node::{Node, decode};
 use crate::output::{complain, printable, say};
+use crate::temporary_mount::TemporaryMount;
 
 /// Maximum number of nodes from which one run tries to receive.
 const NODES_MAX: usize = 3;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 pub const PREFIX: &str = "qfsnode1.";
 /// The start of the invitation of a backup job, which `join` only recognizes.
 pub const BACKUP_PREFIX: &str = "qfsbackup1.";
+pub const WORKER_PREFIX: &str = "qfsvolumes1.";
 /// Maximum size of an invitation, both encoded and decoded.
 pub const BYTES_MAX: u64 = 1 << 20;
 
@@ -25,6 +26,7 @@ pub enum Pasted {
     Short(Invitation),
     Node(NodeString),
     Mount(MountString),
+    Worker(WorkerString),
 }
 
 impl Pasted {
@@ -43,11 +45,34 @@ impl Pasted {
                 .ok()
                 .map(Pasted::Node)
                 .context("the invitation is incomplete or corrupt; copy all of it again")
+        } else if let Some(encoded) = text.strip_prefix(WORKER_PREFIX) {
+            pasted::decode(encoded)
+                .and_then(|json| serde_json::from_slice(&json).ok())
+                .map(Pasted::Worker)
+                .context("the invitation is incomplete or corrupt; copy all of it again")
         } else if text.starts_with(MountString::PREFIX) {
             MountString::decode(&text).map(Pasted::Mount)
         } else {
             Invitation::decode(&text).map(Pasted::Short)
         }
+    }
+}
+
+/// The invitation of a machine that provides volumes.
+#[derive(Serialize, Deserialize)]
+pub struct WorkerString {
+    pub name: String,
+    /// An administrator's token that expires, and which `join` exchanges for a lasting one.
+    pub token: String,
+    /// The HTTP addresses of the members.
+    pub addresses: Vec<String>,
+    /// The certificates of the CAs, in PEM format; `None` for a cluster without TLS.
+    pub certificates: Option<String>,
+}
+
+impl WorkerString {
+    pub fn encode(&self) -> anyhow::Result<String> {
+        Ok(pasted::encode(WORKER_PREFIX, &serde_json::to_vec(self)?))
     }
 }
 

@@ -23,11 +23,11 @@ use rcgen::KeyPair;
 use reqwest::Method;
 use serde_json::json;
 
-use super::invitation::{Credentials, NodeString};
+use super::invitation::{Credentials, NodeString, WORKER_PREFIX};
 use super::local_node::{self, query};
 use super::service::Service;
 use super::settings_file::SettingsFile;
-use super::{hosts, redeem, system};
+use super::{hosts, redeem, system, worker};
 use crate::arguments::{Arguments, InviteArgs, host};
 use crate::file_errors::{FileContext as _, if_exists};
 use crate::node::{Node, decode, encoded, has_error_code, present};
@@ -90,6 +90,8 @@ pub fn run(arguments: &Arguments, wanted: &InviteArgs) -> anyhow::Result<()> {
             mount(&Node::of(arguments)?, name, wanted, form)?,
             "quorumfs join DIRECTORY",
         )
+    } else if wanted.volumes {
+        (worker::invite(&Node::of(arguments)?, name)?, "quorumfs join")
     } else {
         let guest = Guest {
             host: host(name).map_err(|reason| anyhow!("{name:?}: {reason}"))?,
@@ -116,7 +118,9 @@ pub fn run(arguments: &Arguments, wanted: &InviteArgs) -> anyhow::Result<()> {
 pub fn caution(invitation: &str, form: Form) -> &'static str {
     match form {
         Form::Expiring(_) => "It works once. Keep it secret.",
-        _ if invitation.starts_with(Invitation::PREFIX) => "It works once, within a day. Keep it secret.",
+        _ if invitation.starts_with(Invitation::PREFIX) || invitation.starts_with(WORKER_PREFIX) => {
+            "It works once, within a day. Keep it secret."
+        }
         _ => "Keep it secret, also after it was used.",
     }
 }

@@ -1,4 +1,4 @@
-//! `quorumfs join`: reads an invitation, and makes this machine a node or mounts the filesystem.
+//! `quorumfs join`: reads an invitation, and makes this machine a node, mounts the filesystem or provides volumes.
 //!
 //! Invariants: an invitation never bootstraps a cluster, because the settings have `join`. It never replaces a member, because the
 //! node is configured only after the cluster has confirmed its ID and that the slot is free.
@@ -19,7 +19,7 @@ use super::data_directory::DataDirectory;
 use super::invitation::{self, NodeString, Pasted};
 use super::local_node::{self, LocalNode, POLL_INTERVAL, query};
 use super::redeem::Record;
-use super::{hosts, mount, paste, system};
+use super::{hosts, mount, paste, system, worker};
 use crate::arguments::{Arguments, JoinArgs, NodeOptions};
 use crate::members;
 use crate::node::Node;
@@ -30,7 +30,12 @@ use crate::settings::{DEFAULT_FILE, Settings};
 const VOTES_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn run(arguments: &Arguments, wanted: &JoinArgs) -> anyhow::Result<()> {
-    let is_secret = |word: &String| word.starts_with(invitation::PREFIX) || MountString::is_secret(word);
+    let is_secret = |word: &String| {
+        [invitation::PREFIX, invitation::WORKER_PREFIX]
+            .iter()
+            .any(|prefix| word.starts_with(prefix))
+            || MountString::is_secret(word)
+    };
     ensure!(
         !wanted.directory.as_ref().is_some_and(is_secret),
         "other users can see a command's arguments; omit the invitation, and paste it when the command asks for it"
@@ -38,6 +43,19 @@ pub fn run(arguments: &Arguments, wanted: &JoinArgs) -> anyhow::Result<()> {
     system::require_local_root(arguments)?;
     let invitation =
         Pasted::decode(&paste::read().context("cannot read the invitation from standard input")?)?;
+    if let Pasted::Worker(string) = &invitation {
+        ensure!(
+            wanted.directory.is_none(),
+            "this invitation is for container volumes; omit the directory"
+        );
+        let message = worker::join(string)?;
+        if arguments.json {
+            say!("{}", json!({"message": message}));
+        } else {
+            say!("{message}");
+        }
+        return Ok(());
+    }
     if let Some(directory) = &wanted.directory {
         let flags = [
             if wanted.suid { "suid" } else { "nosuid" },

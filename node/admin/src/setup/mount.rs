@@ -136,7 +136,7 @@ fn is_from(string: &MountString, invitation: &Pasted) -> bool {
     match invitation {
         Pasted::Short(short) => TokenFile::is_from(string, short),
         Pasted::Mount(long) => long.token == string.token,
-        Pasted::Node(_) => false,
+        Pasted::Node(_) | Pasted::Worker(_) => false,
     }
 }
 

@@ -6,6 +6,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use itertools::Itertools as _;
 use parking_lot::Mutex;
@@ -16,6 +18,7 @@ use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::tls::certificates_in;
 
+use super::cluster::Cluster;
 use super::host::Host;
 use crate::arguments::Arguments;
 use crate::file_errors::FileContext as _;
@@ -26,6 +29,8 @@ pub struct Contact {
     arguments: &'static Arguments,
     /// The local directory for what was learned.
     location: PathBuf,
+    /// Their mounts may learn of a new CA first.
+    hosts: Vec<Arc<Host>>,
     /// The node that was last ready. It is tried first, because each dead one costs a timeout.
     last: Mutex<Option<String>>,
     /// Whether the last write failed. Writers take turns on this lock.
@@ -33,18 +38,24 @@ pub struct Contact {
 }
 
 impl Contact {
-    pub fn new(arguments: &'static Arguments, location: PathBuf) -> Contact {
+    pub fn new(arguments: &'static Arguments, location: PathBuf, hosts: Vec<Arc<Host>>) -> Contact {
         Contact {
             arguments,
             location,
+            hosts,
             last: Mutex::default(),
             has_failed: Mutex::default(),
         }
     }
 
+    /// Finds a node that has a quorum. Tries again until `timeout` has passed.
+    pub fn connect(&self, timeout: Duration) -> anyhow::Result<Cluster> {
+        Cluster::connect(&self.nodes()?, timeout)
+    }
+
     /// Returns a client for all known nodes. It reads the credentials again, because they may have been renewed, or created after
     /// this process started.
-    pub fn nodes(&self, host: &Host) -> anyhow::Result<Node> {
+    fn nodes(&self) -> anyhow::Result<Node> {
         let mut nodes = Node::of(self.arguments)?;
         if !self.is_remote() {
             return Ok(nodes);
@@ -54,9 +65,14 @@ impl Contact {
             && let Ok(learned_at) = file.metadata().and_then(|found| found.modified())
         {
             // A rotation waits for the mounts, but may be over between two queries of the plugin.
-            if let Some(MountString {
-                authority: Some(pem), ..
-            }) = host.token_newer_than(learned_at)
+            let strings = self.hosts.iter().filter_map(|host| host.newest_mount_string());
+            if let Some((
+                written,
+                MountString {
+                    authority: Some(pem), ..
+                },
+            )) = strings.max_by_key(|(written, _)| *written)
+                && written > learned_at
             {
                 self.save(&file, &pem);
             }

@@ -14,7 +14,7 @@ use quorumfs_runtime::mount_table;
 
 use crate::file_errors::{FileContext as _, if_exists};
 use crate::output::complain;
-use crate::volumes::host::{mount_program, run};
+use crate::programs::{mount_program, run};
 
 const MOUNT_POINT: &str = "files";
 const TOKEN: &str = "mount-token";

@@ -14,8 +14,8 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
 
-use super::request::VolumeName;
 use crate::output::complain;
+use crate::volumes::request::VolumeName;
 
 /// No volume can have this name.
 const FILE: &str = ".known.json";
