@@ -14,13 +14,13 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const README: &str = "README.md";
 const BACKUP: &str = "node/docs/backup.md";
 const CLUSTER: &str = "node/docs/cluster.md";
+const CONTAINERS: &str = "node/docs/containers.md";
 const DATABASE: &str = "node/docs/database.md";
 const HARDWARE: &str = "node/docs/hardware.md";
 const HTTP: &str = "node/docs/http.md";
 const INSTALL: &str = "node/docs/install.md";
 const MOUNTING: &str = "node/docs/mounting.md";
 const OPERATIONS: &str = "node/docs/operations.md";
-const RECIPES: &str = "node/docs/recipes.md";
 const REFERENCE: &str = "node/docs/reference.md";
 const S3: &str = "node/docs/s3.md";
 const SECURITY: &str = "node/docs/security.md";
@@ -31,7 +31,8 @@ const TESTING: &str = "node/docs/internals/testing.md";
 const TOUR: &str = "node/docs/tour.md";
 
 /// Commands that no test runs, and why.
-const NOT_RUN: [(&str, &str); 7] = [
+const NOT_RUN: [(&str, &str); 8] = [
+    ("kubectl apply", "Kubernetes and the sidecars are not packaged"),
     ("smbpasswd -a", "it changes the accounts of the machine"),
     ("qemu-system-x86_64", "booting a guest takes minutes without KVM"),
     ("cryptsetup luksFormat", "it needs the device mapper and systemd"),
@@ -71,7 +72,12 @@ fn block(document: &str, part: &str) -> String {
 
 /// Returns the example that creates a container volume.
 pub fn volume_example() -> String {
-    block(RECIPES, "podman volume create")
+    block(CONTAINERS, "podman volume create")
+}
+
+/// Returns the two commands that set up a worker: one for a node, and one for the worker.
+pub fn worker_example() -> String {
+    block(CONTAINERS, "invite worker1 --volumes")
 }
 
 /// Returns the steps of the recipe for databases, as shell functions. `fence` takes a session.
