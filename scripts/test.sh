@@ -107,7 +107,7 @@ install_runner() {
 install_tools() {
   install_missing tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
-    /usr/libexec/gvfsd-dav:gvfs-backends restic:restic borg:borgbackup podman:podman \
+    /usr/libexec/gvfsd-dav:gvfs-backends restic:restic borg:borgbackup podman:podman crun:crun busybox:busybox-static \
     chromium:chromium chromedriver:chromium-driver sqlite3:sqlite3 redis-cli:redis-tools fio:fio qemu-img:qemu-utils
   install_missing /lib/systemd/systemd:systemd dnsmasq:dnsmasq-base adduser:adduser
   # Other packages create this file's directory too.
@@ -219,6 +219,7 @@ test_all_packages() {
   test_packages "$@"
   test_packages --scenario replacement
   test_packages --scenario drill
+  test_packages --scenario containers
 }
 
 # Runs the randomized simulation (tests/sim).
@@ -284,6 +285,8 @@ case $part in
     build
     optimize
     build_all_earlier
+    install_missing dockerd:docker.io docker-compose:docker-compose
+    nomad=$(command -v nomad) || echo "NOT TESTED: Nomad. Put its program into the PATH"
     end=$((SECONDS + 60 * ${2:-60}))
     while [ $SECONDS -lt $end ]; do
       seed=$(new_seed)
@@ -291,6 +294,7 @@ case $part in
       run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
       step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all
       test_all_packages --seed "$seed" --cuts 20 --delay 30
+      test_packages --scenario containers --engine docker ${nomad:+--nomad "$nomad"}
       simulate --seed "$seed" --count 1000
       simulate --hardware --seed "$seed" --count 1000
     done

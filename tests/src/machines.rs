@@ -111,6 +111,11 @@ impl Machine {
         &self.home
     }
 
+    /// Returns the name by which the test reaches the machine's absolute `path`.
+    pub fn file(&self, path: &str) -> String {
+        format!("/proc/{}/root{path}", self.id)
+    }
+
     /// Opens a UDP port of this machine, for a server that runs in the test.
     pub fn bind_udp(&self, address: &str) -> UdpSocket {
         let network = std::fs::File::open(format!("/proc/{}/ns/net", self.id)).expect("the machine runs");

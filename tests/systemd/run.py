@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import containers
 import debs
 import drill
 import replacement
@@ -21,7 +22,7 @@ from machines import ENVIRONMENT, Machine, call, remove_group
 
 SOURCE = Path(__file__).resolve().parents[2]
 TOOLS = ("/lib/systemd/systemd", "adduser", "curl", "deb-systemd-helper", "dnsmasq", "dpkg-deb", "ip", "setpriv", "strip", "unshare")
-NAMES = {"lifecycle": ("a", "b", "c", "desk"), "replacement": replacement.NAMES, "drill": drill.NAMES}
+NAMES = {"lifecycle": ("a", "b", "c", "desk"), "replacement": replacement.NAMES, "drill": drill.NAMES, "containers": containers.NAMES}
 ISOLATE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
 PROBE = """
 mount -t tmpfs tmpfs /mnt; cd /mnt; mkdir root upper work
@@ -38,6 +39,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--scenario", choices=NAMES, default="lifecycle", help="the module whose steps to run")
     parser.add_argument("--packages", type=Path, help="test the packages in this directory, instead of packing the programs")
     parser.add_argument("--earlier", type=Path, help="upgrade from the programs in this directory, which is named after their commit")
+    parser.add_argument("--engine", choices=containers.TOOLS, default="podman", help="runs the containers")
+    parser.add_argument("--nomad", type=Path, help="with --engine docker, also test CSI volumes with this Nomad program")
     parser.add_argument("--cuts", type=int, default=1, help="number of power cuts")
     parser.add_argument("--seed", type=int, default=1, help="chooses boot orders, delays and addresses")
     parser.add_argument("--delay", type=float, default=2, help="maximum number of seconds between two events of a boot")
@@ -46,9 +49,9 @@ def parse() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def prepare_host(scenario: str) -> Path:
+def prepare_host(options: argparse.Namespace) -> Path:
     """Returns a new control group. Raises OSError if this host cannot run the machines."""
-    tools = TOOLS + (drill.TOOLS if scenario == "drill" else ())
+    tools = TOOLS + {"drill": drill.TOOLS, "containers": containers.TOOLS[options.engine]}.get(options.scenario, ())
     missing = [tool for tool in tools if not shutil.which(tool, path=ENVIRONMENT["PATH"])]
     if not (debs.FRAGMENTS / "postinst-systemd-enable").exists():
         missing.append("libdebhelper-perl")
@@ -64,10 +67,10 @@ def prepare_host(scenario: str) -> Path:
     raise OSError("cgroup2 is not mounted")
 
 
-def isolate(scenario: str) -> int:
+def isolate(options: argparse.Namespace) -> int:
     """Runs this program again in namespaces, with which all its processes and mounts end."""
     try:
-        groups = prepare_host(scenario)
+        groups = prepare_host(options)
     except OSError as error:
         print(f"NOT TESTED: the packages under systemd: {error}")
         return 0
@@ -133,6 +136,19 @@ def test_drill(machines: list[Machine]) -> None:
     step("restic and second cluster", backups.check_other_backups)
 
 
+def test_containers(options: argparse.Namespace, machines: list[Machine]) -> None:
+    volumes = containers.Containers(machines, options.engine, SOURCE)
+    step("installation", volumes.set_up)
+    step("shared volume", volumes.share)
+    step("killed mount", volumes.kill_mount)
+    step("outage and power cut", volumes.cut_power)
+    step("removal", volumes.remove)
+    if options.engine == "docker":
+        step("Compose", volumes.compose)
+    if options.nomad:
+        step("Nomad", lambda: volumes.run_nomad(options.nomad))
+
+
 def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
     assert os.getpid() == 1, "--inside is not for users"
     os.umask(0o022)
@@ -144,6 +160,8 @@ def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
             test_lifecycle(options, machines)
         elif options.scenario == "drill":
             test_drill(machines)
+        elif options.scenario == "containers":
+            test_containers(options, machines)
         else:
             test_replacement(machines)
     except Exception:
@@ -157,5 +175,5 @@ def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
 if __name__ == "__main__":
     arguments = parse()
     if not arguments.inside:
-        sys.exit(isolate(arguments.scenario))
+        sys.exit(isolate(arguments))
     test(arguments, *arguments.inside)

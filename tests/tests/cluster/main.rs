@@ -16,6 +16,7 @@ mod confined_mounts;
 mod confinement;
 mod conformance;
 mod costs;
+mod csi;
 mod databases;
 mod deferred;
 mod deferred_failover;

@@ -1,5 +1,5 @@
-//! Drives the volume plugin on two machines, with Podman and with requests as Docker sends them. No container is started, because
-//! a test cannot count on being allowed to create control groups.
+//! Drives the volume plugin on two machines, with Podman and with requests as Docker sends them. `tests/systemd/containers.py` runs
+//! real containers.
 
 use quorumfs_tests::Sandbox;
 use quorumfs_tests::environment::{HANG, binary, tool, wait_until, workspace_directory};
@@ -109,7 +109,8 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     start_plugin(&sandbox, b);
     run(
         b,
-        "call Unmount data one; call Unmount data one; fails 'in use on this machine' call Remove data",
+        "mkdir container; mount --bind $data container; call Unmount data one; call Unmount data one
+        fails 'in use on this machine' call Remove data; umount container",
     );
     run(a, "fails 'in use on b' call Remove data");
 
@@ -165,7 +166,8 @@ fn volumes_exist_during_an_outage() {
     start_plugin(&sandbox, a);
     run(
         a,
-        "call Get data; call Get foreign; call Path data; fails admin-token call Get removed; fails admin-token call Mount data",
+        "call Get data; call Get foreign; call Path data; fails admin-token call Get removed; fails admin-token call Mount foreign
+        call Mount data one; grep -q $data /proc/mounts; call Unmount data one; test ! -e $data",
     );
     assert_eq!(
         run(a, "call List | grep -oE 'data|foreign|removed'"),
@@ -273,4 +275,26 @@ fn the_plugin_outlives_its_configured_address() {
     );
     a.start(&sandbox, "plugin", &command);
     wait_for(&format!("{CALL}; call Create data"));
+}
+
+#[test]
+fn bound_volume_keeps_its_one_mount() {
+    let sandbox = Sandbox::light("volumes-bound");
+    let program = binary("quorumfs");
+    let [a] = &machines(&sandbox, program.parent().expect("a directory"), ["a"]);
+    start_node(&sandbox, a);
+    a.run_checked(ISOLATE);
+    start_plugin(&sandbox, a);
+    run(
+        a,
+        r#"contain() { mkdir $1; unshare -m sh -ec "mount --rbind $2 $1; touch $1.ready; exec sleep 999" >/dev/null 2>&1 &
+            until test -e $1.ready; do sleep 0.05; done; }
+        call Create data; call Mount data one; device=$(stat -c %d $data)
+        contain monitor /run/quorumfs-volumes; contain app $data; app=$!
+        # This is what `docker cp` sends.
+        call Mount data one; call Unmount data one; call Mount data two; test $(stat -c %d $data) = $device
+        umount -i $data; fails 'earlier mount is still in use' call Mount data three
+        kill $app; wait $app || true; call Mount data three
+        contain second-monitor /run/quorumfs-volumes; call Unmount data three; test ! -e $data"#,
+    );
 }

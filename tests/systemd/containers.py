@@ -1,0 +1,126 @@
+"""Real containers use volumes on two workers. Each step builds on the one before, and the examples come from the manual."""
+
+import re
+import shutil
+import signal
+from pathlib import Path
+
+from machines import Machine, Network
+
+NAMES = ("a", "w1", "w2")
+TOOLS = {"podman": ("podman", "crun", "busybox"), "docker": ("docker", "dockerd", "docker-compose", "busybox")}
+IMAGE = "localhost/box:1"
+BOX = f"--pull never --network none --stop-timeout 1 -v data:/data {IMAGE}"
+MOUNT = "/run/quorumfs-volumes/data/mount"
+# The machines have no D-Bus, no overlay inside their overlay, no cgroup controllers and no writable kernel settings.
+SET_UP = {
+    "podman": """
+printf '[containers]\\ndefault_ulimits=["nofile=1024:1024","nproc=1024:1024"]\\ndefault_sysctls=[]\\ncgroups="disabled"\\nkeyring=false
+[engine]\\nruntime="crun"\\ncgroup_manager="cgroupfs"\\nevents_logger="file"\\n' >/etc/containers/containers.conf
+printf '[storage]\\ndriver="vfs"\\nrunroot="/run/containers"\\ngraphroot="/var/lib/containers"\\n' >/etc/containers/storage.conf
+rm -rf /var/lib/containers; systemctl add-wants multi-user.target podman-restart.service""",
+    "docker": """
+mkdir -p /etc/docker; rm -rf /var/lib/docker
+echo '{"bridge": "none", "iptables": false, "ip-forward": false, "storage-driver": "vfs", "exec-opts": ["native.cgroupdriver=cgroupfs"]}' \\
+  >/etc/docker/daemon.json
+systemctl enable --now docker""",
+}
+MAKE_IMAGE = """
+mkdir -p /tmp/image/bin; cd /tmp/image; cp /bin/busybox bin
+for library in $(ldd bin/busybox 2>/dev/null | grep -o '/[^ ]*'); do cp --parents $library .; done
+chroot . /bin/busybox --install -s /bin; tar -cf ../image.tar ."""
+NOMAD_SETTINGS = """
+data_dir = "/opt/nomad"
+disable_update_check = true
+consul { auto_advertise = false }
+client {
+  cpu_total_compute = 2000
+  options = { "fingerprint.denylist" = "env_aws,env_azure,env_digitalocean,env_gce,consul,vault" }
+}
+"""
+
+
+class Containers:
+    def __init__(self, machines: list[Machine], engine: str, source: Path) -> None:
+        self.machines = machines
+        self.node, self.one, self.other = machines
+        self.network = Network(machines)
+        self.engine = engine
+        self.manual = (source / "node/docs/containers.md").read_text()
+
+    def example(self, part: str) -> str:
+        """Returns the manual's code block that contains `part`, for a machine without a registry."""
+        blocks: list[str] = re.findall(r"```\w+\n(.*?)```", self.manual, re.DOTALL)
+        return next(block for block in blocks if part in block).replace("busybox", IMAGE)
+
+    def started_at(self, container: str) -> str:
+        return self.one.run(f"{self.engine} inspect --format '{{{{.State.StartedAt}}}}' {container}")
+
+    def set_up(self) -> None:
+        self.network.start_name_server()
+        for machine in self.machines:
+            machine.boot()
+            machine.connect()
+            machine.install("new")
+        self.node.run("quorumfs init a")
+        for worker in (self.one, self.other):
+            worker.run("quorumfs join", self.node.run(f"quorumfs invite {worker.name} --volumes 2>/dev/null"))
+            worker.run(f"{SET_UP[self.engine]}\n{MAKE_IMAGE}\n{self.engine} import /tmp/image.tar {IMAGE}")
+            worker.run(self.example("volume create").replace("podman", self.engine))
+
+    def share(self) -> None:
+        engine = self.engine
+        self.one.run(f"{engine} run -d --name app --restart always {BOX} sleep 9999; {engine} exec app sh -c 'echo one >/data/file'")
+        self.other.run(f"{engine} run --rm {BOX} sh -c 'echo other >>/data/file'")
+        self.one.run(f"{engine} cp app:/bin/busybox /tmp/copy; systemctl restart quorumfs-volumes")
+        self.one.run(f"{engine} run -d --name once {BOX} sleep 9999")
+        devices = self.one.run(f"for name in app once; do {engine} exec $name stat -c %d /data; done | uniq | wc -l")
+        assert devices == "1", "the containers have different mounts"
+        assert self.one.run(f"{engine} exec app cat /data/file") == "one\nother"
+
+    def kill_mount(self) -> None:
+        before = [self.started_at(name) for name in ("app", "once")]
+        self.one.run(f"sync {MOUNT}; pkill -9 -x quorumfs-mount")
+        self.one.wait_for(f"{self.engine} exec app grep other /data/file")
+        assert self.started_at("app") != before[0], "a running process got the new mount"
+        assert self.started_at("once") == before[1], "a container without a restart policy was restarted"
+        self.one.run(f"! {self.engine} exec once ls /data/; {self.engine} rm -f once")
+
+    def cut_power(self) -> None:
+        self.other.run(f"{self.engine} run -d --name idle {BOX} sleep 9999")
+        self.node.shut_down()
+        self.other.run(f"{self.engine} stop idle")
+        self.one.send(signal.SIGKILL)
+        self.one.wait_until_off()
+        self.one.boot()
+        self.one.connect()
+        self.one.wait_for(f"grep {MOUNT} /proc/mounts")
+        self.node.boot()
+        self.node.connect()
+        self.one.wait_for(f"{self.engine} exec app grep other /data/file")
+
+    def remove(self) -> None:
+        self.one.run(f"{self.engine} rm -f app")
+        self.other.run(f"{self.engine} rm idle")
+        self.other.wait_for(f"{{ {self.engine} volume rm data 2>&1 || true; }} | grep 'kept for w1'")
+        self.one.wait_for(f"{self.engine} volume rm data")
+        assert "data" not in self.node.run("quorumfs ls volumes")
+
+    def compose(self) -> None:
+        text = self.example("driver_opts").replace("    restart:", "    network_mode: none\n    stop_grace_period: 1s\n    restart:")
+        self.one.run("mkdir /srv/app; cd /srv/app; cat >docker-compose.yml; docker-compose up -d", text)
+        self.node.wait_for("quorumfs get volumes/data/starts | grep .")
+        self.one.run("cd /srv/app; docker-compose down")
+
+    def run_nomad(self, program: Path) -> None:
+        shutil.copy(program, self.one.root / "usr/bin/nomad")
+        self.one.run("cat >/etc/nomad.hcl; systemd-run --unit nomad nomad agent -dev -config /etc/nomad.hcl", NOMAD_SETTINGS)
+        self.one.wait_for("nomad node status | grep ready")
+        self.one.run("nomad job run -detach -", self.example("csi_plugin"))
+        self.one.wait_for("nomad plugin status quorumfs | grep -cE '(Controllers|Nodes) Healthy += 1' | grep -x 2")
+        self.one.run("nomad volume create -", self.example("capacity_min"))
+        self.one.run("nomad job run -detach -", self.example("volume_mount").replace("image =", 'network_mode = "none"\nimage ='))
+        self.node.wait_for("quorumfs get csi/volumes/shared/files/starts | grep .")
+        self.one.run("nomad job stop -detach -purge app")
+        self.one.wait_for("nomad volume delete shared")
+        assert "shared" not in self.node.run("quorumfs ls csi; quorumfs token list")
