@@ -361,3 +361,17 @@ fn bad_job_input_is_explained() {
         quorumfs backup remove vault --state elsewhere; fails 'does not know the job' quorumfs backup run vault"#,
     );
 }
+
+#[test]
+fn restore_keeps_newer_settings() {
+    let sandbox = Sandbox::light("backup-newer-settings");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    run(
+        &sandbox,
+        &cluster,
+        "echo kept | quorumfs put - team/file; quorumfs quota set team --bytes 1GiB; set_up vault disk; quorumfs backup run vault
+        quorumfs rm team/file; quorumfs quota set team --bytes 2GiB
+        quorumfs backup restore disk; test $(quorumfs get team/file) = kept; quorumfs quota get team | grep '2.0 GiB'
+        quorumfs backup restore disk --overwrite; quorumfs quota get team | grep '1.0 GiB'",
+    );
+}

@@ -138,7 +138,7 @@ pub struct RestoreBackupArgs {
     /// Restore to this path in the cluster instead of the original one.
     #[arg(long, value_name = "PATH", conflicts_with = "target")]
     pub to: Option<String>,
-    /// Replace existing files that differ.
+    /// Replace existing files that differ, the modes of directories, and the cluster's present settings.
     #[arg(long)]
     pub overwrite: bool,
 }

@@ -13,12 +13,18 @@ use super::description::Description;
 use super::generations::Generation;
 use super::restore::relative;
 use super::s3_restore;
-use crate::node::{Node, encoded};
+use crate::node::{Node, encoded, has_error_code};
 use crate::output::complain;
 
 /// Restores the S3 metadata and the settings of the part `only` of `generation`, whose copy is at the cluster's path `to`. Returns the
-/// number of failures, which it names.
-pub fn restore_settings(node: &Node, generation: &Generation, only: &Path, to: &str) -> anyhow::Result<u64> {
+/// number of failures, which it names. With `keeps_present`, it adds missing quotas, and changes no other setting.
+pub fn restore_settings(
+    node: &Node,
+    generation: &Generation,
+    only: &Path,
+    to: &str,
+    keeps_present: bool,
+) -> anyhow::Result<u64> {
     let (only, to) = (relative(only)?, Path::new("/").join(to));
     let mut failed = s3_restore::restore(node, &generation.path, &only, &to)?.failed;
     let Some(pulled) = Description::of(&generation.path)?.and_then(|description| description.pulled) else {
@@ -40,13 +46,23 @@ pub fn restore_settings(node: &Node, generation: &Generation, only: &Path, to: &
     let url = |route: &str, path: &Path| format!("/{route}/{}", encoded(path.as_os_str().as_bytes()));
     let settings = pulled.settings;
     for quota in &settings.quotas {
-        if let Some(path) = copy_of(&quota.path) {
+        let has_none = |path: &PathBuf| {
+            node.json(&url("quota", path))
+                .is_err_and(|error| has_error_code(&error, "no_quota"))
+        };
+        if let Some(path) = copy_of(&quota.path).filter(|path| !keeps_present || has_none(path)) {
             let limits = QuotaRequest {
                 bytes: quota.bytes,
                 inodes: quota.inodes,
             };
             check("quota", &path, node.put(&url("quota", &path), &limits));
         }
+    }
+    if keeps_present {
+        complain!(
+            "the cluster keeps its present quotas, exclusions, public buckets and snapshot settings; --overwrite restores the saved ones"
+        );
+        return Ok(failed);
     }
     for path in settings.exclusions.iter().filter_map(|saved| copy_of(saved)) {
         check(

@@ -10,11 +10,13 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use bytesize::ByteSize;
 use quorumfs_api::access::{NewToken, Scope, TokenRequest};
+use quorumfs_api::snapshots::SnapshotsView;
 use serde_json::json;
 
 use super::local::{Store, random_text};
 use super::marker::locate;
 use super::report::files;
+use super::run::overview;
 use crate::ATTENTION;
 use crate::arguments::Arguments;
 use crate::arguments::backup::RestoreBackupArgs;
@@ -120,8 +122,26 @@ fn into_cluster(
         complain!("cannot revoke the mount token {}: {error:#}", token.view.id);
     }
     let mut restored = copied?;
-    restored.failed += backup::restore_settings(node, generation, &options.only, &to.to_string_lossy())?;
+    // The settings of the filesystem that was backed up are newer than the saved ones: a bucket may have been made private since.
+    let is_in_place = Path::new(generation.directory.trim_start_matches('/')).join(&options.only) == to;
+    let keeps_present = is_in_place && !options.overwrite && is_source_of(node, generation)?;
+    restored.failed += backup::restore_settings(
+        node,
+        generation,
+        &options.only,
+        &to.to_string_lossy(),
+        keeps_present,
+    )?;
     Ok(restored)
+}
+
+/// Whether `generation` is a backup of this cluster. Only a snapshot's listing names the filesystem, and a job's source has its base.
+fn is_source_of(node: &Node, generation: &Generation) -> anyhow::Result<bool> {
+    let SnapshotsView { snapshots, .. } = node.get("/snapshots")?;
+    let (Some(newest), Some(_)) = (snapshots.last(), &generation.filesystem) else {
+        return Ok(false);
+    };
+    Ok(overview(node, &newest.snapshot.name)?.filesystem == generation.filesystem)
 }
 
 /// Creates the directories above `to`, and returns its local path. A symbolic link on the way could lead out of the mount.

@@ -264,7 +264,7 @@ fn snapshots_of(dir: &Path) -> Vec<String> {
 }
 
 /// Returns the first frame of a snapshot's listing.
-fn overview(node: &Node, snapshot: &str) -> anyhow::Result<Overview> {
+pub fn overview(node: &Node, snapshot: &str) -> anyhow::Result<Overview> {
     let url = format!("{}/listing", url_of(snapshot));
     let mut response = node.send_with(&Method::GET, &url, |request| request.timeout(OVERVIEW_TIMEOUT))?;
     let (mut length, mut frame) = ([0; 4], Vec::new());
