@@ -214,10 +214,17 @@ impl Node {
     pub fn first_ready(&self) -> anyhow::Result<Node> {
         let mut problems = Vec::new();
         for node in self.addresses.iter().map(|address| self.at(address)) {
-            match node.send_with(&Method::GET, "/readyz", |request| {
-                request.timeout(2 * CONNECT_TIMEOUT)
-            }) {
+            let hasty = node.with_timeout(Some(2 * CONNECT_TIMEOUT));
+            // A full cluster is not ready, but deleting is what frees its space. A listing needs the quorum too.
+            let is_only_full = || {
+                hasty
+                    .get("/status")
+                    .is_ok_and(|status: StatusReport| status.space_advice.is_some())
+                    && hasty.send(&Method::GET, "/files?dir=&limit=1").is_ok()
+            };
+            match hasty.send(&Method::GET, "/readyz") {
                 Ok(_) => return Ok(node),
+                Err(error) if has_error_code(&error, "not_ready") && is_only_full() => return Ok(node),
                 Err(error) => problems.extend(error.to_string().lines().next().map(String::from)),
             }
         }

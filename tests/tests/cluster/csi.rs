@@ -437,3 +437,24 @@ fn killed_clone_is_swept() {
     run(b, "test -z \"$(grep /.drafts/ /proc/mounts)\"");
     worker.create(request).unwrap();
 }
+
+#[test]
+fn volume_is_deleted_on_full_disks() {
+    const MODE: Mode = Mode::SingleNodeWriter;
+    let sandbox = Sandbox::heavy("csi-full");
+    let [a, b] = &installed(&sandbox, ["a", "b"]);
+    run(
+        a,
+        "mount -t tmpfs -o size=200m,mode=755 none /var/lib; quorumfs init a",
+    );
+    let worker = Worker::join(&sandbox, a, b);
+    let id = &worker.create(volume("data", 0)).unwrap();
+    worker.set_up(id, MODE, "/run/pod");
+    run(
+        b,
+        "fails 'No space' dd if=/dev/urandom of=/run/pod/large bs=1M conv=fsync",
+    );
+    worker.tear_down(id, "/run/pod");
+    worker.delete(id).unwrap();
+    assert_eq!(run(a, "quorumfs ls -C csi/volumes"), "");
+}
