@@ -287,7 +287,8 @@ fn bound_volume_keeps_its_one_mount() {
     start_plugin(&sandbox, a);
     run(
         a,
-        r#"contain() { mkdir $1; unshare -m sh -ec "mount --rbind $2 $1; touch $1.ready; exec sleep 999" >/dev/null 2>&1 &
+        r#"mkdir jail; jail='import os, sys, time; home = os.open(".", 0); os.chroot("jail"); os.mkdir(sys.argv[1], dir_fd=home); time.sleep(999)'
+        contain() { mkdir $1; unshare -m sh -ec "mount --rbind $2 $1; exec python3 -c '$jail' $1.ready" >/dev/null 2>&1 &
             until test -e $1.ready; do sleep 0.05; done; }
         call Create data; call Mount data one; device=$(stat -c %d $data)
         contain monitor /run/quorumfs-volumes; contain app $data; app=$!

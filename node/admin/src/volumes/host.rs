@@ -121,7 +121,7 @@ impl Host {
         self.probes.is_dead(&mount.device, &mount.path)
     }
 
-    /// Returns the device and path of each bind mount whose process has died, or whose volume has another mount now.
+    /// Returns the device and a user of each bind mount whose mount process has died, or whose volume has another mount now.
     pub fn outdated_binds(&self) -> anyhow::Result<BTreeMap<VolumeName, BTreeSet<(String, PathBuf)>>> {
         let mut outdated = BTreeMap::<_, BTreeSet<_>>::new();
         for bind in binds::outside(&self.state)? {
@@ -135,10 +135,13 @@ impl Host {
             let is_outdated = match (own, is_replaced) {
                 (Some(_), Some(true)) => true,
                 (None, None) => false,
-                _ => self.probes.is_dead(&bind.device, &bind.path),
+                _ => self.probes.is_dead(&bind.device, &bind.path()),
             };
             if is_outdated {
-                outdated.entry(name).or_default().insert((bind.device, bind.path));
+                outdated
+                    .entry(name)
+                    .or_default()
+                    .insert((bind.device, bind.process));
             }
         }
         Ok(outdated)
@@ -205,9 +208,10 @@ impl Host {
         for bind in binds::outside(&self.state)? {
             ensure!(
                 Path::new(&bind.source) != self.source(name)
-                    || self.probes.condition(&bind.device, &bind.path).is_broken(),
-                "its earlier mount is still in use at {}; stop that container first",
-                bind.path.display()
+                    || self.probes.condition(&bind.device, &bind.path()).is_broken(),
+                "its earlier mount is still in use at {} in {}; stop that container first",
+                bind.point.display(),
+                bind.process.display()
             );
         }
         Ok(())

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::file_errors::FileContext as _;
 use crate::output::complain;
 use crate::programs::{self, run_within};
-use crate::volumes::binds::table_of;
+use crate::volumes::binds::namespace_of;
 use crate::volumes::host::Host;
 use crate::volumes::request::VolumeName;
 
@@ -173,12 +173,14 @@ impl Engine {
             let facts = self.run(&[
                 "inspect",
                 "--format",
-                "{{.State.Pid}} {{.HostConfig.RestartPolicy.Name}}",
+                "{{.State.Pid}} {{.HostConfig.AutoRemove}} {{.HostConfig.RestartPolicy.Name}}",
                 id,
             ])?;
-            if let [process, policy] = Vec::from_iter(facts.split_whitespace())[..]
+            // Stopping a container that was started with `--rm` would delete it.
+            if let [process, "false", policy] = Vec::from_iter(facts.split_whitespace())[..]
                 && policy != "no"
-                && table_of(&Path::new("/proc").join(process))
+                && let Some((table, _)) = namespace_of(&Path::new("/proc").join(process))?
+                && table
                     .iter()
                     .any(|mount| binds.iter().any(|(device, _)| *device == mount.device))
             {
