@@ -111,8 +111,8 @@ fn serve(
         {
             complain!("cannot look for dead mounts: {error:#}");
         }
-        host.finish_unmounts();
-        csi_host.finish_unmounts();
+        host.tidy();
+        csi_host.tidy();
     })?;
 
     sd_notify::notify(&[sd_notify::NotifyState::Ready]).context("cannot notify systemd")?;

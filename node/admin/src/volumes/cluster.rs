@@ -157,7 +157,7 @@ impl Cluster {
         store: impl FnOnce(&MountString) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let created = self.create_token(name, path, None)?;
-        store(&MountString::decode(&created.token)?)?;
+        store(&MountString::decode(&created.token)?).inspect_err(|_| drop(self.revoke(&created.view)))?;
         // A mount that was detached may still be serving a container, or committing its changes.
         let is_old = |token: &TokenView, is_used: bool| {
             token.name == name && token.directory == path && token.id != created.view.id && !is_used

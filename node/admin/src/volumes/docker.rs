@@ -9,6 +9,7 @@ mod catalog;
 mod known;
 pub mod restarts;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -45,6 +46,7 @@ pub struct Plugin {
     unanswered: Mutex<Names>,
     /// The volumes that were mounted during the outage, without a check of their directories.
     unchecked: Mutex<Names>,
+    has_adopted: AtomicBool,
 }
 
 async fn respond(State(plugin): State<Arc<Plugin>>, uri: Uri, body: Bytes) -> impl IntoResponse {
@@ -71,6 +73,7 @@ impl Plugin {
             outage: Mutex::default(),
             unanswered: Mutex::default(),
             unchecked: Mutex::default(),
+            has_adopted: AtomicBool::new(false),
         })
     }
 
@@ -86,6 +89,7 @@ impl Plugin {
             let _ = plugin.contact.learn(&catalog.cluster.node);
             plugin.fetch_names(catalog)?;
             plugin.check_directories(catalog)?;
+            plugin.adopt_volumes(catalog)?;
             plugin.update_mount_strings(catalog)
         });
         refreshed.is_ok()
@@ -109,6 +113,23 @@ impl Plugin {
             }
             self.unchecked.lock().remove(&name);
         }
+        Ok(())
+    }
+
+    /// Obtains mount strings for the idle volumes that version 0.3 has used on this machine, which stored none.
+    fn adopt_volumes(&self, catalog: &Catalog) -> anyhow::Result<()> {
+        if self.has_adopted.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        for name in catalog.used_here()? {
+            if let Some(_turn) = self.host.turns.of(&name).try_lock()
+                && self.host.mount_string(&name).is_none()
+                && self.host.mounted(&name)?.is_none()
+            {
+                catalog.renew_token(&name, |string| self.host.store(&name, string))?;
+            }
+        }
+        self.has_adopted.store(true, Ordering::Relaxed);
         Ok(())
     }
 

@@ -153,7 +153,7 @@ impl Host {
     }
 
     pub fn mount_string(&self, name: &VolumeName) -> Option<MountString> {
-        let files = [self.durable_file(TOKENS, name), self.path(name, OLD_TOKEN)];
+        let files = [self.path(name, OLD_TOKEN), self.durable_file(TOKENS, name)];
         files.iter().find_map(|file| MountString::read(file).ok())
     }
 
@@ -271,13 +271,16 @@ impl Host {
         Ok(Unmount::Done)
     }
 
-    /// Ends the mounts whose unmount was postponed.
-    pub fn finish_unmounts(&self) {
+    /// Ends the mounts whose unmount was postponed, and makes the mount strings of older mounts durable.
+    pub fn tidy(&self) {
         for name in names_in(&self.state) {
+            let keep = || {
+                MountString::read(&self.path(&name, OLD_TOKEN)).map_or(Ok(()), |old| self.store(&name, &old))
+            };
             if let Some(_turn) = self.turns.of(&name).try_lock()
-                && let Err(error) = self.unmount_if_unused(&name)
+                && let Err(error) = keep().and(self.unmount_if_unused(&name))
             {
-                complain!("cannot unmount the unused volume {name} yet: {error:#}");
+                complain!("cannot tidy up the volume {name} yet: {error:#}");
             }
         }
     }
@@ -301,6 +304,7 @@ impl Host {
     pub fn mount(&self, name: &VolumeName, options: &str) -> anyhow::Result<()> {
         let path = self.path(name, MOUNT_POINT);
         fs::create_dir_all(&path).or_cannot("create", &path)?;
+        remove(&self.path(name, OLD_TOKEN))?;
         let mut command = Command::new(&self.program);
         if Path::new("/run/systemd/system").exists() {
             command = Command::new("systemd-run");

@@ -150,6 +150,16 @@ impl Catalog {
         revoke(&own)
     }
 
+    /// Returns the volumes for which this machine has a token.
+    pub fn used_here(&self) -> anyhow::Result<Names> {
+        let (own_name, parent) = (own_token_name()?, format!("{}/", self.directory));
+        let tokens = self.cluster.tokens()?.into_iter().map(|(token, _)| token);
+        let own = tokens.filter(|token| token.name == own_name && !token.missing);
+        Ok(own
+            .filter_map(|token| token.directory.strip_prefix(&parent)?.to_string().try_into().ok())
+            .collect())
+    }
+
     /// Tells whether `string` still mounts the volume `name`.
     pub fn standing(&self, name: &VolumeName, string: &MountString) -> anyhow::Result<Standing> {
         // As in `remove`, this request commits a deferred rename.
