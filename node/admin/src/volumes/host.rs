@@ -289,7 +289,7 @@ impl Host {
         remove(&self.durable_file(TOKENS, name))
     }
 
-    /// Removes the files of a volume that no longer exists.
+    /// Removes the files of a volume that this machine no longer uses.
     pub fn forget(&self, name: &VolumeName) -> anyhow::Result<()> {
         self.forget_mount_string(name)?;
         remove(&self.durable_file(IDENTITIES, name))

@@ -42,6 +42,7 @@ pub fn take(turn: &Arc<Mutex<()>>) -> Result<MutexGuard<'_, ()>, Status> {
 pub struct Access {
     pub mode: Mode,
     pub is_read_only: bool,
+    pub is_noexec: bool,
     /// The options of the mount process.
     pub options: String,
 }
@@ -71,6 +72,7 @@ impl Access {
             return invalid("the access mode is missing or unknown".into());
         }
         let mut is_read_only = matches!(mode, Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly);
+        let mut is_noexec = false;
         // A new mount must never appear below a running pod, so a crashed one stays dead.
         let mut options = String::from("restart=never");
         for option in mount.mount_flags.iter().flat_map(|flags| flags.split(',')) {
@@ -82,15 +84,28 @@ impl Access {
                     "the mount option {name:?} is not allowed; use {FLAGS}, or a value for {SETTINGS}"
                 ));
             }
-            // Read-only belongs to the bind mount, because other pods may write.
+            let is_valid = match option.split_once('=') {
+                Some(("durability", value)) => matches!(value, "fsync" | "close"),
+                Some(("timeout", value)) => value.parse::<u32>().is_ok_and(|seconds| seconds > 0),
+                Some(("cache_ms", value)) => value.parse::<u32>().is_ok(),
+                Some(("extent-cache", value)) => value.parse::<bytesize::ByteSize>().is_ok(),
+                Some((_, name)) => !matches!(name, "" | "." | "..") && !name.contains(['/', '\0']),
+                None => true,
+            };
+            if !is_valid {
+                return invalid(format!("the mount option {option:?} has an invalid value"));
+            }
+            // These belong to the bind mount, because other pods may use the volume without them.
             match option {
                 "ro" => is_read_only = true,
+                "noexec" => is_noexec = true,
                 _ => options += &format!(",{option}"),
             }
         }
         Ok(Access {
             mode,
             is_read_only,
+            is_noexec,
             options,
         })
     }

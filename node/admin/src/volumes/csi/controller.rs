@@ -11,7 +11,7 @@ use quorumfs_csi::content_source::Type as Source;
 use quorumfs_csi::*;
 use tonic::Status;
 
-use super::attachments::{Attachment, token_suffix};
+use super::attachments::{Attachment, token_name, token_suffix};
 use super::checks::{Access, Capacity, Parameters, own_parameters, required, signed, take, volume_id};
 use super::drafts::{Draft, Drafts};
 use super::ids::{FILES, Handle, SNAPSHOTS, VOLUMES, VolumeId, directory_name};
@@ -209,6 +209,19 @@ impl Controller {
         let turn = self.attachment_turns.of(&id.key());
         let (_turn, cluster) = (take(&turn)?, self.cluster()?);
         store::require(&cluster, &id)?;
+        if access.is_single_node() {
+            // A worker that was attached in a shared mode has no record.
+            let (own, suffix) = (token_name(&id, worker), token_suffix(&id));
+            let mut tokens = cluster.tokens()?.into_iter();
+            if let Some((token, _)) =
+                tokens.find(|(token, is_used)| *is_used && token.name != own && token.name.ends_with(&suffix))
+            {
+                bail!(Status::failed_precondition(format!(
+                    "the volume {id} is in use with the token {:?}",
+                    token.name
+                )));
+            }
+        }
         // In this mode, the record names the writer, and the other workers read.
         if access.mode != Mode::MultiNodeSingleWriter {
             let drafts = access.is_single_node().then_some(&*self.drafts);

@@ -6,10 +6,13 @@
 //! directory. Unpublishing needs neither the cluster nor a live mount, and removes only an empty directory.
 
 use std::fs;
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
+use nix::NixPath as _;
+use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use quorumfs_csi::*;
 use quorumfs_runtime::mount_table::{self, Mount};
@@ -27,7 +30,7 @@ use crate::volumes::contact::Contact;
 use crate::volumes::host::{Host, Unmount};
 use crate::volumes::probes::Condition;
 
-/// The prefixes of the two kinds of paths in a volume's list of users. A target is listed once it has all its flags.
+/// The prefixes of the two kinds of paths in a volume's list of users. A target is listed once it is complete.
 const STAGED: &str = "staged at ";
 const PUBLISHED: &str = "published at ";
 
@@ -85,7 +88,7 @@ impl Worker {
         }
         // The detach that follows would discard uncommitted changes, so this call never succeeds early.
         match self.host.unmount(&key)? {
-            Unmount::Done => self.host.forget_mount_string(&key).map(|()| Empty {}),
+            Unmount::Done => self.host.forget(&key).map(|()| Empty {}),
             Unmount::InUse => bail!(
                 "the volume {} is still mounted in a pod or container",
                 request.volume_id
@@ -144,7 +147,9 @@ impl Worker {
         }
         self.host
             .change_users(&key, |users| users.retain(|other| *other != user))?;
-        bind(&source, &target, is_read_only)?;
+        let attributes = (u64::from(is_read_only) * libc::MOUNT_ATTR_RDONLY)
+            | (u64::from(access.is_noexec) * libc::MOUNT_ATTR_NOEXEC);
+        bind(&source, &target, attributes)?;
         self.host
             .change_users(&key, |users| users.extend([user]))
             .map(|()| Empty {})
@@ -155,7 +160,9 @@ impl Worker {
         let key = volume_id(&request.volume_id)?.key();
         let turn = self.host.turns.of(&key);
         let _turn = take(&turn)?;
-        unbind(&target)?;
+        if mounted_on(&target)?.is_none_or(|bind| Path::new(&bind.source) == self.host.source(&key)) {
+            unbind(&target)?;
+        }
         let user = format!("{PUBLISHED}{}", target.display());
         self.host
             .change_users(&key, |users| users.retain(|other| *other != user))
@@ -238,28 +245,26 @@ fn mounted_on(path: &Path) -> anyhow::Result<Option<Mount>> {
     Ok(mounts.into_iter().rfind(|mount| mount.path == path))
 }
 
-fn bind(source: &Mount, target: &Path, is_read_only: bool) -> anyhow::Result<()> {
-    let none = None::<&str>;
+/// Binds `source` to `target`, with the further flags `MOUNT_ATTR_…`.
+fn bind(source: &Mount, target: &Path, attributes: u64) -> anyhow::Result<()> {
     let attempt = || {
         if target.symlink_metadata().is_err() {
             fs::create_dir(target)?;
         }
         ensure!(target.symlink_metadata()?.is_dir(), "it is not a directory");
-        mount(Some(&source.path), target, none, MsFlags::MS_BIND, none)?;
-        if is_read_only {
-            // A remount clears the flags that it does not repeat, except those for access times.
-            let kept = [
-                ("nosuid", MsFlags::MS_NOSUID),
-                ("nodev", MsFlags::MS_NODEV),
-                ("noexec", MsFlags::MS_NOEXEC),
-                ("nosymfollow", MsFlags::from_bits_retain(libc::MS_NOSYMFOLLOW)),
-            ];
-            let kept = kept.into_iter().filter(|(name, _)| source.option(name).is_some());
-            let flags = kept.fold(
-                MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY,
-                |all, (_, flag)| all | flag,
-            );
-            mount(none, target, none, flags, none)?;
+        if attributes == 0 {
+            mount(
+                Some(&source.path),
+                target,
+                None::<&str>,
+                MsFlags::MS_BIND,
+                None::<&str>,
+            )?;
+        } else {
+            match bind_restricted(&source.path, target, attributes) {
+                Err(Errno::ENOSYS) => bail!("read-only and noexec volumes need Linux 5.12 or later"),
+                bound => bound?,
+            }
         }
         let is_live = mounted_on(target)?.is_some_and(|bind| bind.device == source.device);
         // The bind mount would then be one of the bare mount point.
@@ -272,6 +277,47 @@ fn bind(source: &Mount, target: &Path, is_read_only: bool) -> anyhow::Result<()>
     attempt()
         .inspect_err(|_| drop(unbind(target)))
         .or_cannot("mount the volume on", target)
+}
+
+/// Sets the flags before the bind mount appears, because a later remount would not reach its copies in other namespaces.
+fn bind_restricted(source: &Path, target: &Path, attributes: u64) -> nix::Result<()> {
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
+    // SAFETY: the path ends with NUL.
+    let tree = source.with_nix_path(|source| unsafe {
+        libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, source.as_ptr(), flags)
+    })?;
+    // SAFETY: the call has returned a new descriptor.
+    let tree = unsafe { OwnedFd::from_raw_fd(Errno::result(tree)? as RawFd) };
+    let (id, empty) = (tree.as_raw_fd(), c"".as_ptr());
+    let change = libc::mount_attr {
+        attr_set: attributes,
+        attr_clr: 0,
+        propagation: 0,
+        userns_fd: 0,
+    };
+    // SAFETY: the descriptor is open, and the structure has the given size.
+    Errno::result(unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            id,
+            empty,
+            libc::AT_EMPTY_PATH,
+            &raw const change,
+            size_of_val(&change),
+        )
+    })?;
+    // SAFETY: the descriptor is open, and both paths end with NUL.
+    let moved = target.with_nix_path(|target| unsafe {
+        libc::syscall(
+            libc::SYS_move_mount,
+            id,
+            empty,
+            libc::AT_FDCWD,
+            target.as_ptr(),
+            libc::MOVE_MOUNT_F_EMPTY_PATH,
+        )
+    })?;
+    Errno::result(moved).map(drop)
 }
 
 fn unbind(target: &Path) -> anyhow::Result<()> {
