@@ -235,6 +235,11 @@ fn volume_life_cycle() {
         ),
     );
 
+    run(
+        a,
+        "quorumfs invite d --volumes >late; quorumfs invite --list | grep volumes; quorumfs invite --revoke d; fails revoked quorumfs join <late",
+    );
+
     let id = &one.create(volume("data", 2 * MIB)).unwrap();
     assert_eq!(&other.create(volume("data", 2 * MIB)).unwrap(), id);
     assert_eq!(code(one.create(volume("data", 3 * MIB))), Code::AlreadyExists);

@@ -77,7 +77,12 @@ pub fn run(arguments: &Arguments, wanted: &InviteArgs) -> anyhow::Result<()> {
         let node = Node::of(arguments)?;
         return match &wanted.revoke {
             Some(which) => revoke(&node, which),
-            None => present(&node.json("/invitations")?, arguments.json, list),
+            None => {
+                let workers = worker::invitations(&node)?;
+                present(&node.json("/invitations")?, arguments.json, |all| {
+                    list(all, workers)
+                })
+            }
         };
     };
     let form = if wanted.long {
@@ -125,7 +130,7 @@ pub fn caution(invitation: &str, form: Form) -> &'static str {
     }
 }
 
-fn list(invitations: Vec<InvitationView>) {
+fn list(invitations: Vec<InvitationView>, workers: Vec<(TokenView, String)>) {
     let rows = invitations.into_iter().map(|view| {
         // Truncate the RFC 3339 timestamp to minutes.
         let expires = view.expires.chars().take(16).collect();
@@ -139,6 +144,17 @@ fn list(invitations: Vec<InvitationView>) {
             printable(&access),
         ]
     });
+    let rows = rows.chain(workers.into_iter().map(|(token, name)| {
+        let expires = token.expires.unwrap_or_default().chars().take(16).collect();
+        [
+            token.id,
+            "volumes".into(),
+            "open".into(),
+            expires,
+            printable(&name),
+            token.scope,
+        ]
+    }));
     let columns = [
         Left("ID", 17),
         Left("KIND", 8),
@@ -152,6 +168,13 @@ fn list(invitations: Vec<InvitationView>) {
 
 /// Revokes the invitation with the ID or name `which`. A name means an unused one, so that a working mount does not end by mistake.
 fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
+    let mut workers = worker::invitations(node)?;
+    workers.retain(|(token, name)| token.id == which || name == which);
+    if !workers.is_empty() {
+        return workers
+            .iter()
+            .try_for_each(|(token, _)| node.delete(&format!("/tokens/{}", token.id)));
+    }
     let all: Vec<InvitationView> = node.get("/invitations")?;
     let named = Vec::from_iter(all.iter().filter(|view| view.id == which || view.name == which));
     let best = |state: &str| {

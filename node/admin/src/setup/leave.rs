@@ -44,6 +44,10 @@ pub fn run(arguments: &Arguments, wanted: &LeaveArgs) -> anyhow::Result<()> {
             );
             leave_cluster(wanted)?
         }
+        (None, []) if super::worker::has_joined() => bail!(
+            "this machine is a worker, whose containers may need their volumes; to remove it, run `systemctl disable --now quorumfs-volumes`, \
+             and revoke its tokens, which `quorumfs token list` on a node shows"
+        ),
         (None, []) => {
             "This machine has no node and no mount from `quorumfs join`; nothing was changed.".into()
         }

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use quorumfs_api::access::{NewToken, Scope, TokenRequest};
+use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::membership::MembershipView;
 
 use super::invitation::WorkerString;
@@ -19,6 +19,8 @@ use crate::{doctor, token};
 const SETTINGS: &str = "/etc/quorumfs/volumes.env";
 const TOKEN: &str = "/etc/quorumfs/volumes.token";
 const AUTHORITY: &str = "/etc/quorumfs/volumes-ca.pem";
+/// Begins the name of an invitation's token.
+const INVITED: &str = "invitation for volumes of ";
 const UNIT: &str = "quorumfs-volumes";
 /// The lines of the settings that say how to reach the cluster.
 const REPLACED: [&str; 4] = ["QUORUMFS_NODE=", "QUORUMFS_TOKEN", "QUORUMFS_TLS_", MARK];
@@ -32,9 +34,27 @@ pub fn invite(node: &Node, name: &str) -> anyhow::Result<String> {
         name: name.to_string(),
         certificates: node.ca_file.as_ref().map(system::read).transpose()?,
         addresses: members.into_iter().map(|member| member.http_address).collect(),
-        token: create_token(node, format!("invitation for volumes of {name}"), Some(1))?,
+        token: create_token(node, format!("{INVITED}{name}"), Some(1))?,
     };
     string.encode()
+}
+
+/// Returns the unused invitations of workers, each as its token and the worker's name.
+pub fn invitations(node: &Node) -> anyhow::Result<Vec<(TokenView, String)>> {
+    let named = |token: TokenView| {
+        let name = token.name.strip_prefix(INVITED)?.to_string();
+        Some((token, name))
+    };
+    Ok(node
+        .get::<Vec<TokenView>>("/tokens")?
+        .into_iter()
+        .filter_map(named)
+        .collect())
+}
+
+/// Whether `join` has made this machine a worker.
+pub fn has_joined() -> bool {
+    system::read(SETTINGS).is_ok_and(|settings| settings.contains(MARK))
 }
 
 fn create_token(node: &Node, name: String, days: Option<u32>) -> anyhow::Result<String> {
@@ -77,6 +97,7 @@ pub fn join(invitation: &WorkerString) -> anyhow::Result<String> {
         Node::new(&invitation.addresses, &identity, is_local)?.first_ready()
     };
     let (old, mark) = (system::read(SETTINGS)?, format!("{MARK}{id}"));
+    let mut replaced = None;
     if !old.lines().any(|line| line == mark) {
         let created = connect(&invitation.token)
             .and_then(|node| create_token(&node, format!("volumes of {}", invitation.name), None));
@@ -93,6 +114,8 @@ pub fn join(invitation: &WorkerString) -> anyhow::Result<String> {
             format!("QUORUMFS_NODE={}", invitation.addresses.join(",")),
             format!("QUORUMFS_TOKEN_FILE={TOKEN}"),
         ];
+        // A token that an administrator has put here may be shared with other machines.
+        replaced = Some(system::read(TOKEN)?).filter(|_| old.contains(MARK));
         system::write(Path::new(TOKEN), &token, 0o600, 0)?;
         if let Some(certificates) = &invitation.certificates {
             system::write(Path::new(AUTHORITY), certificates, 0o644, 0)?;
@@ -104,9 +127,19 @@ pub fn join(invitation: &WorkerString) -> anyhow::Result<String> {
         lines.extend(kept.map(String::from));
         system::rewrite(SETTINGS, &(lines.join("\n") + "\n"))?;
     }
-    match connect(&system::read(TOKEN)?)?.delete(&format!("/tokens/{id}")) {
-        Err(error) if has_error_code(&error, "no_such_token") => {}
-        revoked => revoked.context("cannot end the invitation; repeat the command")?,
+    let node = connect(&system::read(TOKEN)?)?;
+    for id in replaced
+        .as_ref()
+        .and_then(|token| token.split('_').nth(1))
+        .into_iter()
+        .chain([id])
+    {
+        match node.delete(&format!("/tokens/{id}")) {
+            Err(error) if has_error_code(&error, "no_such_token") => {}
+            revoked => revoked.with_context(|| {
+                format!("cannot revoke the token {id}; run `quorumfs token revoke {id}` on a node")
+            })?,
+        }
     }
     if !system::has_systemd() {
         return Ok(format!(
