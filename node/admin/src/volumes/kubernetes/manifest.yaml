@@ -112,11 +112,10 @@ spec:
             - {name: registration, mountPath: /registration}
 ---
 apiVersion: apps/v1
-kind: Deployment
+# One of these pods leads. Another must be ready to detach its worker's volumes.
+kind: DaemonSet
 metadata: {name: controller, namespace: quorumfs}
 spec:
-  # The second one detaches the volumes of the first one's worker.
-  replicas: 2
   selector: {matchLabels: {app: quorumfs-controller}}
   template:
     metadata: {labels: {app: quorumfs-controller}}
@@ -125,11 +124,6 @@ spec:
       priorityClassName: system-cluster-critical
       # The kubelet sets this label when it registers the driver.
       nodeSelector: {quorumfs/worker: "true"}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {app: quorumfs-controller}}
       securityContext: {runAsUser: 0, seLinuxOptions: {type: spc_t}}
       volumes:
         - name: socket
