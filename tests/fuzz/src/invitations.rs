@@ -43,6 +43,7 @@ fn normalized(text: &str) -> Option<String> {
         Pasted::Short(short) => short.encode(),
         Pasted::Node(string) => string.encode().expect("encode"),
         Pasted::Mount(string) => string.encode(),
+        Pasted::Worker(string) => string.encode().expect("encode"),
     })
 }
 

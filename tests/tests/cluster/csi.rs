@@ -77,14 +77,16 @@ impl<'a> Worker<'a> {
     }
 
     fn name(&self) -> String {
-        self.call(self.node().node_get_info(Empty {})).unwrap().node_id
+        self.call(self.node().node_get_info(Empty {}))
+            .expect("a complete response")
+            .node_id
     }
 
     fn create(&self, request: CreateVolumeRequest) -> Result<String, Status> {
         Ok(self
             .call(self.controller().create_volume(request))?
             .volume
-            .unwrap()
+            .expect("a complete response")
             .volume_id)
     }
 
@@ -101,7 +103,7 @@ impl<'a> Worker<'a> {
         Ok(self
             .call(self.controller().create_snapshot(request))?
             .snapshot
-            .unwrap()
+            .expect("a complete response")
             .snapshot_id)
     }
 
@@ -120,7 +122,7 @@ impl<'a> Worker<'a> {
             node_id: worker.into(),
         };
         self.call(self.controller().controller_unpublish_volume(request))
-            .unwrap();
+            .expect("a complete response");
     }
 
     fn stage(&self, id: &str, mode: Mode) -> Result<Empty, Status> {
@@ -148,7 +150,7 @@ impl<'a> Worker<'a> {
 
     fn unpublish(&self, id: &str, target: &str) {
         self.call(self.node().node_unpublish_volume(at(id, target)))
-            .unwrap();
+            .expect("a complete response");
     }
 
     fn statistics(&self, id: &str, target: &str) -> Result<VolumeStats, Status> {
@@ -158,9 +160,10 @@ impl<'a> Worker<'a> {
     /// Makes each call twice, as all may be repeated.
     fn set_up(&self, id: &str, mode: Mode, target: &str) {
         for _ in 0..2 {
-            self.attach(id, mode).unwrap();
-            self.stage(id, mode).unwrap();
-            self.publish(id, mode, target, false).unwrap();
+            self.attach(id, mode).expect("a complete response");
+            self.stage(id, mode).expect("a complete response");
+            self.publish(id, mode, target, false)
+                .expect("a complete response");
         }
     }
 
@@ -217,7 +220,11 @@ fn code<T>(result: Result<T, Status>) -> Code {
 }
 
 fn is_abnormal(statistics: Result<VolumeStats, Status>) -> bool {
-    statistics.unwrap().volume_condition.unwrap().abnormal
+    statistics
+        .expect("a complete response")
+        .volume_condition
+        .expect("a complete response")
+        .abnormal
 }
 
 #[test]
