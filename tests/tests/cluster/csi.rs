@@ -455,10 +455,20 @@ fn volume_is_deleted_on_full_disks() {
     const MODE: Mode = Mode::SingleNodeWriter;
     let sandbox = Sandbox::heavy("csi-full");
     let [a, b] = &installed(&sandbox, ["a", "b"]);
+    // `init` refuses a data directory in memory.
     run(
         a,
-        "mount -t tmpfs -o size=200m,mode=755 none /var/lib; quorumfs init a",
+        r#"mount -t tmpfs -o size=200m,mode=755 none /var/lib
+        printf 'slot = 1\nmembers = ["10.99.0.1:3030"]\nhttp = "10.99.0.1:8081"\ndata = "/var/lib/quorumfs"\n' >>/etc/quorumfs/node.toml"#,
     );
+    a.start(
+        &sandbox,
+        "node",
+        "quorumfs-node --config /etc/quorumfs/node.toml --insecure-plaintext",
+    );
+    wait_for("the node creates mount tokens", HANG, || {
+        a.run("quorumfs token create probe --mount").status.success()
+    });
     let worker = Worker::join(&sandbox, a, b);
     let id = &worker.create(volume("data", 0)).unwrap();
     worker.set_up(id, MODE, "/run/pod");
