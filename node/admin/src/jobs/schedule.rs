@@ -54,15 +54,15 @@ mod tests {
             ..Schedule::default()
         };
         let mut started = Vec::new();
-        for now_s in (first_s..first_s + 3 * 86_400).step_by(CHECK_INTERVAL_S as usize) {
-            let local = Timestamp::from_second(now_s)
+        for time_s in (first_s..first_s + 3 * 86_400).step_by(CHECK_INTERVAL_S as usize) {
+            let local = Timestamp::from_second(time_s)
                 .unwrap()
                 .to_zoned_datetime(zone.clone());
             let time = local.strftime("%d %H:%M").to_string();
-            match succeeds(&time).filter(|_| schedule.is_due(now_s, &zone)) {
+            match succeeds(&time).filter(|_| schedule.is_due(time_s, &zone)) {
                 None => continue,
-                Some(true) => schedule.stored_s = Some(now_s),
-                Some(false) => schedule.failed_s = Some(now_s),
+                Some(true) => schedule.stored_s = Some(time_s),
+                Some(false) => schedule.failed_s = Some(time_s),
             }
             started.push(time);
         }
