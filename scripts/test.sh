@@ -92,7 +92,7 @@ pip_install() {
 
 # Installs the tools that every test run needs.
 install_runner() {
-  install_missing cc:gcc curl:curl rsync:rsync setfattr:attr setfacl:acl strace:strace python3:python3 tc:iproute2 \
+  install_missing cc:gcc curl:curl unzip:unzip rsync:rsync setfattr:attr setfacl:acl strace:strace python3:python3 tc:iproute2 \
     mkfs.btrfs:btrfs-progs mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs
   cargo nextest --version >/dev/null 2>&1 && return
   echo "installing cargo-nextest"
@@ -121,6 +121,15 @@ install_tools() {
       echo "create_main_cluster = false" >/etc/postgresql-common/createcluster.conf
     step "installing postgresql" apt_install -o Dpkg::Options::=--force-confold postgresql
   fi
+  if ! command -v smbd >/dev/null; then
+    # The test runs its own server. Masked services start neither now nor at boot.
+    mkdir -p /etc/systemd/system
+    ln -sf /dev/null /etc/systemd/system/smbd.service
+    ln -sf /dev/null /etc/systemd/system/nmbd.service
+    ln -sf /dev/null /etc/systemd/system/samba-ad-dc.service
+    step "installing samba" apt_install --no-install-recommends samba samba-vfs-modules
+  fi
+  install_missing smbclient:smbclient
   if ! command -v promtool >/dev/null; then
     echo "installing promtool"
     # Extract only the binary from Debian's package, so that no service is started.

@@ -8,6 +8,7 @@
 //! - FORGET and BATCH_FORGET are ignored. Counting lookups would cost memory for every cached inode, but only unlinked inodes
 //!   matter, and `inode_use` queries the kernel about those.
 
+mod activity;
 mod adapter;
 mod append_order;
 mod convert;
@@ -39,7 +40,7 @@ use std::ffi::{CStr, OsStr};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use fuser::{
@@ -48,6 +49,7 @@ use fuser::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll,
     ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
 };
+use quorumfs_api::load::ACTIVITY_ATTRIBUTE;
 use quorumfs_proto::command::{AttributeChanges, FileRange, NewKind, Privileges};
 use quorumfs_proto::lock::{self, LockRange};
 use quorumfs_proto::query::EntryDetail;
@@ -99,6 +101,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let call = (Verb::Lookup, request, parent, reply);
         let (caller, name) = (request.pid(), name_bytes(name));
         let list = (name == "..")
             .then(|| self.view.entrances.list_above(parent))
@@ -109,7 +112,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             && name != "..";
         let visitor = self.caller(request);
         self.serve(
-            (Verb::Lookup, request, reply),
+            call,
             move |fs| async move {
                 let found = match list {
                     Some(list) => fs.attributes(list, None).await?,
@@ -163,6 +166,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let call = (Verb::SetAttributes, request, inode, reply);
         let mut changes = AttributeChanges {
             mode: mode.map(convert::permissions),
             uid,
@@ -180,7 +184,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let truncated = handle.filter(|_| size.is_some());
         let expected_size = truncated.and_then(|handle| self.rollbacks.take(handle.0, thread));
         self.serve(
-            (Verb::SetAttributes, request, reply),
+            call,
             move |fs| async move {
                 let (inode, handle) = (inode?, handle.map(u64::from));
                 if owners.is_fixed() && changes.uid.or(changes.gid).is_some() {
@@ -214,9 +218,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
+        let call = (Verb::ReadLink, request, inode, reply);
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::ReadLink, request, reply),
+            call,
             move |fs| async move { fs.read_link(inode?).await },
             |reply, target: SymlinkTarget| reply.data(target.as_bytes()),
         );
@@ -234,7 +239,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyEntry,
     ) {
         let (kind, new) = (convert::node_kind(mode, rdev), self.new_file(mode, umask, owner));
-        self.make((Verb::Mknod, request, reply), parent, name, kind, new);
+        self.make((Verb::Mknod, request, parent, reply), parent, name, kind, new);
     }
 
     fn mkdir(
@@ -248,7 +253,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyEntry,
     ) {
         let (kind, new) = (Ok(NewKind::Directory), self.new_file(mode, umask, owner));
-        self.make((Verb::Mkdir, request, reply), parent, name, kind, new);
+        self.make((Verb::Mkdir, request, parent, reply), parent, name, kind, new);
     }
 
     fn symlink(
@@ -262,14 +267,15 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     ) {
         let target = SymlinkTarget::new(name_bytes(target.as_os_str()));
         let (kind, new) = (target.map(NewKind::Symlink), self.new_file(0o777, 0, owner));
-        self.make((Verb::Symlink, request, reply), parent, name, kind, new);
+        self.make((Verb::Symlink, request, parent, reply), parent, name, kind, new);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let call = (Verb::Unlink, request, parent, reply);
         let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
         let (thread, caller) = (request.pid(), self.caller(request));
         self.serve(
-            (Verb::Unlink, request, reply),
+            call,
             move |fs| async move {
                 fs.require_removable(thread, || caller.process(), parent?, &name)
                     .await?;
@@ -281,9 +287,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
 
     /// In `.snapshots`, this deletes a snapshot.
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let call = (Verb::Rmdir, request, parent, reply);
         let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
         self.serve(
-            (Verb::Rmdir, request, reply),
+            call,
             move |fs| async move {
                 if fs.snapshots().manages_snapshots_in(parent?) {
                     let delete = SnapshotAction::Delete(Name::new(name)?);
@@ -307,6 +314,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
+        let call = (Verb::Rename, request, from_parent, reply);
         let (from_name, to_name) = (name_bytes(from_name), name_bytes(to_name));
         let (from, to) = ((from_parent, from_name.clone()), (to_parent, to_name.clone()));
         let view = self.view.clone();
@@ -315,7 +323,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let (from_parent, to_parent) = (self.cluster_inode(from_parent), self.cluster_inode(to_parent));
         let (thread, caller) = (request.pid(), self.caller(request));
         self.serve(
-            (Verb::Rename, request, reply),
+            call,
             move |fs| async move {
                 let mode = convert::rename_mode(flags)?;
                 for (parent, name) in [(from_parent?, &from_name), (to_parent?, &to_name)] {
@@ -338,11 +346,12 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn link(&self, request: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let call = (Verb::Link, request, parent, reply);
         let name = name_bytes(name);
         let place = EntryLocation::In(parent, name.clone());
         let (inode, parent) = (self.cluster_inode(inode), self.cluster_inode(parent));
         self.serve(
-            (Verb::Link, request, reply),
+            call,
             move |fs| async move { fs.link(inode?, parent?, &name).await },
             reply_made(self.view.clone(), place),
         );
@@ -356,6 +365,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _kill: bool,
         reply: ReplyOpen,
     ) {
+        let call = (Verb::Open, request, inode, reply);
         let flags = flags.0;
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let place = writes.then(|| self.place_of(inode)).flatten();
@@ -363,7 +373,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let (caller, inode) = (request.pid(), self.cluster_inode(inode));
         let maps_direct = self.maps_direct_handles;
         self.serve_yielding(
-            (Verb::Open, request, reply),
+            call,
             Yield::Handle(close),
             move |fs| async move {
                 if flags & FMODE_EXEC != 0 {
@@ -392,6 +402,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         owner: Owner,
         reply: ReplyCreate,
     ) {
+        let call = (Verb::Create, request, parent, reply);
         let new = self.new_file(mode, umask, owner);
         let name = name_bytes(name);
         let (place, parent) = (
@@ -401,7 +412,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let (caller, flags) = (request.pid(), self.effective_flags(request, flags));
         let (view, maps_direct) = (self.view.clone(), self.maps_direct_handles);
         self.serve_yielding(
-            (Verb::Create, request, reply),
+            call,
             Yield::Handle(|fs, (_, opened)| close(fs, opened)),
             move |fs| async move { fs.create_for(caller, parent?, &name, new, flags).await },
             move |reply, (attributes, opened): (Attributes, Opened)| {
@@ -425,11 +436,12 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         owner: Owner,
         reply: ReplyCreate,
     ) {
+        let call = (Verb::Create, request, parent, reply);
         let new = self.new_file(mode, umask, owner);
         let (parent, flags) = (self.cluster_inode(parent), self.effective_flags(request, flags));
         let (view, maps_direct) = (self.view.clone(), self.maps_direct_handles);
         self.serve_yielding(
-            (Verb::Create, request, reply),
+            call,
             Yield::Handle(|fs, (_, opened)| close(fs, opened)),
             move |fs| async move { fs.tmpfile(parent?, new, flags).await },
             move |reply, (attributes, opened): (Attributes, Opened)| {
@@ -450,7 +462,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn read(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: u64,
         size: u32,
@@ -465,7 +477,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         }
         self.serve_until(
             transfer_interrupted_by(flags),
-            (Verb::Read, request, reply),
+            (Verb::Read, request, inode, reply),
             Yield::Data(|bytes: &Bytes| bytes.len() as u64),
             move |fs| async move { fs.read(handle.0, offset, size, order, reader).await },
             |reply, bytes: Bytes| reply.data(&bytes),
@@ -488,7 +500,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             // Pages of a shared mapping; the process that changed them is unknown.
             return self.serve_write(
                 InterruptedBy::FatalSignals,
-                (request, reply),
+                (request, inode, reply),
                 data,
                 move |fs, payload| async move {
                     let (data, _permit) = payload.bytes().await?;
@@ -504,7 +516,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let rollbacks = (flags.0 & (libc::O_DIRECT | libc::O_APPEND) != 0).then(|| self.rollbacks.clone());
         self.serve_write(
             transfer_interrupted_by(flags),
-            (request, reply),
+            (request, inode, reply),
             data,
             move |fs, payload| async move {
                 let write = async {
@@ -538,7 +550,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn flush(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         owner: LockOwner,
         reply: ReplyEmpty,
@@ -546,7 +558,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         self.lock_owners.closed(handle.0, owner.0);
         let owner = lock::LockOwner::Process(owner.0);
         self.serve(
-            (Verb::Flush, request, reply),
+            (Verb::Flush, request, inode, reply),
             move |fs| async move {
                 let flushed = fs.flush(handle.0).await;
                 let unlocked = fs.locks().unlock(handle.0, owner, LockRange::WHOLE).await;
@@ -610,9 +622,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     // So far, Linux sends SYNCFS only to `fuseblk` mounts. QuorumFS does not use that type, which needs root and a block device.
-    fn syncfs(&self, request: &Request, _root: INodeNo, reply: ReplyEmpty) {
+    fn syncfs(&self, request: &Request, root: INodeNo, reply: ReplyEmpty) {
         self.serve(
-            (Verb::Syncfs, request, reply),
+            (Verb::Syncfs, request, root, reply),
             |fs| async { spawn_commit(async move { fs.sync_all(false).await }).await },
             reply_ok,
         );
@@ -621,13 +633,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn fsync(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
         self.serve(
-            (Verb::Fsync, request, reply),
+            (Verb::Fsync, request, inode, reply),
             move |fs| async move { fs.fsync(handle.0).await },
             reply_ok,
         );
@@ -636,7 +648,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn release(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         _flags: fuser::OpenFlags,
         _lock_owner: Option<LockOwner>,
@@ -646,7 +658,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let owners = self.lock_owners.released(handle.0);
         self.rollbacks.released(handle.0);
         self.serve(
-            (Verb::Release, request, reply),
+            (Verb::Release, request, inode, reply),
             move |fs| async move {
                 for owner in owners {
                     // A failed unlock is retried in the background.
@@ -659,9 +671,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn opendir(&self, request: &Request, inode: INodeNo, _flags: fuser::OpenFlags, reply: ReplyOpen) {
+        let call = (Verb::OpenDirectory, request, inode, reply);
         let inode = self.cluster_inode(inode);
         self.serve_yielding(
-            (Verb::OpenDirectory, request, reply),
+            call,
             Yield::Handle(|fs, handle| {
                 let _ = fs.directories().release_directory(handle);
             }),
@@ -673,13 +686,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn readdir(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: u64,
         reply: ReplyDirectory,
     ) {
         self.serve(
-            (Verb::ReadDirectory, request, reply),
+            (Verb::ReadDirectory, request, inode, reply),
             move |fs| async move {
                 fs.directories()
                     .read_directory(handle.0, offset, EntryDetail::Name, LISTING_BYTES)
@@ -698,7 +711,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyDirectoryPlus,
     ) {
         self.serve(
-            (Verb::ReadDirectory, request, reply),
+            (Verb::ReadDirectory, request, inode, reply),
             move |fs| async move {
                 fs.directories()
                     .read_directory(handle.0, offset, EntryDetail::Attributes, LISTING_BYTES)
@@ -711,13 +724,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn releasedir(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         _flags: fuser::OpenFlags,
         reply: ReplyEmpty,
     ) {
         self.serve(
-            (Verb::ReleaseDirectory, request, reply),
+            (Verb::ReleaseDirectory, request, inode, reply),
             move |fs| async move { fs.directories().release_directory(handle.0) },
             reply_ok,
         );
@@ -731,9 +744,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _datasync: bool,
         reply: ReplyEmpty,
     ) {
+        let call = (Verb::FsyncDirectory, request, inode, reply);
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::FsyncDirectory, request, reply),
+            call,
             move |fs| async move { fs.fsync_directory(inode?).await },
             reply_ok,
         );
@@ -753,7 +767,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let (call, inode) = ((Verb::SetXattr, request, reply), self.cluster_inode(inode));
+        let call = (Verb::SetXattr, request, inode, reply);
+        let inode = self.cluster_inode(inode);
         let caller = self.caller(request);
         if name == quota_text::ATTRIBUTE {
             let limits = require_root(caller).and_then(|()| {
@@ -787,7 +802,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         );
     }
 
-    /// Also serves the virtual attributes for statistics, quotas, syncing and unmounting.
+    /// Also serves the virtual attributes for statistics, activity, quotas, syncing and unmounting.
     fn getxattr(&self, request: &Request, inode: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         if inode == INodeNo::ROOT && name == ATTRIBUTE {
             let fs = &self.filesystem;
@@ -796,23 +811,31 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                     .report(fs.cache_statistics(), fs.request_statistics(), fs.dirty_bytes());
             return reply_xattr(size)(reply, attribute_value(&report).into());
         }
+        let caller = Credentials::of(request, OwnerMap::default());
+        if inode == INodeNo::ROOT && name == ACTIVITY_ATTRIBUTE {
+            if !caller.is_root_or_owner() {
+                return reply.error(Errno::EPERM);
+            }
+            let requests = self.filesystem.request_statistics().total();
+            return reply_xattr(size)(reply, self.activity.read(Instant::now(), requests));
+        }
+        let call = (Verb::GetXattr, request, inode, reply);
         let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());
         let is_leaving = is_root && [LEAVING, LEAVING_UNCHECKED].map(CStr::to_bytes).contains(&name);
-        let caller = Credentials::of(request, OwnerMap::default());
         let (inode, checked_name) = (self.cluster_inode(inode), convert::xattr_name(name));
         self.serve(
-            (Verb::GetXattr, request, reply),
+            call,
             move |fs| async move {
-                let may_unmount =
-                    || caller.is_root() || caller.uid() == Some(nix::unistd::geteuid().as_raw());
                 if is_leaving {
-                    fs.write_back().prepare_to_leave(may_unmount()).await?;
+                    fs.write_back()
+                        .prepare_to_leave(caller.is_root_or_owner())
+                        .await?;
                     return Ok(Bytes::new());
                 }
                 let (inode, name) = (inode?, checked_name?);
                 match name.as_bytes() {
                     name if is_root && name == SYNC.to_bytes() => {
-                        let may_unmount = may_unmount();
+                        let may_unmount = caller.is_root_or_owner();
                         spawn_commit(async move { fs.sync_all(may_unmount).await }).await?
                     }
                     name if name == quota_text::ATTRIBUTE.as_bytes() => {
@@ -827,9 +850,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn listxattr(&self, request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
+        let call = (Verb::ListXattrs, request, inode, reply);
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::ListXattrs, request, reply),
+            call,
             move |fs| async move {
                 let names = fs.list_xattrs(inode?).await?;
                 Ok(Bytes::from(convert::joined_xattr_names(&names)))
@@ -839,13 +863,14 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let call = (Verb::RemoveXattr, request, inode, reply);
         let (caller, inode) = (self.caller(request), self.cluster_inode(inode));
         let (is_quota, name) = (
             name == quota_text::ATTRIBUTE,
             convert::xattr_name(name.as_bytes()),
         );
         self.serve(
-            (Verb::RemoveXattr, request, reply),
+            call,
             move |fs| async move {
                 if is_quota {
                     require_root(caller)?;
@@ -860,14 +885,14 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn lseek(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: i64,
         whence: i32,
         reply: ReplyLseek,
     ) {
         self.serve(
-            (Verb::Seek, request, reply),
+            (Verb::Seek, request, inode, reply),
             move |fs| async move {
                 let sought = match whence {
                     libc::SEEK_DATA => Sought::Data,
@@ -886,7 +911,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn fallocate(
         &self,
         request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: FileHandle,
         offset: u64,
         length: u64,
@@ -896,7 +921,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let caller = self.caller(request);
         let privileges = privileges_of(caller);
         self.serve(
-            (Verb::Allocate, request, reply),
+            (Verb::Allocate, request, inode, reply),
             move |fs| async move {
                 let how = convert::allocation(mode)?;
                 fs.allocate(handle.0, FileRange { offset, length }, how, privileges)
@@ -913,7 +938,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _inode_in: INodeNo,
         handle_in: FileHandle,
         offset: u64,
-        _inode_out: INodeNo,
+        inode_out: INodeNo,
         handle_out: FileHandle,
         offset_out: u64,
         length: u64,
@@ -923,7 +948,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let caller = self.caller(request);
         let privileges = privileges_of(caller);
         self.serve_yielding(
-            (Verb::CopyRange, request, reply),
+            (Verb::CopyRange, request, inode_out, reply),
             Yield::Data(|copied| *copied),
             move |fs| async move {
                 let length = length.min(COPY_BYTES_MAX);

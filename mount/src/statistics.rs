@@ -69,6 +69,28 @@ verbs! {
     Syncfs "syncfs",
 }
 
+impl Verb {
+    /// Whether the request always concerns a directory, or a name in one.
+    pub fn is_on_directory(self) -> bool {
+        matches!(
+            self,
+            Verb::Lookup
+                | Verb::Mknod
+                | Verb::Mkdir
+                | Verb::Symlink
+                | Verb::Unlink
+                | Verb::Rmdir
+                | Verb::Rename
+                | Verb::Link
+                | Verb::Create
+                | Verb::OpenDirectory
+                | Verb::ReadDirectory
+                | Verb::ReleaseDirectory
+                | Verb::FsyncDirectory
+        )
+    }
+}
+
 /// The counters of a mount. Takes about 250 KiB.
 #[derive(Debug)]
 pub struct Statistics {

@@ -70,7 +70,8 @@ const TokenFields = ({ mount, scope: initial }) => html`
   <${Field} label="Name" name="name" required autofocus />
   <${Field} label="Directory" name="directory" placeholder="All files" />
   <${Field} label="Days of access" name="days" type="number" min="1" placeholder="Unlimited" />
-  ${mount && html`<${Field} label="Owner of new files" name="owner" placeholder="UID:GID (optional)" />`}
+  <${Field} label="Owner of new files" name="owner" placeholder="UID:GID (optional)" />
+  ${!mount && html`<p class="soft">An owner is not a login. The token reaches every file in its directory, whoever owns it.</p>`}
   ${Object.entries(SCOPES).filter(([scope]) => !mount || scope !== 'admin').map(([scope, label]) => html`<label class="choice" key=${scope}>
     <input type="radio" name="scope" value=${scope} aria-label=${label} defaultChecked=${scope === initial} required /><span>${label}</span></label>`)}`;
 

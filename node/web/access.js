@@ -81,7 +81,9 @@ function Tokens({ tokens, show }) {
   };
   return html`<${Section} title="Tokens" list=${tokens} row=${row} empty="There are no tokens."
     head=${html`<th>Token</th><th class="number when">ID</th><th class="number when">Created</th><th class="number">Expires</th>`}>
-    <button onClick=${() => show(NewToken)}>New token</button></${Section}>`;
+    <button onClick=${() => show(NewToken)}>New token</button>
+    ${Array.isArray(tokens) && tokens.some(token => token.owner && !token.mount)
+      && html`<span class="soft">An API token's owner is not a login: its directory is its only boundary.</span>`}</${Section}>`;
 }
 
 /** @param {{ invitations: Invitation[] | ApiError, show: Show }} props */

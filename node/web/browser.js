@@ -11,17 +11,28 @@ import { Share } from './share.js';
 import { uploads } from './uploads.js';
 import { bytes, counted, decoded, number, permitted, time } from './node.js';
 
-/** A single file is downloaded directly, and anything else as a tar archive. */
-function downloadUrl(entries) {
+/** A node keeps the index of a ZIP archive in memory. It has room for this many entries, and tar has no limit. */
+const ZIP_ENTRIES_MAX = 100_000;
+
+/** A single file is downloaded directly, and anything else as an archive. */
+function downloadUrl(entries, usage) {
   const [first] = entries, { folder, names } = currentView();
   if (entries.length === 1 && first.kind === 'file') return `/download/${first.url}`;
-  if (entries.length === 1 && first.isFolder) return `/archive/${first.url}`;
-  return `/archive/${folder}?${entries.map(entry => `only=${entry.url.split('/').slice(names.length).join('/')}`).join('&')}`;
+  // A folder that has not been counted may be of any size, but no larger than its parent.
+  const countOf = below => below ? below.files + below.directories : Infinity;
+  const selected = entries.reduce((sum, entry) => sum + 1 + (entry.isFolder ? countOf(usage.of(entry)) : 0), 0);
+  const count = Math.min(selected, countOf(usage.total));
+  const format = `format=${count > ZIP_ENTRIES_MAX ? 'tar' : 'zip'}`;
+  if (entries.length === 1 && first.isFolder) return `/archive/${first.url}?${format}`;
+  return `/archive/${folder}?${format}&${entries.map(entry => `only=${entry.url.split('/').slice(names.length).join('/')}`).join('&')}`;
 }
 
+/** Only the clients know the names of users and groups. */
+const ownerOf = entry => `${entry.uid}:${entry.gid}`;
+
 /** The action buttons for `entries`. `show` opens a dialog. */
-function Actions({ entries, show }) {
-  return html`<a class="button" href=${downloadUrl(entries)} download="">Download</a>
+function Actions({ entries, usage, show }) {
+  return html`<a class="button" href=${downloadUrl(entries, usage)} download="">Download</a>
     ${entries.length === 1 && (entries[0].isFolder || entries[0].kind === 'file') && html`<button onClick=${() => show(Share, entries)}>Share</button>`}
     ${entries.length === 1 && html`<button onClick=${() => show(Versions, entries)}>Earlier versions</button>`}
     ${permitted.mayWrite && entries.length === 1 && isPast(entries[0]) && html`<button onClick=${() => show(Restore, entries)}>Restore</button>`}
@@ -33,8 +44,9 @@ function Actions({ entries, show }) {
       <button class="danger" onClick=${() => show(Delete, entries)}>Delete</button>`}`;
 }
 
-const Menu = ({ entries, show, onClose }) => html`<${Dialog} title=${entries[0].name} onClose=${onClose}>
-  <div class="menu"><${Actions} entries=${entries} show=${show} /></div></${Dialog}>`;
+const Menu = ({ entries, usage, show, onClose }) => html`<${Dialog} title=${entries[0].name} onClose=${onClose}>
+  <p class="soft">Owner ${ownerOf(entries[0])}, mode ${entries[0].mode}</p>
+  <div class="menu"><${Actions} entries=${entries} usage=${usage} show=${show} /></div></${Dialog}>`;
 
 function Entry({ entry, depth, below, isChosen, onChoice, show }) {
   const title = entry.path.split('/').slice(depth).join('/');
@@ -45,6 +57,7 @@ function Entry({ entry, depth, below, isChosen, onChoice, show }) {
     <td class="name"><div><${Icon} entry=${entry} />${opened}</div></td>
     <td class="number" title=${below && counted(below.files, 'file')}>${entry.isFolder ? below && bytes(below.bytes) : bytes(entry.size)}</td>
     <td class="number when">${time(entry.mtime)}</td>
+    <td class="number when owner" title=${`User ${entry.uid}, group ${entry.gid}, mode ${entry.mode}`}>${ownerOf(entry)}</td>
     <td class="number"><button class="plain" aria-label=${`Actions for ${entry.name}`} onClick=${() => show(Menu, [entry])}>⋯</button></td></tr>`;
 }
 
@@ -132,13 +145,13 @@ export function Browser() {
         <th><input type="checkbox" aria-label="Select all" checked=${chosen.length === entries.length} onChange=${chooseAll} /></th>
         ${find ? html`<th>Name</th><th class="number">Size</th><th class="number when">Modified</th>` : html`
           <${Column} name="name" title="Name" sort=${sort} /><${Column} name="size" title="Size" sort=${sort} class="number" />
-          <${Column} name="mtime" title="Modified" sort=${sort} class="number when" />`}<th></th></tr></thead>
+          <${Column} name="mtime" title="Modified" sort=${sort} class="number when" />`}<th class="number when">Owner</th><th></th></tr></thead>
         <tbody>${inOrder(entries, sort, usage).map(entry => html`<${Entry} key=${entry.url} entry=${entry} depth=${names.length} below=${usage.of(entry)}
           isChosen=${chosen.includes(entry)} onChoice=${() => choose(entry)} show=${show} />`)}</tbody></table>`}
       ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Go to the first page</${Link}>` : `This folder is empty.${permitted.mayWrite && !isOld ? ' Drop files or folders here, or upload some.' : ''}`}</p>`}
       ${!find && entries.length > 0 && html`<${Pages} page=${page} total=${total} />
         ${usage.total && html`<p class="soft">${bytes(usage.total.bytes)} in ${counted(usage.total.files, 'file')} and ${counted(usage.total.directories, 'folder')}, including subfolders</p>`}`}`}
-    ${chosen.length > 0 && html`<div class="row chosen"><b>${number(chosen.length)} selected</b><${Actions} entries=${outermost} show=${show} /></div>`}
+    ${chosen.length > 0 && html`<div class="row chosen"><b>${number(chosen.length)} selected</b><${Actions} entries=${outermost} usage=${usage} show=${show} /></div>`}
     ${dialog && html`<${dialog.Shown} entries=${dialog.entries} listing=${entries} usage=${usage} show=${show} onChanged=${changed} onClose=${() => setDialog(null)} />`}
   </main>`;
 }

@@ -11,8 +11,10 @@ const SILENT_S_MIN = 10;
 
 /**
  * @typedef {{ id: string, name: string, scope: string, directory: string, owner: string | null }} Token
+ * @typedef {{ calls_per_s: number, requests_per_s: number | null, read_bytes_per_s: number, written_bytes_per_s: number }} Rates
  * @typedef {{ session: string, location: string, version: string | null, address: string | null, token: Token | null, silent_s: number,
- *   state: string, read_bytes: number | null, written_bytes: number | null, locked_files: number, warning: string | null }} Mount
+ *   state: string, read_bytes: number | null, written_bytes: number | null, rates: Rates | null, locked_files: number,
+ *   warning: string | null }} Mount
  */
 
 /**
@@ -49,15 +51,45 @@ function State({ mount }) {
   return mount.silent_s >= SILENT_S_MIN && html`<small class="bad">Silent for ${duration(mount.silent_s)}</small>`;
 }
 
+const RATE_HEADINGS = ['Requests/s', 'Calls/s', 'Read/s', 'Written/s'];
+
+/**
+ * Returns the cells for the summed rates of `mounts`. On a phone, each cell shows its own heading.
+ * @param {Mount[]} mounts
+ */
+function rateCells(mounts) {
+  /** @param {keyof Rates} field */
+  const sum = field => {
+    const known = mounts.flatMap(mount => mount.rates?.[field] ?? []);
+    return known.length ? known.reduce((one, other) => one + other) : null;
+  };
+  const texts = [number(sum('requests_per_s')), number(sum('calls_per_s')), bytes(sum('read_bytes_per_s')), bytes(sum('written_bytes_per_s'))];
+  return texts.map((text, index) => html`<td class="number" data-heading=${RATE_HEADINGS[index]}>${text}</td>`);
+}
+
+const rateHeadings = () => RATE_HEADINGS.map(text => html`<th class="number">${text}</th>`);
+
+/** @param {{ mounts: Mount[] }} props */
+function Tokens({ mounts }) {
+  const active = mounts.filter(mount => mount.state === 'active');
+  const names = [...new Set(active.flatMap(mount => mount.token?.name ?? []))].sort();
+  return names.length > 0 && html`<div class="mounts"><table>
+    <thead><tr><th>All mounts of a token</th>${rateHeadings()}</tr></thead>
+    <tbody>${names.map(name => html`<tr key=${name}><td class="text" data-heading="All mounts of the token"><bdi>${name}</bdi></td>
+      ${rateCells(active.filter(mount => mount.token?.name === name))}</tr>`)}</tbody></table></div>`;
+}
+
 /** @param {{ mount: Mount, onEvict: (mount: Mount) => void, onFence: (mount: Mount) => void }} props */
 const Row = ({ mount, onEvict, onFence }) => html`<tr>
-  <td class="text"><bdi>${mount.location}</bdi><small class="soft">${mount.address}</small>
+  <td class="text"><bdi>${mount.location}</bdi>
+    <small class="soft">${[mount.address, mount.version && `version ${mount.version}`].filter(Boolean).join(', ')}</small>
+    ${mount.read_bytes !== null && html`<small class="soft">${bytes(mount.read_bytes)} read, ${bytes(mount.written_bytes)} written</small>`}
     <${State} mount=${mount} />
     ${mount.warning && html`<small class="bad">${capitalized(mount.warning)}</small>`}</td>
-  <td>${mount.version ?? '–'}</td>
   <td class="text"><${Scope} token=${mount.token} /></td>
-  ${[bytes(mount.read_bytes), bytes(mount.written_bytes), number(mount.locked_files)].map(text => html`<td class="number">${text}</td>`)}
-  <td class="number">
+  ${rateCells([mount])}
+  <td class="number" data-heading="Locked files">${number(mount.locked_files)}</td>
+  <td class="number actions">
     ${permitted.mayAdminister && mount.state === 'active' && html`<button class="plain" onClick=${() => onEvict(mount)}>Evict</button>`}
     ${permitted.mayAdminister && mount.state !== 'fenced' && html`<button class="plain" onClick=${() => onFence(mount)}>Fence</button>`}</td></tr>`;
 
@@ -79,8 +111,9 @@ export function Mounts({ hasLeader }) {
   const absence = mounts === undefined ? 'Loading…' : mounts ? 'The filesystem is not mounted anywhere.' : 'Not known without a leader.';
   return html`<section><h2>Mounts</h2>
     ${mounts?.length ? html`<div class="mounts"><table>
-      <thead><tr><th>Mount</th><th>Version</th><th>Scope</th>${['Read', 'Written', 'Locked files'].map(text => html`<th class="number">${text}</th>`)}<td></td></tr></thead>
-      <tbody>${mounts.map(mount => html`<${Row} key=${mount.session} mount=${mount} onEvict=${setEvicts} onFence=${setFences} />`)}</tbody></table></div>`
+      <thead><tr><th>Mount</th><th>Scope</th>${rateHeadings()}<th class="number">Locked files</th><td></td></tr></thead>
+      <tbody>${mounts.map(mount => html`<${Row} key=${mount.session} mount=${mount} onEvict=${setEvicts} onFence=${setFences} />`)}</tbody></table></div>
+      <${Tokens} mounts=${mounts} />`
     : html`<p class="soft">${absence}</p>`}
     ${fences && html`<${FenceDialog} mount=${fences} onClose=${() => setFences(null)} />`}
     ${evicts && html`<${EvictDialog} mount=${evicts} onClose=${() => setEvicts(null)} />`}</section>`;

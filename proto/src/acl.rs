@@ -196,6 +196,12 @@ impl Acl {
         }
     }
 
+    /// Whether the entry of the owning group grants write permission. The mode shows the mask instead.
+    pub(crate) fn lets_owning_group_write(&self) -> bool {
+        let grants = |entry: &Entry| entry.tag == Tag::OwningGroup && entry.permissions & 2 != 0;
+        self.0.iter().any(grants)
+    }
+
     /// Whether every entry, including the mask, grants search permission.
     pub fn lets_everyone_search(&self) -> bool {
         self.0.iter().all(|entry| entry.permissions & 1 != 0)

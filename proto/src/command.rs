@@ -16,6 +16,7 @@ use crate::name::{Name, XattrName};
 use crate::object::ObjectChange;
 use crate::path_lock::PathLockAction;
 use crate::quota::QuotaLimits;
+use crate::rules::xattrs::{Access, AclDigest};
 use crate::snapshot::SnapshotAction;
 
 mod arguments;
@@ -277,7 +278,8 @@ pub enum Operation {
         action: LockAction,
     },
     /// Marks the next operation as deferred: the session has already made its effect visible to applications, under write leases.
-    /// That operation creates, links, removes or renames, or changes attributes other than the size. Returns `Done`.
+    /// That operation creates, links, removes or renames, or changes attributes other than the size; from
+    /// [`crate::level::TEAMS`] on, also extended ones. Returns `Done`.
     Deferred {
         /// The time at which applications saw the change. The operation uses this time, capped at the time of the command.
         at: Timestamp,
@@ -482,6 +484,25 @@ pub enum Operation {
         from: SessionId,
         /// At most [`limits::RECLAIMED_FILES_MAX`] files, each with all locks that the sender holds on it.
         files: Vec<(InodeNumber, Vec<Lock>)>,
+    },
+    /// Like [`Operation::Deferred`], for a creation, whose inode then inherits the default ACL of its directory. The command fails with
+    /// [`FsError::Stale`] if that ACL is no longer the one that the sender saw. Returns `Done`.
+    DeferredCreation {
+        /// As for `Deferred`.
+        at: Timestamp,
+        /// The number of the new inode.
+        inode: InodeNumber,
+        /// The expected default ACL.
+        default_acl: AclDigest,
+    },
+    /// Like [`Operation::DeferredPermissions`], but it also compares the ACLs, and may precede a change of them. Returns `Done`.
+    DeferredAccess {
+        /// As for `Deferred`.
+        at: Timestamp,
+        /// The inode.
+        inode: InodeNumber,
+        /// The expected permissions.
+        seen: Access,
     },
 }
 

@@ -95,6 +95,8 @@ pub struct WriteTerms {
     pub defers_appends: bool,
     /// Whether the truncation of a file that is being rewritten may be deferred.
     pub defers_rewrites: bool,
+    /// The feature level of the cluster, or 0 if its leader is too old to state it.
+    pub level: u32,
 }
 
 /// A granted write lease.

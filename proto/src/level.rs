@@ -94,5 +94,9 @@ pub const FAILOVER: u32 = 27;
 pub const LINEAGE: u32 = 28;
 /// Backup jobs (`LogBody::ChangeBackupJob` and the `backup_job` rows of `meta`).
 pub const BACKUP_JOBS: u32 = 29;
+/// Extended attributes and inherited ACLs can be deferred (`Operation::DeferredCreation`, `Operation::DeferredAccess`).
+/// API tokens can have an owner (`LogBody::SetTokenWithOwner`). A directory that S3 has made group-writable in a team's directory stays
+/// implicit. A step of a recount reads each ancestor once.
+pub const TEAMS: u32 = 30;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = BACKUP_JOBS;
+pub const NEWEST: u32 = TEAMS;

@@ -17,6 +17,7 @@ pub mod codec;
 pub mod command;
 pub mod durability;
 pub mod error;
+pub mod extras;
 pub mod ids;
 pub mod key_listing;
 pub mod layout;
@@ -39,6 +40,7 @@ pub mod scope;
 pub mod settings_text;
 pub mod snapshot;
 pub mod steady;
+pub mod upload_modes;
 
 pub use acl::{Acl, AclKind};
 pub use attributes::{Attributes, FileKind, Timestamp};

@@ -82,6 +82,9 @@ impl SymlinkTarget {
     }
 }
 
+/// The extended attribute with the file capabilities (capabilities(7)), which the kernel reads before it executes a file.
+pub const CAPABILITY: &[u8] = b"security.capability";
+
 /// The name of an extended attribute with its namespace (`user.…`): 1 to 255 bytes without NUL.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "Bytes", into = "Bytes")]

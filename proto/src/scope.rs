@@ -118,7 +118,7 @@ impl Scope {
             Operation::SetXattr { name, .. } => self.owner.is_none() || is_unprivileged(name),
             // The kernel removes file capabilities before any user's write.
             Operation::RemoveXattr { name, .. } => {
-                self.owner.is_none() || is_unprivileged(name) || name.as_bytes() == b"security.capability"
+                self.owner.is_none() || is_unprivileged(name) || name.as_bytes() == crate::name::CAPABILITY
             }
             Operation::Link { .. }
             | Operation::Unlink { .. }
@@ -133,6 +133,8 @@ impl Scope {
             | Operation::Require(Condition::Entry { .. } | Condition::Version { .. })
             | Operation::ReserveInodes { .. }
             | Operation::Deferred { .. }
+            | Operation::DeferredAccess { .. }
+            | Operation::DeferredCreation { .. }
             | Operation::DeferredPermissions { .. }
             | Operation::DeferredRemoval { .. }
             | Operation::DeferredWrite { .. }

@@ -5,6 +5,9 @@ Each mode runs on a fresh three-node cluster of each directory of programs:
 
   shell    Everyday commands on --tree. Mount A writes; B, C and D have not seen the tree before their first row. Rows
            that change files end with an fsync. Output and files must match those of the same commands on a local disk.
+  team     Runs `shell`, and then the same rows below a default ACL. The tree's files have an extended attribute, which
+           tar, cp and rsync copy, but git does not. After each row that changes files, a further mount reads them all.
+           Prints each row's time divided by that of `shell`. The target for the geometric mean is at most 1.3.
   scale    `ls -lR` and `grep -r` from fresh mounts, per file, on a tree of each size in --files.
   random   The bytes that a fresh mount receives for 100 random files of those trees. The allowance is twice their size
            plus 64 KiB each. This mode shares its clusters with `scale`.
@@ -15,7 +18,7 @@ Each mode runs on a fresh three-node cluster of each directory of programs:
 Rows go to standard error as they end, with the received bytes and requests of their mounts. The JSON on
 standard output adds each row's speedup over the first programs. Any failure ends the run.
 
-Needs root, git, rsync, sqlite3 and iproute2.
+Needs root, git, rsync, sqlite3 and iproute2, and for `team` acl and attr.
 """
 
 import argparse
@@ -32,6 +35,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -111,6 +115,16 @@ REPOSITORY = """cp -a $L/tree $L/repo; cd $L/repo; git init -qb main; git add .;
 git ls-files -z | sed -zn '0~3p' | xargs -0 sed -i '1i # other'; git commit -qam two; git checkout -q main; git gc -q"""
 INVENTORY = """cd $V; find . -mindepth 1 -name .git -prune -o -printf '%M %p\\n' -type f -exec cksum {} +
 for repository in w/*/.git; do [ ! -e $repository ] || git -C $repository fsck --no-progress; done"""
+TEAM_ACL = "g:2100:rwX,d:g:2100:rwX"
+TEAM_TREE = f"""setfacl -R -m {TEAM_ACL} $L/tree; find $L/tree -type f -exec setfattr -n user.origin -v team {{}} +
+tar --xattrs -cf $L/tree.tar -C $L tree"""
+KEEP_ATTRIBUTES = """tar() { command tar "$@" --xattrs; }; rsync() { command rsync -X "$@"; }
+cp() { command cp --preserve=xattr "$@"; }
+"""
+# Prints one line for each ACL and attribute, with the name of its file.
+ATTRIBUTES = """cd $V; find . -mindepth 1 -name .git -prune -o -exec getfattr -hd -e hex -m '^user[.]|posix_acl' {} + |
+awk '/^# file/ { file = $0; next } NF { print file, $0 }'"""
+READ_ALL = f"{ATTRIBUTES}; find . -name .git -prune -o -type f -exec cksum {{}} +"
 
 
 def expect(is_true: bool, failure: str) -> None:
@@ -244,7 +258,7 @@ def prepare_tree(local: Path, tree: str, photos: int) -> None:
     shell("tar cf $L/tree.tar -C $L tree", L=local)
 
 
-def measure_shell(bench: Bench) -> None:
+def measure_shell(bench: Bench, *, is_team: bool = False) -> None:
     options, local = bench.options, bench.lan.directory / "local"
     names, model = select_rows(options.tree, options.rows), local / "model"
     common = {"L": local, "TEXTS": TREES.get(options.tree, OTHER_TREE)[0]}
@@ -254,23 +268,30 @@ def measure_shell(bench: Bench) -> None:
     # A check takes leases, so files are only checked before the break and at the end.
     before_break = next((at for at, name in enumerate(names) if name.endswith("after_break")), len(names))
     model.mkdir()
+    prefix, prelude, inventory = ("team_", KEEP_ATTRIBUTES, f"{INVENTORY}\n{ATTRIBUTES}") if is_team else ("", "", INVENTORY)
     with ExitStack() as stack:
         mounts = {letter: stack.enter_context(bench.mount()) for letter in "ABCD"}
+        colleague = stack.enter_context(bench.mount()) if is_team else None
+        if colleague:
+            shell(f"{TEAM_TREE}; setfacl -m {TEAM_ACL} $MODEL $V; sync $V", L=local, MODEL=model, V=colleague)
         for part, pause_s in ((names[:before_break], 0), (names[before_break:], options.break_seconds)):
             if not part:
                 continue
             on_disk = {**common, **dict.fromkeys(mounts, model), "OUT": local / "model-out"}
-            expected = {name: shell(ROWS[name].command, **on_disk) for name in part}
+            expected = {name: shell(prelude + ROWS[name].command, **on_disk) for name in part}
             run("sync", "--file-system", local)
             time.sleep(pause_s)
             for name in part:
                 command = ROWS[name].command
                 bench.rest(ROWS[name].rest_s)
-                with bench.row(name, *(mount for letter, mount in mounts.items() if f"${letter}" in command)):
-                    lines = shell(command, **common, **mounts, OUT=local / "out")
+                with bench.row(prefix + name, *(mount for letter, mount in mounts.items() if f"${letter}" in command)):
+                    lines = shell(prelude + command, **common, **mounts, OUT=local / "out")
                 expect(lines == expected[name], f"{name} printed something else than on a local disk")
+                if colleague and re.search(r"\bsync\b", command):
+                    with time_limit(bench.lan, options.limit_seconds):
+                        shell(READ_ALL, V=colleague)
             with bench.mount(is_near=True) as checker, time_limit(bench.lan, options.limit_seconds):
-                differences = set(shell(INVENTORY, V=checker)) ^ set(shell(INVENTORY, V=model))
+                differences = set(shell(inventory, V=checker)) ^ set(shell(inventory, V=model))
             expect(not differences, f"files differ from those on a local disk: {sorted(differences)[:10]}")
     if "rsync_out_first" in names:
         shell("diff -rq $L/out $L/tree >&2", L=local)
@@ -385,7 +406,13 @@ def measure_slow(bench: Bench) -> None:
         probe("stat_beside_reader", mount, is_reading)
 
 
-MODES = {"shell": measure_shell, "writer": measure_writer, "slow": measure_slow, "watched": measure_watched}
+MODES: dict[str, Callable[[Bench], None]] = {
+    "shell": measure_shell,
+    "team": partial(measure_shell, is_team=True),
+    "writer": measure_writer,
+    "slow": measure_slow,
+    "watched": measure_watched,
+}
 MODES_BY_SIZE = {"scale": measure_scale, "random": measure_random}
 
 
@@ -413,6 +440,18 @@ def speedups(baseline: dict[str, Figures], rows: dict[str, Figures]) -> Figures:
     return {name: round(ratio, 2) for name, ratio in ratios.items()}
 
 
+def compare_team(rows: dict[str, Figures]) -> Figures:
+    """Prints and returns the time of each row of `team` divided by that of `shell`."""
+    seconds = {name: (rows[name]["seconds"], rows[f"team_{name}"]["seconds"]) for name in ROWS if name in rows}
+    ratios = {name: team / plain for name, (plain, team) in seconds.items()}
+    ratios["geometric_mean"] = statistics.geometric_mean(ratios.values())
+    print(f"{'':23} {'plain, s':>9} {'team, s':>9} {'ratio':>6}", file=sys.stderr)
+    for name, ratio in ratios.items():
+        times = " ".join(f"{value:9.3f}" for value in seconds.get(name, ()))
+        print(f"{name:23} {times:19} {ratio:6.2f}", file=sys.stderr)
+    return {name: round(ratio, 2) for name, ratio in ratios.items()}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
@@ -432,6 +471,8 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := set(options.rows or []) - set(select_rows(options.tree, None)):
         parser.error(f"no such rows for this tree: {' '.join(sorted(unknown))}")
+    if "team" in options.modes and "shell" not in options.modes:
+        options.modes.insert(0, "shell")
     if options.mbit <= 0:
         parser.error("--mbit must be positive")
     if os.geteuid() != 0:
@@ -440,6 +481,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     runs = [measure(programs.resolve(), options) for programs in options.programs]
     result = {"options": vars(options), "runs": runs, "speedups": [speedups(runs[0], rows) for rows in runs[1:]]}
+    if "team" in options.modes:
+        result["team_ratios"] = [compare_team(rows) for rows in runs]
     print(json.dumps(result, default=str))
 
 

@@ -72,6 +72,7 @@ impl Protocol for Calls {
         request.round_trip_us = u32::try_from(cluster.clock().round_trip().as_micros()).unwrap_or(u32::MAX);
         request.takes_leases = lease.holder().is_some();
         request.accepts_partial_listings = request.takes_leases;
+        request.takes_extras = request.takes_leases;
         // Also before the filesystem has started, because an idle mount may make no further call for seconds.
         request.validates_files = true;
         request.takes_write_leases = lease.queue().is_some();
@@ -232,7 +233,7 @@ impl LeaderLink<Calls> {
         let (response, lease, sends) = self.call(request).await?;
         let reply = Covered {
             value: decode(&response.reply),
-            as_of: response.lease.map_or(0, |grant| grant.as_of),
+            as_of: response.lease.as_ref().map_or(0, |grant| grant.as_of),
             // The response to a resent call may reflect an earlier state.
             lease: lease.filter(|_| sends == 1),
         };
@@ -240,6 +241,12 @@ impl LeaderLink<Calls> {
             && !response.tickets.is_empty()
         {
             self.cluster().tickets.keep(&answer.extents(), &response.tickets);
+        }
+        if let Some((lease, grant)) = reply.lease.zip(response.lease)
+            && !grant.extras.is_empty()
+            && let Some(holder) = self.cluster().lease().holder()
+        {
+            holder.take_extras(lease, codec::decode(&grant.extras).unwrap_or_default());
         }
         Some((reply, sends))
     }
@@ -274,6 +281,11 @@ impl LeaderLink<Calls> {
             }
             RecallScope::Inodes(recalled) => {
                 let updated: Vec<_> = codec::decode(&notice.updated).unwrap_or_default();
+                if let Ok(extras) = codec::decode(&notice.updated_extras)
+                    && let Some((_, number)) = lease.peek()
+                {
+                    holder.take_extras(number, extras);
+                }
                 holder.recall_updating(recall.index, recalled, &updated)
             }
             RecallScope::Writes(none) if none.is_empty() => holder.commit_all().map(|()| Vec::new()).boxed(),

@@ -321,6 +321,11 @@ impl Client {
             None => Err(FsError::Io),
         })
     }
+
+    fn count_request(&self, kind: fn(&mut RequestStatistics) -> &mut u64) {
+        *kind(&mut self.inner.requests.lock()) += 1;
+        quorumfs_runtime::attribution::note_request();
+    }
 }
 
 /// The futures are boxed. Each is several kilobytes in size, and would otherwise be copied for every kernel request, even for a
@@ -346,7 +351,7 @@ impl crate::interface::Cluster for Client {
         command: Command,
         stored: &[FreshChunk],
     ) -> Covered<Result<Outcome, FsError>> {
-        self.inner.requests.lock().commands += 1;
+        self.count_request(|requests| &mut requests.commands);
         let decided = Box::pin(
             self.bounded_by_silence(&self.inner.cluster.space_progress, async {
                 Ok(self.inner.mutator.mutate(command, stored).await)
@@ -361,8 +366,8 @@ impl crate::interface::Cluster for Client {
     /// The error returned by the cluster; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
         match query {
-            Query::Prefetch(_) => self.inner.requests.lock().prefetches += 1,
-            _ => self.inner.requests.lock().queries += 1,
+            Query::Prefetch(_) => self.count_request(|requests| &mut requests.prefetches),
+            _ => self.count_request(|requests| &mut requests.queries),
         }
         let answered = Box::pin(self.bounded_by_silence(&self.inner.no_progress, async {
             let _permit = match has_reserve() {
@@ -465,7 +470,7 @@ impl crate::interface::Cluster for Client {
     /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again. [`FsError::Io`] if all
     /// replicas are corrupt. [`FsError::InvalidArgument`] if the range is out of bounds. [`FsError::TimedOut`].
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        self.inner.requests.lock().reads += 1;
+        self.count_request(|requests| &mut requests.reads);
         Box::pin(self.bounded_by_silence(
             self.read_progress(),
             self.inner.chunk_reader.get(ChunkPart {
@@ -478,7 +483,7 @@ impl crate::interface::Cluster for Client {
     }
 
     async fn get_parts(&self, parts: &[ChunkPart]) -> Result<Vec<Bytes>, FsError> {
-        self.inner.requests.lock().reads += 1;
+        self.count_request(|requests| &mut requests.reads);
         let reading = self.inner.chunk_reader.get_parts(parts);
         Box::pin(self.bounded_by_silence(self.read_progress(), reading)).await
     }

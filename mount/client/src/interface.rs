@@ -64,6 +64,9 @@ pub trait LeaseHolder: Send + Sync + 'static {
         self.recall(index, inodes)
     }
 
+    /// Receives the extras that came with a reply or a recall under `lease`, before their attributes.
+    fn take_extras(&self, _lease: u64, _extras: Vec<quorumfs_proto::extras::InodeExtras>) {}
+
     /// Returns the cached directories among `inodes`, each with its parent.
     fn parents(&self, _inodes: &[InodeNumber]) -> Vec<(InodeNumber, InodeNumber)> {
         Vec::new()

@@ -167,6 +167,7 @@ impl Lease {
                 },
                 defers_appends: grant.defers_appends,
                 defers_rewrites: grant.defers_rewrites,
+                level: grant.level,
             };
             state
                 .writes
@@ -239,6 +240,11 @@ impl Lease {
         if !self.is_used.swap(true, Ordering::Relaxed) {
             self.first_use.notify_one();
         }
+        self.peek()
+    }
+
+    /// Like [`Lease::held`], without marking the lease as used.
+    pub(crate) fn peek(&self) -> Option<(Duration, u64)> {
         self.state.lock().lease.held(boot_time())
     }
 }

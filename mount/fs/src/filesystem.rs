@@ -327,10 +327,18 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
         self.recall_updating(index, recalled, &[])
     }
 
+    fn take_extras(&self, lease: u64, extras: Vec<quorumfs_proto::extras::InodeExtras>) {
+        if let Some(filesystem) = self.0.upgrade() {
+            filesystem.mount.leases.keep_extras(lease, extras);
+        }
+    }
+
     fn parents(&self, inodes: &[InodeNumber]) -> Vec<(InodeNumber, InodeNumber)> {
         let Some(filesystem) = self.0.upgrade() else {
             return Vec::new();
         };
+        // A mere guess must not stay leased because its siblings are in use.
+        let inodes = filesystem.metadata.prefetcher.without_unused_leases(inodes);
         let view = &filesystem.mount.leases.lock().view;
         let cached = inodes.iter().filter_map(|inode| view.peek_attributes(*inode));
         cached

@@ -184,10 +184,10 @@ pub struct LastByte {
 }
 
 impl<Put> InodeState<Put> {
-    /// Whether the file is open for writing through the page cache, and its latest known attributes show no extended attributes.
-    pub fn has_no_attributes_for_writers(&self) -> bool {
+    /// Whether the file is open for writing through the page cache, and its latest known attributes show no capabilities.
+    pub fn has_no_capability_for_writers(&self) -> bool {
         let attributes = self.committed.as_ref();
-        self.page_writers > 0 && attributes.is_some_and(|attributes| attributes.xattr_count == 0)
+        self.page_writers > 0 && attributes.is_some_and(|attributes| !attributes.has_capability)
     }
 
     /// Returns the error to report for a rejected change. If the file is missing because its deferred creation failed, the error of

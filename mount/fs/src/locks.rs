@@ -198,7 +198,8 @@ impl<C: Cluster> FileLocks<C> {
         loop {
             let state = self.certain_state(&file).await?;
             let lock = lock_of(&state, wanted);
-            if state.decider == Decider::Mount {
+            // Samba tests for locks before each write, and no other mount can have locked a file that it does not know.
+            if state.decider == Decider::Mount || self.mount.leases.is_private(inode) {
                 return Ok(state.held().first_conflict(&lock));
             }
             let known = self.metadata.ask(Query::locks(inode)).await.map_err(for_locks)?;

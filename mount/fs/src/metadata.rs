@@ -25,7 +25,6 @@ use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryPage, EntryDetail, Reply, TypedQuery};
 use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Outcome, Query};
 
-pub(crate) use self::acl::inherit;
 use self::overlay::Overlay;
 use crate::Cluster;
 use crate::kernel::interrupt::interruptible;
@@ -64,6 +63,11 @@ impl<C: Cluster> Metadata<C> {
     }
 
     pub(crate) async fn query(&self, query: Query) -> Result<Reply, FsError> {
+        self.query_in_pages(query, DIRECTORY_REPLY_BYTES_MAX).await
+    }
+
+    /// Like [`Self::query`]. A listing that is not cached is fetched in a page of `page_bytes`, if a lease lets the cache keep that.
+    async fn query_in_pages(&self, query: Query, page_bytes: u32) -> Result<Reply, FsError> {
         let mut cached = self.mount.leases.cached_reply(&query);
         if cached.is_none()
             && let Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. } = query
@@ -75,16 +79,16 @@ impl<C: Cluster> Metadata<C> {
         let reply = match cached {
             Some(known) => known,
             // Boxed, so that a cache hit does not have to move this large future.
-            None => Box::pin(self.query_cluster(query.clone())).await,
+            None => Box::pin(self.query_cluster(query.clone(), page_bytes)).await,
         };
         self.prefetcher.note_reply(query, &reply, was_cached);
         reply
     }
 
-    async fn query_cluster(&self, query: Query) -> Result<Reply, FsError> {
-        self.prefetcher.note_query();
+    async fn query_cluster(&self, query: Query, page_bytes: u32) -> Result<Reply, FsError> {
+        self.prefetcher.note_query(&query);
         loop {
-            match self.query_after_queue(query.clone()).await {
+            match self.query_after_queue(query.clone(), page_bytes).await {
                 Err(FsError::NoSpace) => {}
                 replied => return replied,
             }
@@ -110,7 +114,7 @@ impl<C: Cluster> Metadata<C> {
     }
 
     /// Fails with [`FsError::NoSpace`] if the reply depends on entries that cannot be committed.
-    async fn query_after_queue(&self, mut query: Query) -> Result<Reply, FsError> {
+    async fn query_after_queue(&self, mut query: Query, page_bytes: u32) -> Result<Reply, FsError> {
         let is_concerned = {
             let leased = self.mount.leases.lock();
             leased.queue.concerns(&leased.view, &query)
@@ -129,7 +133,7 @@ impl<C: Cluster> Metadata<C> {
             && self.mount.leases.lease_number().is_some()
         {
             wanted = Some((*bytes_max as usize, *detail));
-            (*bytes_max, *detail) = (DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Attributes);
+            (*bytes_max, *detail) = (page_bytes, EntryDetail::Attributes);
         }
         let ask = || interruptible(self.mount.cluster.query_covered(query.clone()).map(Ok));
         let mut replied = ask().await?;
@@ -151,7 +155,8 @@ impl<C: Cluster> Metadata<C> {
         self.mutate_with(operation, &[], Deferral::IfAllowed).await
     }
 
-    /// Applies `operation` followed by `then`, atomically. Only a single operation can be deferred or piggybacked.
+    /// Applies `operation` followed by `then`, atomically. Only a single operation can be piggybacked or deferred, apart
+    /// from a creation with the ACLs that it inherits.
     pub(crate) async fn mutate_with(
         &self,
         operation: Operation,
@@ -170,16 +175,14 @@ impl<C: Cluster> Metadata<C> {
         then: &[Operation],
         how: Deferral,
     ) -> Result<Outcome, FsError> {
-        if then.is_empty() {
-            self.prefetcher.before_name_change(&operation).await;
-            if !began.has_ended()
-                && let Some(outcome) = self.write_back.defer(&operation, how)
-            {
-                return Ok(outcome);
-            }
-            if let Some(outcome) = Box::pin(self.write_back.piggyback(&operation, began)).await? {
-                return Ok(outcome);
-            }
+        self.prefetcher.before_name_change(&operation).await;
+        if !began.has_ended()
+            && let Some(outcome) = self.write_back.defer(&operation, then, how)
+        {
+            return Ok(outcome);
+        }
+        if let Some(outcome) = Box::pin(self.write_back.piggyback(&operation, then, began)).await? {
+            return Ok(outcome);
         }
         let mut command = Command::single(operation);
         command.operations.extend_from_slice(then);

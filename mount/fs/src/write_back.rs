@@ -507,7 +507,7 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         let error = if incident.is_open()
-            && (change.removed.is_some() || self.belongs_to_rejected(change, incident))
+            && (incident.withholds(change) || self.belongs_to_rejected(change, incident))
         {
             None
         } else {
@@ -586,14 +586,22 @@ impl<C: Cluster> WriteBack<C> {
         self.is_stalled.load(Relaxed)
     }
 
-    /// Tries to commit the queue and `operation` together. `None` means that the operation had no effect. An error means that its
+    /// Tries to commit the queue together with `operation` and `then`. `None` means that the operation had no effect. An error means that its
     /// outcome is unknown.
     pub(crate) async fn piggyback(
         self: &Arc<Self>,
         operation: &Operation,
+        then: &[Operation],
         began: &Arc<Period>,
     ) -> Result<Option<Outcome>, FsError> {
-        if !operation.may_be_piggybacked() {
+        let knows_acls = || {
+            self.mount
+                .cluster
+                .write_terms()
+                .is_some_and(|terms| terms.level >= quorumfs_proto::level::TEAMS)
+        };
+        let may_follow = |next: &Operation| next.completes_piggyback() && knows_acls();
+        if !operation.may_be_piggybacked() || !then.iter().all(may_follow) {
             return Ok(None);
         }
         let last = {
@@ -604,8 +612,9 @@ impl<C: Cluster> WriteBack<C> {
             queue.last()
         };
         let (write_back, operation, began) = (Arc::clone(self), operation.clone(), Arc::clone(began));
+        let then = then.to_vec();
         let committed =
-            spawn_commit(async move { write_back.commit_with_piggyback(operation, &began).await });
+            spawn_commit(async move { write_back.commit_with_piggyback(operation, &then, &began).await });
         self.wait_for_commit(last, committed).await
     }
 
@@ -626,6 +635,7 @@ impl<C: Cluster> WriteBack<C> {
     async fn commit_with_piggyback(
         &self,
         operation: Operation,
+        then: &[Operation],
         began: &Period,
     ) -> Result<Option<Outcome>, FsError> {
         let turn = self.turn.try_lock().ok();
@@ -657,10 +667,12 @@ impl<C: Cluster> WriteBack<C> {
         };
         let part = Part::buffered(&file, &packs);
         // Recalls wait for this command, because it holds the turn.
-        let sent = with_reserve(
-            self.mount
-                .send_together(&[part], &first, &|_| {}, Requester::Path(began)),
-        )
+        let sent = with_reserve(self.mount.send_together(
+            &[part],
+            &first,
+            &|operations| operations.extend_from_slice(then),
+            Requester::Path(began),
+        ))
         .await;
         drop(lock);
         self.mount.open.remove_if_idle(&file);

@@ -17,7 +17,9 @@ use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, scope};
 use quorumfs_runtime::Tasks;
+use quorumfs_runtime::attribution::attributed_to;
 
+use super::activity::ActivityRecorder;
 use super::append_order::AppendOrder;
 use super::credentials::Credentials;
 use super::full_disks;
@@ -75,6 +77,7 @@ pub struct FuseAdapter<C: Cluster> {
     pub(super) view: View,
     runtime: tokio::runtime::Handle,
     pub(crate) statistics: Arc<Statistics>,
+    pub(super) activity: ActivityRecorder,
     pub(super) callers: Arc<Callers>,
     pub(super) lock_owners: Arc<LockOwners>,
     /// The access time option that the mount currently has; `ro` counts as `noatime`.
@@ -144,8 +147,8 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
     }
 }
 
-/// A request being served: its verb, its header, and its reply.
-pub(super) type Call<'a, Reply> = (Verb, &'a Request, Reply);
+/// A request being served: its verb, its header, the file or directory that it concerns, and its reply.
+pub(super) type Call<'a, Reply> = (Verb, &'a Request, INodeNo, Reply);
 
 /// What the result of a request stands for.
 pub(super) enum Yield<C: Cluster, Value> {
@@ -168,16 +171,18 @@ impl<C: Cluster> FuseAdapter<C> {
         let inodes = InodeMap::new(filesystem.root());
         let leases = Box::new(Arc::downgrade(&filesystem));
         let places = Arc::new(Places::new(filesystem.write_back().diverted().clone()));
+        let view = View {
+            inodes,
+            owners: OwnerMap::default(),
+            places: places.clone(),
+            dentries: Arc::default(),
+            entrances: Arc::default(),
+            caches: Arc::new(KernelCaches::new(leases, inodes, places, cache)),
+        };
         FuseAdapter {
             filesystem,
-            view: View {
-                inodes,
-                owners: OwnerMap::default(),
-                places: places.clone(),
-                dentries: Arc::default(),
-                entrances: Arc::default(),
-                caches: Arc::new(KernelCaches::new(leases, inodes, places, cache)),
-            },
+            activity: ActivityRecorder::new(&view),
+            view,
             callers: Arc::default(),
             lock_owners: Arc::default(),
             access_time: Arc::default(),
@@ -254,7 +259,7 @@ impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn serve_until<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
         interrupted_by: InterruptedBy,
-        (verb, request, reply): Call<'_, Reply>,
+        (verb, request, inode, reply): Call<'_, Reply>,
         yields: Yield<C, Value>,
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
@@ -268,6 +273,7 @@ impl<C: Cluster> FuseAdapter<C> {
             request.pid(),
             resolves_path.then(|| self.filesystem.begin_path_step()),
         );
+        let watched = self.activity.begin(verb, request, inode, began);
         let waiting_since = self.filesystem.begin_request(thread, began);
         let running = work(Arc::clone(&self.filesystem));
         let (filesystem, callers) = (Arc::clone(&self.filesystem), Arc::clone(&self.callers));
@@ -279,7 +285,13 @@ impl<C: Cluster> FuseAdapter<C> {
         };
         run(&self.runtime, async move {
             let mut running = std::pin::pin!(running);
-            let done = callers.serve(caller, began, running.as_mut()).await;
+            let done = {
+                let serving = std::pin::pin!(callers.serve(caller, began, running.as_mut()));
+                match &watched {
+                    Some(call) => attributed_to(call.requests(), serving).await,
+                    None => serving.await,
+                }
+            };
             filesystem.end_request(thread, step, waiting_since);
             let ending = done.as_ref().map_or(Ending::Failed, Ending::of);
             let bytes = match (&done, &yields) {
@@ -287,6 +299,9 @@ impl<C: Cluster> FuseAdapter<C> {
                 _ => 0,
             };
             statistics.record(verb, ending, bytes, began.elapsed());
+            if let Some(call) = watched {
+                call.end(verb, bytes);
+            }
             match done {
                 Some(Ok(value)) => respond(reply, value),
                 Some(Err(error)) => {
@@ -313,14 +328,14 @@ impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn serve_write<Work: Pending<u32>>(
         &self,
         interrupted_by: InterruptedBy,
-        (request, reply): (&Request, ReplyWrite),
+        (request, inode, reply): (&Request, INodeNo, ReplyWrite),
         data: &[u8],
         work: impl FnOnce(Arc<Filesystem<C>>, Payload) -> Work + Send + 'static,
     ) {
         let payload = self.payloads.take(data);
         self.serve_until(
             interrupted_by,
-            (Verb::Write, request, reply),
+            (Verb::Write, request, inode, reply),
             Yield::Data(|written: &u32| u64::from(*written)),
             move |fs| work(fs, payload),
             |reply, written: u32| reply.written(written),

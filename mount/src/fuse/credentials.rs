@@ -50,6 +50,11 @@ impl Credentials {
         self.uid.or_else(|| ids_in(&self.status(), "Uid:").nth(3)) == Some(0)
     }
 
+    /// Whether the caller is root or the user who runs this mount.
+    pub fn is_root_or_owner(self) -> bool {
+        self.is_root() || self.uid == Some(nix::unistd::geteuid().as_raw())
+    }
+
     /// Whether the caller is a member of group `gid`. Unknown membership counts as false.
     pub fn is_in(self, gid: u32) -> bool {
         let gid = self.owners.groups.swap(gid);
@@ -77,7 +82,9 @@ impl Credentials {
     /// Reads `/proc/PID/status`. Unlike `/proc/PID/stat`, it needs no lock that a blocked caller may hold, so a thread that serves
     /// requests can read it.
     fn status(self) -> String {
-        fs::read_to_string(format!("/proc/{}/status", self.thread)).unwrap_or_default()
+        // The name of a thread need not be UTF-8.
+        let status = fs::read(format!("/proc/{}/status", self.thread)).unwrap_or_default();
+        String::from_utf8_lossy(&status).into_owned()
     }
 }
 

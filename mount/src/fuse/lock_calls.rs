@@ -86,7 +86,7 @@ impl<C: Cluster> FuseAdapter<C> {
         let (thread, owners) = (request.pid(), Arc::clone(&self.lock_owners));
         let place = self.place_of(inode);
         self.serve(
-            (Verb::SetLock, request, reply),
+            (Verb::SetLock, request, inode, reply),
             move |fs| async move {
                 let owner = lock.owner(&owners, thread, inode).await;
                 match lock.wanted(owner)? {
@@ -103,7 +103,7 @@ impl<C: Cluster> FuseAdapter<C> {
         let (session, asked) = (self.filesystem.cluster().session(), lock.range);
         let name = self.place_of(inode).map(|(_, name)| name);
         self.serve(
-            (Verb::GetLock, request, reply),
+            (Verb::GetLock, request, inode, reply),
             move |fs| async move {
                 let wanted = lock.wanted(lock.owner(&owners, thread, inode).await)?;
                 let wanted = wanted.ok_or(FsError::InvalidArgument)?;

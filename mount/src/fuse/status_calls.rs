@@ -27,9 +27,10 @@ impl<C: Cluster> FuseAdapter<C> {
         respond: impl FnOnce(Reply, Attributes) + Send + 'static,
     ) {
         let (is_root, thread) = (inode == INodeNo::ROOT, request.pid());
+        let call = (Verb::GetAttributes, request, inode, reply);
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::GetAttributes, request, reply),
+            call,
             move |fs| async move {
                 if is_root {
                     unless_umount_waits(thread, Box::pin(fs.attributes(inode?, None))).await
@@ -44,9 +45,10 @@ impl<C: Cluster> FuseAdapter<C> {
     /// Serves statfs(2).
     pub(super) fn get_space(&self, request: &Request, inode: INodeNo, reply: ReplyStatfs) {
         let (is_root, thread) = (inode == INodeNo::ROOT, request.pid());
+        let call = (Verb::Space, request, inode, reply);
         let inode = self.cluster_inode(inode);
         self.serve(
-            (Verb::Space, request, reply),
+            call,
             move |fs| async move {
                 // The query comes first because it commits the queue, which helps if the unmount helper is not installed.
                 let space = unless_umount_waits(thread, Box::pin(fs.free_space(inode?))).await;

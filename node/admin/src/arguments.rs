@@ -162,7 +162,7 @@ pub enum Command {
     Ls(Listing),
     /// Show the disk usage of a directory and its subdirectories, largest last.
     Du {
-        /// Directory to show; defaults to the root of the filesystem.
+        /// Directory to show; defaults to the root of the filesystem. On a client, a path in a mount.
         #[arg(default_value = "")]
         directory: String,
         /// Bypass the cache, in which totals for large directories can be up to a minute old.
@@ -217,8 +217,12 @@ pub enum Command {
     },
     /// Restore a file or directory from a snapshot. Anything it replaces is first saved in a new snapshot.
     Restore(RestoreArgs),
-    /// Show live cluster status and I/O activity. Press `q` to quit.
+    /// Show live cluster status and the busiest mounts, or on a client the busiest programs. Press `q` to quit.
+    ///
+    /// Without a terminal, or with --json, it prints one sample.
     Top {
+        /// Show the programs that use this local mount. Only root and the user who mounted it may do so.
+        mount: Option<PathBuf>,
         /// Refresh interval, in seconds.
         #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
         interval: f64,
@@ -715,13 +719,14 @@ pub enum TokenAction {
         mount: bool,
         /// Print the token's S3 keys instead of the token; --json prints both.
         #[arg(long, value_enum, value_name = "FORMAT", num_args = 0..=1, require_equals = true)]
-        #[arg(default_missing_value = "env", conflicts_with_all = ["mount", "owner"])]
+        #[arg(default_missing_value = "env", conflicts_with = "mount")]
         s3: Option<S3Format>,
         /// Permissions to grant. The default is read, or write with --mount or --s3.
         #[arg(long, value_enum)]
         scope: Option<ScopeArg>,
-        /// Make this user and group the owner of everything that the mount creates.
-        #[arg(long, value_name = "UID:GID", requires = "mount")]
+        /// Make this user and group the owner of everything that is created with the token. This is not a login: only --scope and
+        /// --directory limit which files it can reach.
+        #[arg(long, value_name = "UID:GID")]
         owner: Option<String>,
         /// Restrict the token to this directory tree. By default, it is unrestricted.
         #[arg(long)]

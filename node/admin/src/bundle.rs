@@ -69,7 +69,16 @@ pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
         slot, http_address, ..
     } in members
     {
-        let node = node.at(&http_address);
+        let node = match node.member(&http_address) {
+            Ok(node) => node,
+            Err(error) => {
+                add(
+                    &format!("node-{slot}/error.txt"),
+                    format!("{error:#}\n").as_bytes(),
+                )?;
+                continue;
+            }
+        };
         for (path, name) in REPORTS {
             let name = format!("node-{slot}/{name}");
             let said = node

@@ -4,6 +4,7 @@
 //! calls on the mounts, so it works for every user and shows only what that user may see.
 
 pub mod history;
+pub mod usage;
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -33,7 +34,7 @@ const SEE_LOG: &str = "`journalctl -t quorumfs-mount` shows the mount's log";
 
 /// The error of commands that need a node.
 pub const NEEDS_NODE: &str = "this machine is a client, and its mount token does not permit this command; run it as root on a node, or \
-    pass --node, --tls-ca and --token-file. Here, `status`, `history` and `doctor` work, and the files are in the mount";
+    pass --node, --tls-ca and --token-file. Here, `status`, `top`, `du`, `history` and `doctor` work, and the files are in the mount";
 
 /// A line of fstab that `join` has written.
 #[derive(Debug, PartialEq, Eq)]
@@ -186,6 +187,37 @@ pub fn status(json: bool) -> ExitCode {
         say!("For the health of the cluster, run this command as root on a node.");
     }
     code
+}
+
+/// Returns the working mount that contains `path`, and the absolute path. A path that leads into no mount begins at the root of the
+/// only one, as it would on a node.
+fn locate(path: &Path) -> anyhow::Result<(JoinedMount, PathBuf)> {
+    let mut mounts = JoinedMount::all();
+    mounts.sort_by(|one, other| other.directory.cmp(&one.directory));
+    let around = |path: &Path| mounts.iter().position(|mount| path.starts_with(&mount.directory));
+    let check = |at: usize| {
+        mounts[at]
+            .check()
+            .with_context(|| mounts[at].directory.display().to_string())
+    };
+    let local = std::path::absolute(Path::new(".").join(path))?;
+    // Resolving the path would hang in a mount that does not respond.
+    around(&local).map(check).transpose()?;
+    // A symbolic link in a mount is an entry of its own.
+    let local = match (around(&local), local.parent(), local.file_name()) {
+        (Some(_), Some(parent), Some(name)) => resolved(parent)?.join(name),
+        _ => resolved(&local)?,
+    };
+    let (at, local) = match (around(&local), &mounts[..]) {
+        (Some(at), _) => (at, local),
+        (None, [only]) => (0, only.directory.join(path.strip_prefix("/").unwrap_or(path))),
+        (None, _) => bail!(
+            "{} is not in a mount; `quorumfs status` lists the mounts",
+            local.display()
+        ),
+    };
+    check(at)?;
+    Ok((mounts.swap_remove(at), local))
 }
 
 /// Resolves the symbolic links in an absolute path whose end may not exist.

@@ -129,18 +129,20 @@ pub fn usage(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::R
             }
         },
     );
-    present(&json_of(asked?)?, json, |report: UsageReport| {
-        let row = |usage: &DirectoryUsage, name| [size(usage.bytes), usage.files.to_string(), name];
-        let below = report
-            .largest
-            .iter()
-            .rev()
-            .map(|below| row(below, printable(&below.name) + "/"));
-        let rows = below.chain([row(&report.total, "total".into())]);
-        print(&table(
-            1,
-            [Right("SIZE", 10), Right("FILES", 10), Left("DIRECTORY", 0)],
-            rows,
-        ));
-    })
+    present(&json_of(asked?)?, json, print_usage)
+}
+
+pub fn print_usage(report: UsageReport) {
+    let row = |usage: &DirectoryUsage, name| [size(usage.bytes), usage.files.to_string(), name];
+    let below = report
+        .largest
+        .iter()
+        .rev()
+        .map(|below| row(below, printable(&below.name) + "/"));
+    let rows = below.chain([row(&report.total, "total".into())]);
+    print(&table(
+        1,
+        [Right("SIZE", 10), Right("FILES", 10), Left("DIRECTORY", 0)],
+        rows,
+    ));
 }

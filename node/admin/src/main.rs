@@ -116,6 +116,9 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::History { path } if client::has_only_mounts(arguments) => {
             return client::history::show(path, json).map(|()| ExitCode::SUCCESS);
         }
+        Command::Du { directory, .. } if client::has_only_mounts(arguments) => {
+            return client::usage::show(directory, json);
+        }
         _ => {}
     }
     local_paths::check(&arguments.command, node)?;
@@ -145,7 +148,9 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Backup(wanted) => return jobs::run(arguments, wanted),
         Command::History { path } => undo::history(&node()?, path, json)?,
         Command::Restore(options) => undo::restore(&node()?, options, json)?,
-        Command::Top { interval } => top::run(&node()?, Duration::from_secs_f64(*interval))?,
+        Command::Top { mount, interval } => {
+            return top::run(arguments, mount.as_deref(), Duration::from_secs_f64(*interval));
+        }
         Command::Audit { last } => return audit::run(&node()?, *last, json),
         Command::Webhook {
             action: WebhookAction::Test,

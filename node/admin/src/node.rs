@@ -84,6 +84,8 @@ pub struct Node {
     timeout: Option<Duration>,
     /// The file with the CA certificate, if the client uses TLS.
     pub ca_file: Option<PathBuf>,
+    /// The local node's certificate, which replaces its admin token at other nodes.
+    for_peers: Option<Box<Identity>>,
 }
 
 impl Node {
@@ -128,14 +130,28 @@ impl Node {
             identity.tls_ca = identity.tls_ca.or(own.tls_ca);
         }
         // Never send the local node's admin token to another node.
+        let mut for_peers = None;
         if is_own {
+            let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
             let token = own.data.map(|data| data.join("admin-token"));
-            let token = token.filter(|file| identity.tls_cert.is_none() && std::fs::File::open(file).is_ok());
+            let token = token.filter(|file| identity.tls_cert.is_none() && is_readable(file));
+            // Only an administrator of this node who names no credential acts as the node.
+            if token.is_some() && identity.token.is_none() && identity.token_file.is_none() {
+                for_peers = own.tls_key.filter(is_readable).map(|key| Identity {
+                    tls_ca: identity.tls_ca.clone(),
+                    tls_cert: own.tls_cert,
+                    tls_key: Some(key),
+                    ..Identity::default()
+                });
+            }
             identity.token_file = identity.token_file.or(token);
         }
         // Bypass proxies for a local node: a proxy would see the token, and cannot reach this machine's loopback addresses.
         let is_local = is_own || addresses.iter().any(|address| is_loopback(address));
-        Node::new(&addresses, &identity, is_local)
+        Ok(Node {
+            for_peers: for_peers.map(Box::new),
+            ..Node::new(&addresses, &identity, is_local)?
+        })
     }
 
     /// Creates a client for these HTTP addresses. With `is_local`, it bypasses proxies.
@@ -180,6 +196,7 @@ impl Node {
             client: client.build().context("cannot create the HTTP client")?,
             addresses: addresses.to_vec(),
             ca_file: identity.tls_ca.clone(),
+            for_peers: None,
             timeout: None,
             token: token.map(|token| token.trim().to_string()),
         })
@@ -190,6 +207,16 @@ impl Node {
         Node {
             addresses: vec![address.to_string()],
             ..self.clone()
+        }
+    }
+
+    /// Returns a client for the member of the cluster at this address, with a credential that is valid there if it has one.
+    pub fn member(&self, address: &str) -> anyhow::Result<Node> {
+        match &self.for_peers {
+            Some(identity) if !self.addresses.iter().any(|own| own == address) => {
+                Ok(Node::new(&[address.to_string()], identity, true)?.with_timeout(self.timeout))
+            }
+            _ => Ok(self.at(address)),
         }
     }
 

@@ -171,6 +171,6 @@ fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
 
 /// Returns why purged data remains, or `None` if the leader is still working or cannot be reached.
 fn obstacle_at_leader(node: &Node) -> Option<String> {
-    let leader = node.at(Status::fetch(node).ok()?.leader()?);
+    let leader = node.member(Status::fetch(node).ok()?.leader()?).ok()?;
     leader.get::<PurgeProgress>(PURGE).ok()?.obstacle
 }

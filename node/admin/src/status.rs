@@ -153,6 +153,13 @@ impl Status {
         leader.map(|leader| leader.http_address.as_str())
     }
 
+    /// Leaves the list of mounts out of the screen.
+    pub fn hide_mounts(&mut self) {
+        for report in self.members.iter_mut().flat_map(|member| &mut member.report) {
+            report.mounts.clear();
+        }
+    }
+
     /// Returns the status as text for one screen.
     pub fn screen(&self) -> String {
         let summary = &self.summary;

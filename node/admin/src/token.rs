@@ -33,7 +33,10 @@ fn owner_suffix(token: &TokenView) -> String {
 /// Returns the last column of the list. Mount tokens add no column, because scripts may rely on the positions.
 fn label(token: &TokenView) -> String {
     if !token.mount {
-        return token.name.clone();
+        return match &token.owner {
+            Some(owner) => format!("{} (as {owner})", token.name),
+            None => token.name.clone(),
+        };
     }
     let state = match (token.missing, token.ready) {
         (true, _) => ", directory deleted",
@@ -68,7 +71,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 directory: directory.clone(),
                 days: *days,
                 mount: *mount,
-                owner: owner.clone().filter(|_| *mount),
+                owner: owner.clone(),
                 s3: s3.is_some(),
             };
             let made = create(node, &wanted)?;
@@ -174,6 +177,9 @@ pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
         }
         Err(error) if format!("{error:#}").contains("unknown field `s3`") => {
             anyhow::bail!("the node does not support S3; upgrade all nodes first")
+        }
+        Err(error) if format!("{error:#}").contains("only a mount token can have an owner") => {
+            anyhow::bail!("the node does not support API tokens with an owner; upgrade all nodes first")
         }
         response => response?,
     };

@@ -9,6 +9,7 @@
 //! requires the directory of a multipart upload, removes it and names the object; if a later command would not fit its quota, the
 //! leader frees the parts first.
 
+mod extras;
 mod prefetch;
 mod report;
 
@@ -312,6 +313,9 @@ impl LeaderCalls {
         let admitted = is_free.then(|| taking.now_or_never()).flatten();
         if admitted.is_none() {
             command.operations.remove(0);
+            command
+                .operations
+                .retain(|operation| !operation.completes_piggyback());
         }
         admitted
     }
@@ -422,6 +426,7 @@ impl LeaderCalls {
             evictions: view.tenure(session).ok()?.evictions,
             defers_appends: holding == Holding::Appends,
             defers_rewrites: view.defers_rewrites().ok()?,
+            level: view.feature_level(),
         })
     }
 
@@ -430,6 +435,26 @@ impl LeaderCalls {
     /// # Errors
     /// [`Refusal`] if this node cannot be confirmed as leader.
     pub async fn query(
+        &self,
+        session: SessionId,
+        query: &Query,
+        token: Option<TokenId>,
+        call: Option<LeaseCall>,
+        request: &CallRequest,
+    ) -> Result<Granted, Refusal> {
+        match self
+            .query_under_leases(session, query, token, call, request)
+            .await?
+        {
+            (ClientResponse::Reply(answer), Some(mut grant)) if request.takes_extras && grant.covers => {
+                let answer = self.add_extras(query, token, answer, &mut grant).await?;
+                Ok((ClientResponse::Reply(answer), Some(grant)))
+            }
+            granted => Ok(granted),
+        }
+    }
+
+    async fn query_under_leases(
         &self,
         session: SessionId,
         query: &Query,

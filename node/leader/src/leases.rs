@@ -60,6 +60,9 @@ const UNCONFIRMED_LEASE_MIN: Duration = Duration::from_millis(LEASE_MS as u64 * 
 /// The queries that a new file costs in a directory without a lease. A recall pays if it is quicker than these.
 const QUERIES_PER_FILE: u32 = 4;
 
+/// Maximum time that a batch of guessed write leases waits for readers to yield. The rest of the batch is granted without them.
+const YIELD_TIME_MAX: Duration = Duration::from_millis(250);
+
 /// The leases that this node has granted as leader.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Leases {
@@ -367,11 +370,27 @@ impl Leases {
         self.state.lock().table.revealed_through()
     }
 
-    /// See [`LeaseTable::recall_guesses`].
-    pub fn recall_guesses(&self, session: SessionId, inodes: &[ChangedInode], index: u64) {
-        let mut state = self.state.lock();
-        let recalls = state.table.recall_guesses(session, inodes, index, self.now());
-        state.send_all(recalls);
+    /// Sends the recalls of [`LeaseTable::ask_to_yield`], and waits briefly for the readers that can respond in time.
+    pub async fn ask_to_yield(&self, session: SessionId, inodes: &[ChangedInode], index: u64) {
+        let mut awaited = Vec::new();
+        {
+            let state = &mut *self.state.lock();
+            for (reader, recall) in state.table.ask_to_yield(session, inodes, index, self.now()) {
+                let round_trip_us = state.round_trips.get(&reader).copied().unwrap_or(0);
+                if Duration::from_micros(round_trip_us.into()) < YIELD_TIME_MAX {
+                    awaited.push((reader, recall.number));
+                }
+                state.send(reader, recall);
+            }
+        }
+        for (reader, number) in awaited {
+            self.wait(|state| {
+                state
+                    .table
+                    .awaits_yield(reader, number, YIELD_TIME_MAX, self.now())
+            })
+            .await;
+        }
     }
 
     /// Builds the grant for a response. `cover` grants its read leases, and returns whether they cover all that the call concerns.
@@ -757,6 +776,8 @@ pub struct WriteOffer {
     pub defers_appends: bool,
     /// Whether the session may defer rewrites.
     pub defers_rewrites: bool,
+    /// See [`quorumfs_proto::lease::WriteTerms::level`].
+    pub level: u32,
 }
 
 impl WriteOffer {
@@ -782,7 +803,7 @@ impl WriteOffer {
         let allowance = table.allowance(session);
         (grant.allowance_bytes, grant.allowance_inodes) = (allowance.bytes, allowance.inodes);
         (grant.evictions, grant.defers_appends) = (self.evictions, self.defers_appends);
-        grant.defers_rewrites = self.defers_rewrites;
+        (grant.defers_rewrites, grant.level) = (self.defers_rewrites, self.level);
         grant.next_recall = table.next_recall();
     }
 }

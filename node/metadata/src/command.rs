@@ -8,6 +8,7 @@ use derive_more::Display;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::layout::LayoutChange;
 use quorumfs_proto::lease::ChangedInode;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
     ChunkId, Extent, FsError, InodeNumber, NewChunk, Outcome, RequestId, SessionId, Sha256, Timestamp,
@@ -69,6 +70,7 @@ impl LogCommand {
             | LogBody::SetClusterKey(_)
             | LogBody::ChangeIdentities(_)
             | LogBody::ChangeBackupJob { .. }
+            | LogBody::SetTokenWithOwner { .. }
             | LogBody::SetToken { .. } => false,
         }
     }
@@ -341,6 +343,16 @@ pub enum LogBody {
         id: TokenId,
         /// The change.
         change: JobChange,
+    },
+    /// Like [`LogBody::SetToken`], for a token that has an owner. From [`level::TEAMS`](crate::level::TEAMS) on.
+    #[display("set token {:016x}", id.0)]
+    SetTokenWithOwner {
+        /// ID of the token.
+        id: TokenId,
+        /// The new token.
+        token: Token,
+        /// The owner of the entries that its requests create.
+        owner: Owner,
     },
 }
 

@@ -34,6 +34,7 @@ pub mod backups;
 mod command;
 mod compaction;
 mod content;
+mod extras;
 mod fault;
 pub mod identities;
 mod invariants;

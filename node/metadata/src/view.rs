@@ -8,6 +8,7 @@ use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage};
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{
     Attributes, ChunkId, Durability, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId,
     SymlinkTarget, Timestamp, XattrName,
@@ -25,6 +26,7 @@ use crate::identities::Identities;
 use crate::store::overlay::{KeyRange, Layers};
 use crate::store::summary::{NamedChange, Summary};
 use crate::tokens::ClusterKey;
+use crate::tokens::tables::TokenOwners;
 
 /// Bytes of an entry in a reply, without its name and attributes.
 const ENTRY_BYTES: usize = 24;
@@ -426,6 +428,11 @@ impl View {
     /// Returns a token of the REST interface.
     pub fn token(&self, id: TokenId) -> Result<Option<Token>, Failure> {
         Ok(self.get::<Tokens>(&id)?)
+    }
+
+    /// Returns the owner of the entries that are created with a token of the REST interface, if it has one.
+    pub fn token_owner(&self, id: TokenId) -> Result<Option<Owner>, Failure> {
+        Ok(self.get::<TokenOwners>(&id)?)
     }
 
     /// Whether the REST API needs no token, because the cluster predates tokens and none has been created yet.

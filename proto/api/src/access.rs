@@ -34,7 +34,8 @@ pub struct TokenRequest {
     /// scope must be `read` or `write`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mount: bool,
-    /// Only with `mount`: the owner of everything that the mount creates, as `UID:GID`.
+    /// The owner of everything that is created with the token, as `UID:GID`. It is not a login: file permissions do not restrict an
+    /// API token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// Also return the token's S3 keys. A mount token has none.
@@ -61,7 +62,7 @@ pub struct TokenView {
     #[serde(default)]
     #[schema(required)]
     pub mount: bool,
-    /// The fixed owner of a mount token, as `UID:GID`.
+    /// The owner of everything that is created with the token, as `UID:GID`.
     pub owner: Option<String>,
     /// False while a new mount token does not work yet, because the nodes are counting the files in its directory.
     #[serde(default = "yes")]
@@ -145,6 +146,8 @@ pub struct MountView {
     pub read_bytes: Option<u64>,
     /// Bytes that applications have written since it was mounted; null without a recent report.
     pub written_bytes: Option<u64>,
+    /// Its current rates; null until the leader has two recent reports.
+    pub rates: Option<crate::load::MountRates>,
     /// The number of files on which it holds locks, or manages them as their only user; counted up to 10,000.
     pub locked_files: usize,
     /// The CAs that it will trust after a reboot, each as the SHA-256 of its certificate in hexadecimal. Empty if it has not reported

@@ -22,6 +22,7 @@ pub mod healing;
 pub mod health;
 pub mod history;
 pub mod identities;
+pub mod load;
 pub mod membership;
 pub mod metrics;
 pub mod nodes;

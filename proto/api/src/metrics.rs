@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::health::{ClusterState, Survival};
+use crate::load::MountRates;
 use crate::nodes::DiskSummary;
 use crate::statistics::{ClientStatistics, Latency, LinkStatistics, as_latency};
 use crate::status::{ClusterSpace, StatusRole, TaskReport};
@@ -378,7 +379,7 @@ impl Origin {
 }
 
 /// The report of one mount.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
 pub struct MountRow {
     /// The mount's session, in hexadecimal.
     pub session: String,
@@ -390,6 +391,10 @@ pub struct MountRow {
     pub certificate_expires_unix_s: Option<i64>,
     /// The mount's statistics since it was mounted.
     pub statistics: ClientStatistics,
+    /// The name of its mount token; null if it has none.
+    pub token: Option<String>,
+    /// Its current rates; null until the leader has two recent reports.
+    pub rates: Option<MountRates>,
 }
 
 /// The query of `GET /metrics`.

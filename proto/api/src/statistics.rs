@@ -31,6 +31,14 @@ pub struct ClientStatistics {
     pub requests: Option<RequestStatistics>,
 }
 
+impl ClientStatistics {
+    /// Returns the bytes of file data that the requests of one type have transferred.
+    pub fn bytes_of(&self, verb: &str) -> u64 {
+        let row = self.verbs.iter().find(|row| row.verb == verb);
+        row.map_or(0, |row| row.bytes)
+    }
+}
+
 /// The requests of a client to the cluster. Each takes at least one round trip.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RequestStatistics {
@@ -46,6 +54,14 @@ pub struct RequestStatistics {
     pub guesses: u64,
     /// The guesses that an application then used.
     pub prefetch_hits: u64,
+}
+
+impl RequestStatistics {
+    /// Returns the number of requests of all kinds.
+    pub fn total(&self) -> u64 {
+        let kinds = [self.queries, self.commands, self.reads, self.prefetches];
+        kinds.into_iter().fold(0, u64::saturating_add)
+    }
 }
 
 /// The transfers of chunks over one link.

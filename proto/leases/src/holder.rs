@@ -243,6 +243,7 @@ mod tests {
             allowance: Allowance { bytes, inodes: 9 },
             defers_appends: false,
             defers_rewrites: false,
+            level: 0,
         };
         let granted = Vec::from_iter(inodes.iter().map(lease));
         writes.granted(1, (&granted, terms), next_recall, now);

@@ -22,6 +22,7 @@ use crate::changes::RecentChanges;
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 use contention::Contention;
+use guesses::Standing;
 use reserves::Reserves;
 use sharing::Sharing;
 use writes::Writes;
@@ -47,15 +48,14 @@ pub struct LeaseOptions {
     pub idle_check: Duration,
 }
 
-/// A session's lease on one inode. Void if its epoch is older than [`Session::valid_from`].
+/// A session's lease on one inode. Void if its epoch is older than [`Session::valid_from`], or if it has yielded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Grant {
     session: SessionId,
     epoch: u64,
     /// The value of `next_recall` when the lease was last granted. Recalls with lower numbers predate this grant.
     before_recall: u64,
-    /// Whether the session has only guessed that it will need the inode ([`guesses`]).
-    is_guess: bool,
+    standing: Standing,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -291,7 +291,7 @@ impl LeaseTable {
             session,
             epoch: holder.epoch,
             before_recall: self.next_recall,
-            is_guess,
+            standing: Standing::Spare,
         };
         let (mut all, valid_from) = (true, holder.valid_from);
         for inode in inodes {
@@ -302,12 +302,20 @@ impl LeaseTable {
                 all = false;
                 continue;
             }
+            let standing = if self.writes.is_needed_by_others(*inode, session) {
+                Standing::Firm
+            } else {
+                Standing::Spare
+            };
+            let grant = Grant { standing, ..grant };
             let grants = self.grants.entry(*inode).or_default();
             match grants.iter_mut().find(|known| known.session == session) {
                 Some(known) => {
-                    holder.grants += usize::from(known.epoch < valid_from);
-                    let is_guess = is_guess && (known.is_guess || known.epoch < valid_from);
-                    *known = Grant { is_guess, ..grant };
+                    let is_void = known.epoch < valid_from;
+                    holder.grants += usize::from(is_void);
+                    let shows_use = !is_void && known.standing.shows_use(is_guess, now);
+                    let standing = if shows_use { Standing::Firm } else { standing };
+                    *known = Grant { standing, ..grant };
                 }
                 None => {
                     grants.push(grant);
@@ -357,16 +365,6 @@ impl LeaseTable {
             self.recall_inode(by, change, now, &mut recalled);
             self.contention.note_change(&self.options, change.inode, by, now);
         }
-        self.open_recalls_of(recalled, index, by, now)
-    }
-
-    fn open_recalls_of(
-        &mut self,
-        recalled: BTreeMap<SessionId, Vec<ChangedInode>>,
-        index: u64,
-        by: SessionId,
-        now: Time,
-    ) -> Vec<(SessionId, Recall)> {
         let recalls = recalled.into_iter();
         recalls
             .filter_map(|(session, inodes)| {
@@ -446,6 +444,14 @@ impl LeaseTable {
                     remove_ended(&mut self.pending, recalled.inode, |pending| {
                         pending.session == session && pending.number == number
                     });
+                    // A change ends the lease on a file at once, so only a request to yield leaves an older grant.
+                    if recalled.other_names == OtherNames::Gone
+                        && let Some(grants) = self.grants.get_mut(&recalled.inode)
+                        && let Some(grant) = grants.iter_mut().find(|grant| grant.session == session)
+                        && grant.before_recall <= number
+                    {
+                        grant.standing = Standing::yielded(open.since + self.options.shared_for);
+                    }
                 }
                 for inode in released {
                     // A lease granted after the recall is not affected.
@@ -581,7 +587,8 @@ impl LeaseTable {
 
 fn is_valid(sessions: &Map<SessionId, Session>, grant: &Grant, now: Time) -> bool {
     let holder = sessions.get(&grant.session);
-    holder.is_some_and(|holder| grant.epoch >= holder.valid_from && holder.until > now)
+    !matches!(grant.standing, Standing::Yielded { .. })
+        && holder.is_some_and(|holder| grant.epoch >= holder.valid_from && holder.until > now)
 }
 
 /// Removes the items of `inode` that have ended, and its entry with the last of them. Returns how many were removed.

@@ -4,6 +4,7 @@
 //! This crate does not know what the tasks do or what a certificate permits.
 
 pub mod atomic_file;
+pub mod attribution;
 pub mod invitation;
 pub mod mount_string;
 pub mod mount_table;

@@ -21,6 +21,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
 
+use crate::attribution;
 use crate::wall_clock::unix_ms;
 
 pub use quorumfs_api::status::TaskState;
@@ -198,7 +199,10 @@ impl Tasks {
 
 /// Spawns `work`. Dropping the handle does not cancel it.
 pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    let work: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(work);
+    let mut work: Pin<Box<dyn Future<Output = T> + Send>> = Box::pin(work);
+    if let Some(requests) = attribution::current() {
+        work = Box::pin(attribution::attributed_to(requests, work));
+    }
     tokio::spawn(work)
 }
 

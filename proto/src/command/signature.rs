@@ -85,6 +85,9 @@ impl Operation {
             Operation::Deferred { inode, .. } => it.shown(inode).since(level::LOCKS),
             Operation::DeferredWriteV1 { inode, .. } => it.shown(inode).since(level::WRITE_BACK),
             Operation::DeferredPermissions { inode, .. } => it.shown(inode).since(level::PERMISSIONS),
+            Operation::DeferredCreation { inode, .. } | Operation::DeferredAccess { inode, .. } => {
+                it.shown(inode).since(level::TEAMS)
+            }
             Operation::DeferredRemoval { inode, .. } | Operation::DeferredWrite { inode, .. } => {
                 it.shown(inode).since(level::WRITE_LEASES)
             }

@@ -35,11 +35,8 @@ pub(crate) fn set<R: Rows>(
         if mode & !MODE_BITS != 0 {
             return Err(FsError::InvalidArgument.into());
         }
-        let attributes = rows.change(inode)?;
-        attributes.mode = mode;
-        if attributes.xattr_count > 0 {
-            rows.account(Accounting::NewMode(inode))?;
-        }
+        rows.change(inode)?.mode = mode;
+        super::xattrs::follow_mode(rows, inode)?;
     }
     let time = |set: SetTime| match set {
         SetTime::Now => Ok(now),

@@ -10,9 +10,13 @@
 pub mod attributes;
 pub mod names;
 mod rename;
+pub mod xattrs;
 
 use crate::command::{Held, NewInode, Target};
-use crate::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Timestamp};
+use crate::{
+    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Timestamp, XattrName,
+};
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// An entry of a directory.
@@ -31,6 +35,8 @@ pub trait Rows {
 
     /// Returns the time of the operation.
     fn now(&self) -> Timestamp;
+    /// Returns the feature level of the cluster.
+    fn level(&self) -> u32;
     /// Returns the number of the inode that an operation refers to.
     fn number(&self, target: Target) -> Result<InodeNumber, Self::Error>;
     /// Returns the attributes of an inode.
@@ -43,6 +49,13 @@ pub trait Rows {
     fn set_entry(&mut self, directory: InodeNumber, name: &Name, entry: Option<Entry>);
     /// Creates an inode that is about to be linked into `directory`.
     fn add_inode(&mut self, new: &NewInode, directory: InodeNumber) -> Result<InodeNumber, Self::Error>;
+    /// Returns the value of an extended attribute; `None` if there is none.
+    fn xattr(&mut self, inode: InodeNumber, name: &XattrName) -> Result<Option<Bytes>, Self::Error>;
+    /// Stores the value of an extended attribute, if the inode has room for it. Returns whether the attribute existed.
+    fn put_xattr(&mut self, inode: InodeNumber, name: &XattrName, value: &Bytes)
+    -> Result<bool, Self::Error>;
+    /// Deletes the value of an extended attribute. Returns whether it existed.
+    fn take_xattr(&mut self, inode: InodeNumber, name: &XattrName) -> Result<bool, Self::Error>;
 
     /// Performs a check or update that needs state which only the nodes have. A mount returns an error whenever that state could
     /// affect the result or the attributes.
@@ -80,8 +93,6 @@ pub enum Accounting<'a> {
     Resized(InodeNumber, u64),
     /// The file capabilities of this inode must be removed.
     LosesCapability(InodeNumber),
-    /// The mode of an inode with extended attributes has changed, so its ACL may need an update.
-    NewMode(InodeNumber),
 }
 
 /// Runs `operation` on `rows`. Returns `None` for operations that this module does not implement.
@@ -116,6 +127,13 @@ pub fn apply<R: Rows>(rows: &mut R, operation: &Operation) -> Option<Result<Oper
             *held,
         ),
         Operation::SetAttributes { inode, changes } => attributes::set(rows, *inode, changes),
+        Operation::SetXattr {
+            inode,
+            name,
+            value,
+            mode,
+        } => xattrs::set(rows, *inode, name, value, *mode),
+        Operation::RemoveXattr { inode, name } => xattrs::remove(rows, *inode, name),
         _ => return None,
     })
 }

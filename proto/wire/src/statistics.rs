@@ -1,5 +1,6 @@
 //! Conversions of the statistics of a client to and from messages.
 
+use quorumfs_api::load::MountRates;
 use quorumfs_api::statistics::{
     CacheStatistics, ClientStatistics, FailedTask, Latency, LinkStatistics, RequestStatistics, VerbStatistics,
 };
@@ -77,6 +78,28 @@ impl From<messages::LinkStatistics> for LinkStatistics {
             transferred_bytes: link.transferred_bytes,
             bytes_per_s: link.bytes_per_s,
             queueing_delay_us: link.queueing_delay_us,
+        }
+    }
+}
+
+impl From<MountRates> for messages::MountRates {
+    fn from(rates: MountRates) -> messages::MountRates {
+        messages::MountRates {
+            calls_per_s: rates.calls_per_s,
+            requests_per_s: rates.requests_per_s,
+            read_bytes_per_s: rates.read_bytes_per_s,
+            written_bytes_per_s: rates.written_bytes_per_s,
+        }
+    }
+}
+
+impl From<messages::MountRates> for MountRates {
+    fn from(rates: messages::MountRates) -> MountRates {
+        MountRates {
+            calls_per_s: rates.calls_per_s,
+            requests_per_s: rates.requests_per_s,
+            read_bytes_per_s: rates.read_bytes_per_s,
+            written_bytes_per_s: rates.written_bytes_per_s,
         }
     }
 }

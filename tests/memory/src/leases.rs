@@ -80,6 +80,12 @@ impl Leases {
         }
     }
 
+    pub(crate) fn send_extras(&self, session: SessionId, extras: Vec<quorumfs_proto::extras::InodeExtras>) {
+        if let Some(holder) = self.holders.lock().get(&session) {
+            holder.take_extras(LEASE_NUMBER, extras);
+        }
+    }
+
     pub(crate) fn are_taken_by(&self, session: SessionId) -> bool {
         self.holders.lock().contains_key(&session)
     }
@@ -125,7 +131,13 @@ impl Leases {
     }
 
     /// Grants a write lease outside quotas. There is no other leader, so it need not be recorded.
-    pub(crate) fn grant_write(&self, tenure: Tenure, inode: InodeNumber, as_of: u64, defers_rewrites: bool) {
+    pub(crate) fn grant_write(
+        &self,
+        tenure: Tenure,
+        inode: InodeNumber,
+        as_of: u64,
+        (defers_rewrites, level): (bool, u32),
+    ) {
         let (now, session) = (self.began.elapsed(), tenure.session);
         // Hold both locks, so that no recall can intervene.
         let (mut writes, mut table) = (self.writes.lock(), self.table.lock());
@@ -137,6 +149,7 @@ impl Leases {
                 allowance: table.allowance(session),
                 defers_appends: true,
                 defers_rewrites,
+                level,
             };
             let granted = [WriteLease { inode, quota: None }];
             own.granted(LEASE_NUMBER, (&granted, terms), table.next_recall(), now);

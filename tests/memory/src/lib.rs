@@ -436,7 +436,7 @@ impl Connection {
             let defers_rewrites = view.defers_rewrites().expect("readable");
             self.cluster
                 .leases
-                .grant_write(tenure, inode, as_of, defers_rewrites);
+                .grant_write(tenure, inode, as_of, (defers_rewrites, view.feature_level()));
         }
     }
 
@@ -511,7 +511,7 @@ impl Cluster for Connection {
     async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
         self.cluster.queries.fetch_add(1, Ordering::Relaxed);
         self.pause().await;
-        let (value, as_of, shown) = loop {
+        let (mut value, as_of, shown) = loop {
             let (value, as_of) = self.cluster.answer(&query);
             let passed = self.cluster.state.lock().view().passed_by(&query);
             let shown = ShownInodes::by_query(&query, value.as_ref().ok(), passed);
@@ -523,6 +523,10 @@ impl Cluster for Connection {
         let leases = &self.cluster.leases;
         let covers = leases.cover(self.session(), &shown, as_of).await;
         self.report();
+        if covers {
+            let view = self.cluster.state.lock().view();
+            leases.send_extras(self.session(), view.extras_for(&query, &mut value));
+        }
         if let Query::ReadDirectory { inode, .. } = query
             && covers
             && !inode.is_past()

@@ -18,6 +18,7 @@ mod register;
 mod saves;
 pub mod service;
 mod survivors;
+mod teams;
 mod turns;
 mod walks;
 
@@ -96,6 +97,8 @@ pub fn draw(plan: &Plan, count: usize) -> Vec<Box<dyn Program>> {
         Box::new(guests::Guests::new(has_large_files)),
         Box::new(links::Links::default()),
         Box::new(quota::Quota::new()),
+        Box::new(Register::new(Storage::InAcl, has_large_files)),
+        Box::new(teams::Teams),
         Box::new(turns::Turns::new()),
         Box::new(walks::Walks::new()),
         Box::new(saves::Saves { has_large_files }),

@@ -573,6 +573,12 @@ impl Clients {
         outside.push(Command::single(Operation::ReclaimLocks { from, inodes }));
         let files = vec![(b.file, Vec::new())];
         outside.push(Command::single(Operation::ReclaimSharedLocks { from, files }));
+        let creation = Operation::DeferredCreation {
+            at: Default::default(),
+            inode: b.file,
+            default_acl: Default::default(),
+        };
+        outside.push(Command::of(vec![creation, calls::create(b.root)]));
         let (ignored, forbidden) = (calls::ignored(b), calls::forbidden(a, self.snapshot));
         let tried = outside
             .iter()

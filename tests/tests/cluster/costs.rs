@@ -4,9 +4,10 @@
 //! limit.
 
 use std::fs;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quorumfs_tests::mount::MountOptions;
+use quorumfs_tests::posix::get_xattr;
 use quorumfs_tests::process::{Spent, spent};
 use quorumfs_tests::{Cluster, Mount, Sandbox};
 use serde_json::Value;
@@ -92,6 +93,58 @@ fn a_new_file_in_a_shared_directory_takes_one_entry() {
         let path = mounts[(number as usize + 1) % 2].path(format!("shared/{number}"));
         assert_eq!(fs::read_to_string(path).expect("read"), number.to_string());
     }
+}
+
+/// Returns the number of requests that `mount` sends during `work`.
+fn requests(mount: &Mount, work: impl FnOnce()) -> u64 {
+    let sent = || -> u64 {
+        let text = get_xattr(mount.directory(), "user.quorumfs.statistics").expect("getxattr");
+        let statistics: Value = serde_json::from_slice(&text).expect("JSON");
+        let kinds = ["queries", "commands", "reads", "prefetches"].iter();
+        kinds
+            .map(|kind| statistics["requests"][kind].as_u64().expect("a count"))
+            .sum()
+    };
+    let before = sent();
+    work();
+    sent() - before
+}
+
+#[test]
+fn listed_files_are_recalled_in_batches() {
+    const FILES: u64 = 150;
+    /// Longer than an isolated use of a directory keeps others from guessing write leases in it.
+    const USE_EXPIRY: Duration = Duration::from_secs(1);
+    let sandbox = Sandbox::alone("costs-listed");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (writer, reader) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let is_cheap = |round: usize| {
+        let folder = format!("round-{round}");
+        let write_all = |text: &str| {
+            for number in 0..FILES {
+                fs::write(writer.path(format!("{folder}/{number:03}")), text).expect("write");
+            }
+            let synced = fs::File::open(writer.path(&folder)).and_then(|folder| folder.sync_all());
+            synced.expect("fsync");
+        };
+        let listed_bytes = || -> u64 {
+            let entries = fs::read_dir(reader.path(&folder)).expect("opendir");
+            let sizes = entries.map(|entry| entry.and_then(|entry| entry.metadata()).expect("stat").len());
+            sizes.sum()
+        };
+        fs::create_dir(writer.path(&folder)).expect("mkdir");
+        write_all("old");
+        // A listing omits the attributes of files whose write leases have yet to be returned.
+        std::thread::sleep(2 * USE_EXPIRY);
+        assert_eq!(listed_bytes(), 3 * FILES);
+        std::thread::sleep(USE_EXPIRY);
+        let cached = requests(&reader, || assert_eq!(listed_bytes(), 3 * FILES));
+        let overwriting = requests(&writer, || write_all("newer"));
+        eprintln!("measured: {cached} requests to list again, {overwriting} to overwrite");
+        assert_eq!(listed_bytes(), 5 * FILES);
+        cached == 0 && overwriting <= 40
+    };
+    assert!((0..ROUNDS).any(is_cheap));
 }
 
 #[test]

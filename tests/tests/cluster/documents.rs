@@ -20,6 +20,7 @@ const HARDWARE: &str = "node/docs/hardware.md";
 const HTTP: &str = "node/docs/http.md";
 const INSTALL: &str = "node/docs/install.md";
 const MOUNTING: &str = "node/docs/mounting.md";
+const NAS: &str = "node/docs/nas.md";
 const OPERATIONS: &str = "node/docs/operations.md";
 const REFERENCE: &str = "node/docs/reference.md";
 const S3: &str = "node/docs/s3.md";
@@ -31,9 +32,13 @@ const TESTING: &str = "node/docs/internals/testing.md";
 const TOUR: &str = "node/docs/tour.md";
 
 /// Commands that no test runs, and why.
-const NOT_RUN: [(&str, &str); 8] = [
+const NOT_RUN: [(&str, &str); 9] = [
     ("kubectl apply", "Kubernetes and the sidecars are not packaged"),
-    ("smbpasswd -a", "it changes the accounts of the machine"),
+    (
+        "systemctl restart smbd",
+        "it needs systemd; team.rs starts smbd itself",
+    ),
+    ("certutil -d", "it changes what the user's browser trusts"),
     ("qemu-system-x86_64", "booting a guest takes minutes without KVM"),
     ("cryptsetup luksFormat", "it needs the device mapper and systemd"),
     ("scripts/test.sh  ", "it runs this test"),
@@ -89,6 +94,26 @@ pub fn database_recipe() -> String {
         ("start_postgresql", block(DATABASE, "pg/postmaster.pid")),
         ("mount_again", block(DATABASE, "shared.identity")),
     ];
+    shell_functions(steps)
+}
+
+/// Returns the steps of the recipe for a NAS, as shell functions. The old NAS is the directory `srv`.
+pub fn nas_recipe() -> String {
+    shell_functions([
+        ("create_users", block(NAS, "groupadd --gid")),
+        ("move_in", block(NAS, "rsync -aHAXS").replace("root@nas:/", "")),
+        ("make_team_folder", block(NAS, "chgrp office")),
+        ("set_password", block(NAS, "smbpasswd -a").replace("-a", "-s -a")),
+        ("create_token", block(NAS, "--directory office")),
+    ])
+}
+
+/// Returns the section of `smb.conf` in the recipe for a NAS.
+pub fn samba_share() -> String {
+    blocks(NAS, "ini").concat()
+}
+
+fn shell_functions<const N: usize>(steps: [(&str, String); N]) -> String {
     steps
         .map(|(name, commands)| format!("{name}() {{\n{commands}}}\n"))
         .concat()
@@ -504,21 +529,13 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
         block(REFERENCE, "quorumfs du projects"),
         block(OPERATIONS, "quorumfs debug bundle"),
     ];
-    run_each(
-        desk,
-        admin,
-        &everyday
-            .concat()
-            .replace("quorumfs top ", "timeout 3 quorumfs top "),
-        |command| {
-            match command.split_whitespace().nth(1) {
-                // These may report warnings, for example that NTP is disabled.
-                Some("status" | "doctor") => vec![0, 1],
-                Some("3") => vec![124],
-                _ => vec![0],
-            }
-        },
-    );
+    run_each(desk, admin, &everyday.concat(), |command| {
+        match command.split_whitespace().nth(1) {
+            // These may report warnings, for example that NTP is disabled.
+            Some("status" | "doctor") => vec![0, 1],
+            _ => vec![0],
+        }
+    });
     for machine in [d, e] {
         machine.kill("quorumfs-node");
         machine.run_checked("rm -r /var/lib/quorumfs");

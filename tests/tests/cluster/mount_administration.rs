@@ -93,7 +93,6 @@ fn a_mount_token_works_from_its_creation_until_its_revocation() {
     for (field, value, status) in [
         ("scope", json!("admin"), 400),
         ("owner", json!("anna"), 400),
-        ("mount", json!(false), 400),
         ("directory", json!(".snapshots"), 404),
         ("directory", json!("missing"), 404),
         ("directory", json!("a/b/c/file"), 404),

@@ -78,6 +78,9 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     browser.prefer_dark();
     browser.wait_fits();
     browser.picture("phone-dark");
+    let overflow =
+        "const list = document.querySelector('.mounts'); return list.scrollWidth - list.clientWidth";
+    assert_eq!(browser.script(overflow), 0, "the mounts fit without scrolling");
     browser.assert_no_errors();
 
     cluster.kill(2);
@@ -217,7 +220,12 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
             .without_token()
             .get_with(path, ("Authorization", &format!("Bearer {token}")))
     };
-    for path in ["/archive/home", "/usage/", "/copies/home"] {
+    for path in [
+        "/archive/home",
+        "/archive/home?format=zip",
+        "/usage/",
+        "/copies/home",
+    ] {
         get(path).expect(&[403]);
     }
     get("/archive/home/anna%20b?only=..%2F..").expect(&[400]);
@@ -254,16 +262,19 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
         local.display(),
         home.display()
     ));
+    std::os::unix::fs::chown(home.join("trip/day"), Some(2001), Some(2100)).expect("chown");
     for step in ["trip", "Select b+c.txt", "Select day"] {
         browser.click(step);
     }
     browser.wait_text("2 selected");
+    let listed = "[...document.querySelectorAll('td.owner')].map(cell => cell.textContent)";
+    wait_value(&browser, listed, "2001:2100,0:0,0:0");
     let link = browser.script("return document.querySelector('.chosen a').getAttribute('href')");
-    let archive = sandbox.path("chosen.tar");
+    let archive = sandbox.path("chosen.zip");
     fs::write(&archive, get(link.as_str().expect("a link")).expect(&[200]).body).expect("write");
     assert_eq!(
-        shell(&format!("tar tf '{}'", archive.display())),
-        "trip/b+c.txt\ntrip/day\ntrip/day/Song.WAV\n"
+        shell(&format!("unzip -Z1 '{}'", archive.display())),
+        "trip/b+c.txt\ntrip/day/\ntrip/day/Song.WAV\n"
     );
     for step in ["Move", "↑ Up", "Into old", "Move here"] {
         browser.click(step);
@@ -483,6 +494,15 @@ fn access_is_managed_in_a_browser() {
 
     let reader = create("New token", "anna", "50%");
     create("New token", "lost", "");
+    browser.click("New token");
+    browser.fill("name", "bob");
+    browser.fill("owner", "7:8");
+    browser.wait_text("An owner is not a login.");
+    browser.click("Create");
+    browser.wait_text("Copy it now");
+    browser.click("Close");
+    browser.wait_text("API, read / as 7:8");
+    browser.wait_text("its directory is its only boundary");
     assert!(create("Invite a client", "laptop", "private").starts_with("qfs"));
     browser.wait_text("not joined yet");
     browser.picture("access");

@@ -10,7 +10,7 @@ use crate::documents::{laptop_example, programs, setup_example};
 
 /// Does what the packages do, and maps the host name to 127.0.1.1 as Debian's installer does. The binaries are mounted where the
 /// user quorumfs can reach them.
-const INSTALL: &str = r#"
+pub const INSTALL: &str = r#"
 mount -t tmpfs -o mode=755 run /run
 mount -t tmpfs log /var/log
 mkdir /run/bin
@@ -188,6 +188,11 @@ fn a_client_inspects_its_mount_and_leaves() {
         quorumfs history old/gone | grep /mnt/work/.snapshots/y/old/gone
         cd /mnt/work; quorumfs history | grep -A1 DELETED | grep y/old
         fails 'no snapshot contains' quorumfs history typo
+        mkdir -p big/deep small; head -c 9000 /dev/zero >big/deep/data; ln big/deep/data big/link; truncate -s 500k small/holes
+        test $(quorumfs du | awk 'NR > 1 { print $(NF - 1) $NF }' | paste -sd,) = 1small/,2big/,4total
+        quorumfs --json du big | grep '.total.:[^}]*.bytes.:9000[,}]'
+        chmod 700 big; fails 'may not read 1 of' setpriv --reuid 65534 --regid 65534 --clear-groups quorumfs du /mnt/work
+        fails 'not a directory' quorumfs du plan
         fails 'nothing was changed' quorumfs leave
         cd /; umount /mnt/work; fails 'not mounted' quorumfs status
         ip link set eth0 down; mount /mnt/work; fails 'not reached' quorumfs status; ip link set eth0 up; ls /mnt/work",

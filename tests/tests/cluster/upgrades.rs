@@ -199,6 +199,9 @@ fn rolling_upgrade_keeps_everything() {
                 cluster.wait_status(slot, "the cluster can lose 1 node");
                 if slot == 1 {
                     cluster.http(slot).post("/mounts/1f/fence", "").expect(&[501]);
+                    let owned = r#"{"name": "anna", "scope": "write", "owner": "7:8"}"#;
+                    cluster.http(slot).post("/tokens", owned).expect(&[501]);
+                    cluster.http(2).post("/tokens", owned).expect(&[400]);
                 }
                 let goal = rounds.load(Ordering::Relaxed) + 6;
                 wait_for("the mount works", HANG, || rounds.load(Ordering::Relaxed) >= goal);

@@ -1,4 +1,4 @@
-//! The attributes and directory entries that the mount caches under its leases. This module does no I/O.
+//! The attributes, extras and directory entries that the mount caches under its leases. This module does no I/O.
 //!
 //! When another session changes a cached inode, the leader waits until the mount has invalidated it ([`LeaseView::recall`]). The
 //! mount's own changes are applied from their outcomes.
@@ -9,14 +9,17 @@
 //! - The cache is cleared when a new lease begins, because other sessions may have changed anything in between.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use quick_cache::UnitWeighter;
 use quick_cache::unsync::Cache;
 use quorumfs_leases::changes::RecentChanges;
+use quorumfs_proto::extras::{Extras, InodeExtras};
 use quorumfs_proto::lease::{ChangedInode, OtherNames};
 use quorumfs_proto::query::DirectoryPage;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query, Reply};
 
+use super::extras::ExtrasCache;
 use super::known_names::{KnownNames, NameState};
 
 /// Maximum number of inodes with cached attributes, about 16 MiB.
@@ -35,6 +38,7 @@ pub type LeaseNumber = u64;
 pub struct LeaseView {
     lease: LeaseNumber,
     attributes: Cache<InodeNumber, Attributes>,
+    extras: ExtrasCache,
     directories: HashMap<InodeNumber, KnownNames>,
     names_bytes: usize,
     /// Changes made by any session.
@@ -51,6 +55,7 @@ impl Default for LeaseView {
         LeaseView {
             lease: 0,
             attributes: super::by_inode(ATTRIBUTES_MAX, UnitWeighter),
+            extras: ExtrasCache::default(),
             directories: HashMap::new(),
             names_bytes: 0,
             changes: RecentChanges::new(CHANGES_MAX, 0),
@@ -65,6 +70,7 @@ impl LeaseView {
     pub fn clear(&mut self) {
         self.clears += 1;
         self.attributes = super::by_inode(ATTRIBUTES_MAX, UnitWeighter);
+        self.extras = ExtrasCache::default();
         self.forget_directories();
     }
 
@@ -128,14 +134,8 @@ impl LeaseView {
                 )?;
                 Some(Ok(Reply::Entries(page)))
             }
-            // Applications probe every file for the same few extended attributes, and most files have none.
-            Query::GetXattr { inode, .. } => {
-                let has_none = self.attributes.get(inode)?.xattr_count == 0;
-                has_none.then_some(Err(FsError::NoAttribute))
-            }
-            Query::ListXattrs { inode } => {
-                let has_none = self.attributes.get(inode)?.xattr_count == 0;
-                has_none.then(|| Ok(Reply::XattrNames(Vec::new())))
+            Query::GetXattr { inode, .. } | Query::ListXattrs { inode } | Query::ReadLink { inode } => {
+                self.extras.get(self.attributes.get(inode)?)?.answer(query)
             }
             _ => None,
         }
@@ -153,6 +153,26 @@ impl LeaseView {
         } else {
             None
         }
+    }
+
+    /// Returns the extras of the inode with these cached `attributes`, if they are known.
+    pub fn extras(&self, attributes: &Attributes) -> Option<Arc<Extras>> {
+        self.extras.get(attributes)
+    }
+
+    /// Caches extras from the leader. They are used once attributes with their ctime are cached.
+    pub fn keep_extras(&mut self, InodeExtras { inode, ctime, extras }: InodeExtras) {
+        self.extras.offer(inode, ctime, extras);
+    }
+
+    /// Sets the predicted extras of the inode with these `attributes`.
+    pub fn set_extras(&mut self, attributes: &Attributes, extras: Extras) {
+        self.extras.set(attributes.inode, attributes.ctime, extras);
+    }
+
+    /// Forgets the extras of an inode, because this mount has changed them without a prediction.
+    pub fn forget_extras(&mut self, inode: InodeNumber) {
+        self.extras.forget(inode);
     }
 
     /// Returns cached attributes as a hint: their lease may have ended.
@@ -181,8 +201,10 @@ impl LeaseView {
         names.map_or(NameState::Unknown, |names| names.get(name))
     }
 
-    /// Sets attributes that are known to be current, for example because nobody else can change the inode now.
+    /// Sets the attributes after a change by this mount that has left the extras alone.
     pub fn set_attributes(&mut self, attributes: &Attributes) {
+        self.extras
+            .carry_over(self.attributes.peek(&attributes.inode), attributes);
         self.attributes.insert(attributes.inode, attributes.clone());
     }
 
@@ -234,7 +256,7 @@ impl LeaseView {
 
     fn keep_attributes(&mut self, as_of: u64, attributes: &Attributes) {
         if self.changes.is_current(attributes.inode, as_of) {
-            self.set_attributes(attributes);
+            self.attributes.insert(attributes.inode, attributes.clone());
         }
     }
 
@@ -257,7 +279,7 @@ impl LeaseView {
             if is_kept {
                 self.set_attributes(attributes);
             } else {
-                self.attributes.remove(&inode);
+                self.forget_attributes(inode);
             }
         }
     }
@@ -295,10 +317,11 @@ impl LeaseView {
     /// Forgets the attributes of an inode, and keeps the names in it.
     pub fn forget_attributes(&mut self, inode: InodeNumber) {
         self.attributes.remove(&inode);
+        self.extras.forget(inode);
     }
 
     pub fn forget(&mut self, inode: InodeNumber) {
-        self.attributes.remove(&inode);
+        self.forget_attributes(inode);
         if let Some(names) = self.directories.remove(&inode) {
             self.names_bytes -= names.bytes();
         }
@@ -345,7 +368,7 @@ impl LeaseView {
                     Some((update, cached))
                         if cached.ctime < update.ctime && self.changes.is_current(inode, index) =>
                     {
-                        self.set_attributes(update)
+                        self.attributes.insert(inode, update.clone())
                     }
                     _ => self.forget_attributes(inode),
                 }

@@ -3,6 +3,7 @@
 pub(crate) mod cell;
 pub(crate) mod chunk_cache;
 pub mod extent_cache;
+pub(crate) mod extras;
 pub(crate) mod file_extents;
 pub(crate) mod known_names;
 pub(crate) mod lease_view;
@@ -19,8 +20,17 @@ pub(crate) fn by_inode<V, W: Weighter<InodeNumber, V>>(
     capacity: usize,
     weighter: W,
 ) -> Cache<InodeNumber, V, W> {
+    by_inode_bytes(capacity, 1, weighter)
+}
+
+/// Like [`by_inode`], for entries that weigh about `entry_bytes`.
+pub(crate) fn by_inode_bytes<V, W: Weighter<InodeNumber, V>>(
+    capacity: usize,
+    entry_bytes: usize,
+    weighter: W,
+) -> Cache<InodeNumber, V, W> {
     let options = OptionsBuilder::new()
-        .estimated_items_capacity(capacity)
+        .estimated_items_capacity(capacity / entry_bytes)
         .weight_capacity(capacity as u64)
         .hot_allocation(0.5)
         .build()

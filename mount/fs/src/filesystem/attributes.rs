@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target, XattrMode};
+use quorumfs_proto::name::CAPABILITY;
 use quorumfs_proto::quota::{Quota, QuotaLimits};
 use quorumfs_proto::{
     Acl, AclKind, Attributes, Command, FileKind, FsError, InodeNumber, Operation, Query, XattrName,
@@ -17,8 +18,6 @@ use crate::write_back::queue::Deferral;
 
 const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_EXECUTE: u16 = 0o0010;
-/// File capabilities (capabilities(7)).
-const CAPABILITY: &[u8] = b"security.capability";
 
 impl<C: Cluster> Filesystem<C> {
     /// Returns the attributes of `inode` (stat(2)), including the effect of uncommitted writes of this mount.
@@ -81,7 +80,7 @@ impl<C: Cluster> Filesystem<C> {
         };
         if let Some(attributes) = self
             .write_back
-            .defer(&set, Deferral::IfAllowed)
+            .defer(&set, &[], Deferral::IfAllowed)
             .and_then(|held| held.attributes_of(inode).cloned())
         {
             return Ok(self.pages.present(attributes).await);
@@ -171,7 +170,7 @@ impl<C: Cluster> Filesystem<C> {
         // open for writing here cannot be executed here.
         if name.as_bytes() == CAPABILITY
             && let Some(node) = self.mount.open.find(inode)
-            && node.state.lock().has_no_attributes_for_writers()
+            && node.state.lock().has_no_capability_for_writers()
         {
             return Err(FsError::NoAttribute);
         }
@@ -200,8 +199,23 @@ impl<C: Cluster> Filesystem<C> {
             value,
             mode,
         };
+        self.change_xattr(inode, set).await
+    }
+
+    /// Sets or removes an extended attribute. The change is deferred if the inode has other deferred changes.
+    async fn change_xattr(&self, inode: InodeNumber, operation: Operation) -> Result<(), FsError> {
+        if self.mount.leases.lock().queue.changes(inode) {
+            self.write_back.queue_rewrite(inode);
+        }
+        if self
+            .write_back
+            .defer(&operation, &[], Deferral::IfAllowed)
+            .is_some()
+        {
+            return Ok(());
+        }
         // Commit earlier writes first: a write removes `security.capability`, but must not remove a value that was set later.
-        self.change(inode, set, Requester::Nobody).await.map(drop)
+        self.change(inode, operation, Requester::Nobody).await.map(drop)
     }
 
     /// Returns the names of all extended attributes.
@@ -212,15 +226,27 @@ impl<C: Cluster> Filesystem<C> {
     /// Removes an extended attribute.
     pub async fn remove_xattr(&self, inode: InodeNumber, name: &[u8]) -> Result<(), FsError> {
         let name = XattrName::new(name.to_vec())?;
-        if AclKind::of(&name).is_some() && self.attributes(inode, None).await?.xattr_count == 0 {
+        if let Some(kind) = AclKind::of(&name)
+            && self.lacks_acl(inode, kind).await?
+        {
             // Removing an ACL that does not exist succeeds.
             return Ok(());
         }
-        let inode = Target::Inode(inode);
-        self.metadata
-            .mutate(Operation::RemoveXattr { inode, name })
-            .await
-            .map(drop)
+        let remove = Operation::RemoveXattr {
+            inode: Target::Inode(inode),
+            name,
+        };
+        self.change_xattr(inode, remove).await
+    }
+
+    /// Whether the cache shows that `inode` has no ACL of this `kind`.
+    async fn lacks_acl(&self, inode: InodeNumber, kind: AclKind) -> Result<bool, FsError> {
+        let has_none = self.metadata.attributes(inode).await?.xattr_count == 0;
+        let query = Query::GetXattr {
+            inode,
+            name: kind.name(),
+        };
+        Ok(has_none || self.mount.leases.cached_reply(&query) == Some(Err(FsError::NoAttribute)))
     }
 
     /// Returns the extended attributes of an inode, with their values.
@@ -237,8 +263,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(found)
     }
 
-    /// Returns the equivalent mode if the attribute is an access ACL that mode bits can express, and the inode has no extended
-    /// attributes. `cp -p` sets such an ACL on every file, and unlike an ACL, a mode change can be deferred.
+    /// Returns the equivalent mode if the attribute is an access ACL that mode bits can express, and the inode has no access
+    /// ACL. `cp -p` sets such an ACL on every file, and a mode change can be deferred more often than an ACL.
     async fn mode_for_acl(
         &self,
         inode: InodeNumber,
@@ -251,8 +277,8 @@ impl<C: Cluster> Filesystem<C> {
         let Some(acl) = Acl::decode(value)?.filter(Acl::is_plain) else {
             return Ok(None);
         };
-        let attributes = self.attributes(inode, None).await?;
-        Ok((attributes.xattr_count == 0).then(|| acl.merged_into(attributes.mode)))
+        let mode = acl.merged_into(self.attributes(inode, None).await?.mode);
+        Ok(self.lacks_acl(inode, AclKind::Access).await?.then_some(mode))
     }
 
     /// Returns the quota of a directory.

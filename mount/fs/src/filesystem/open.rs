@@ -163,7 +163,7 @@ impl<C: Cluster> Filesystem<C> {
                 .await;
         }
         if flags.read {
-            self.metadata.prefetcher.wait_for(Kind::Data, node.inode).await;
+            self.metadata.prefetcher.before_open(node.inode).await;
             self.reads.look_up_extents(node, 0, EXTENTS_OF_FILE_MAX).await?;
         } else {
             let attributes = self.metadata.attributes(node.inode).await?;

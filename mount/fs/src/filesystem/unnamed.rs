@@ -12,6 +12,7 @@ use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target, XattrMode};
 use quorumfs_proto::object::ObjectChange;
+use quorumfs_proto::rules::xattrs::inherit;
 use quorumfs_proto::{
     Acl, Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Sha256,
     Timestamp, XattrName,
@@ -23,7 +24,6 @@ use crate::Cluster;
 use crate::handles::Handle;
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::kernel::open_flags::OpenFlags;
-use crate::metadata::inherit;
 use crate::write::buffer::{Pack, PackRange, Scope};
 use crate::write::send::{ChunkRetries, Part, Requester, entry_of};
 use crate::write_back::queue::Deferral;

@@ -1,28 +1,12 @@
 //! POSIX ACLs: the permissions that a new inode inherits (acl(5), "Object creation and default ACLs"), and the search permission
 //! inside snapshots, which the kernel cannot check.
 
-use quorumfs_proto::command::{NewInode, NewKind, Target, XattrMode};
+use quorumfs_proto::command::{NewInode, NewKind, Target};
+use quorumfs_proto::rules::xattrs::inherit;
 use quorumfs_proto::{Acl, AclKind, Attributes, FsError, InodeNumber, Operation, Query};
 
 use super::Metadata;
 use crate::Cluster;
-
-/// Sets the mode of a new `inode` from its directory's `default` ACL. Returns the operations that set the ACLs of `created`.
-pub(crate) fn inherit(default: &Acl, inode: &mut NewInode, created: Target) -> Vec<Operation> {
-    let access = default.inherited(inode.mode);
-    inode.mode = access.merged_into(inode.mode);
-    let set = |kind: AclKind, acl: &Acl| Operation::SetXattr {
-        inode: created,
-        name: kind.name(),
-        value: acl.encode(),
-        mode: XattrMode::Set,
-    };
-    let mut lists = vec![set(AclKind::Access, &access)];
-    if inode.kind == NewKind::Directory {
-        lists.push(set(AclKind::Default, default));
-    }
-    lists
-}
 
 impl<C: Cluster> Metadata<C> {
     /// Sets the mode of a new `inode` in `parent`. Returns the operations that set its inherited ACLs; they assume that the creation

@@ -6,12 +6,17 @@
 //!
 //! Rule: attributes are queried after the request has arrived, never taken from a page of an earlier one. The kernel
 //! takes them as current, and would keep an old size or a removed name as long as a lease lasts.
+//!
+//! Rule: a handle that begins at an offset fetches small pages at first. An NFS server opens a directory anew for each piece of it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorumfs_client::take_reply;
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Query};
@@ -29,6 +34,11 @@ const DOT_DOT_COOKIE: u64 = 2;
 
 /// The size of a page of names, enough for a few thousand.
 const PAGE_BYTES: u32 = 256 << 10;
+
+/// The first page of a handle that begins at an offset, enough for a few hundred entries with attributes. Each entry that the
+/// handle returns enlarges its later pages by several entries.
+const FIRST_PAGE_BYTES: u32 = 64 << 10;
+const PAGE_GROWTH_BYTES: u32 = 512;
 
 /// Maximum number of pages cached for all open directories, about 32 MiB. A reader whose page was dropped queries it again.
 const PAGES_MAX: usize = 64;
@@ -84,6 +94,19 @@ struct OpenDirectory {
     parent: InodeNumber,
     /// The cached page. Locked while it is queried, so readers of one handle are served one after another.
     page: tokio::sync::Mutex<Option<Page>>,
+    /// The most that the next query may fetch from the cluster.
+    fetch_bytes: AtomicU32,
+}
+
+impl OpenDirectory {
+    /// Ends a call that returns `listing`.
+    fn finish(&self, listing: Listing) -> Result<Vec<DirectoryItem>, FsError> {
+        let growth = PAGE_GROWTH_BYTES.saturating_mul(listing.items.len() as u32);
+        let grown = self.fetch_bytes.load(Relaxed).saturating_add(growth);
+        self.fetch_bytes
+            .store(grown.min(DIRECTORY_REPLY_BYTES_MAX), Relaxed);
+        listing.finish()
+    }
 }
 
 /// Lists directories, and owns their handles.
@@ -125,6 +148,7 @@ impl<C: Cluster> Directories<C> {
                 attributes.parent
             },
             page: tokio::sync::Mutex::new(None),
+            fetch_bytes: AtomicU32::new(FIRST_PAGE_BYTES),
         };
         let mut table = self.table.lock();
         table.0 += 1;
@@ -161,7 +185,7 @@ impl<C: Cluster> Directories<C> {
                 is_newest: true,
             };
             if cookie > offset && !listing.add(vec![item]) {
-                return listing.finish();
+                return directory.finish(listing);
             }
         }
         let mut names = directory.page.lock().await;
@@ -169,29 +193,32 @@ impl<C: Cluster> Directories<C> {
             *names = None;
         }
         let mut after = if offset <= DOT_DOT_COOKIE { 0 } else { offset };
+        if after == 0 {
+            directory.fetch_bytes.store(DIRECTORY_REPLY_BYTES_MAX, Relaxed);
+        }
         if detail == EntryDetail::Attributes {
             drop(names);
             let query_bytes = u32::try_from(listing.bytes_left / 8 * QUERIED_EIGHTHS).unwrap_or(u32::MAX);
             let page = self
-                .directory_page(directory.inode, after, detail, query_bytes)
+                .directory_page(&directory, after, detail, query_bytes)
                 .await?;
             self.add_entries(&mut listing, &page.entries);
-            return listing.finish();
+            return directory.finish(listing);
         }
         loop {
             let at = names.as_ref().and_then(|page| page.position(after));
             let Some((page, at)) = names.as_ref().zip(at) else {
                 if listing.has_entries() {
-                    return listing.finish();
+                    return directory.finish(listing);
                 }
-                let fetched = self.directory_page(directory.inode, after, detail, PAGE_BYTES);
+                let fetched = self.directory_page(&directory, after, detail, PAGE_BYTES);
                 *names = Some(fetched.await?);
                 self.record_page(handle);
                 continue;
             };
             let last_cookie = self.add_entries(&mut listing, &page.entries[at..]);
             if listing.is_full || page.end {
-                return listing.finish();
+                return directory.finish(listing);
             }
             after = last_cookie.unwrap_or(after);
         }
@@ -230,16 +257,16 @@ impl<C: Cluster> Directories<C> {
 
     async fn directory_page(
         &self,
-        inode: InodeNumber,
+        directory: &OpenDirectory,
         after: u64,
         detail: EntryDetail,
         bytes_max: u32,
     ) -> Result<Page, FsError> {
-        match self
-            .metadata
-            .ask(Query::read_directory(inode, after, bytes_max, detail))
-            .await
-        {
+        let (inode, fetch_bytes) = (directory.inode, directory.fetch_bytes.load(Relaxed));
+        let (query, take) =
+            Query::read_directory(inode, after, bytes_max.min(fetch_bytes), detail).into_parts();
+        let reply = self.metadata.query_in_pages(query, fetch_bytes).await;
+        match reply.and_then(|reply| take_reply(take, reply)) {
             Ok(DirectoryPage { entries, end }) if end || !entries.is_empty() => {
                 Ok(Page { after, entries, end })
             }

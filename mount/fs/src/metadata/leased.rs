@@ -16,6 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorumfs_client::{Covered, LeaseHolder};
 use quorumfs_proto::command::{NameUse, NewKind, Target};
+use quorumfs_proto::extras::InodeExtras;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryPage, ExtentsPage, Reply};
 use quorumfs_proto::{
@@ -133,6 +134,13 @@ impl<C: Cluster> Leases<C> {
         scopeguard::guard(inode, |inode| self.lock().changing.announced.subtract(&[inode]))
     }
 
+    /// Whether no other session can know of `inode`. That ends with the lease under which it was created.
+    pub(crate) fn is_private(&self, inode: InodeNumber) -> bool {
+        let lease = self.lease_number();
+        let Leased { view, queue, .. } = &mut *self.lock();
+        lease.is_some_and(|lease| view.switch_to(lease)) && queue.is_based_on(view) && queue.is_private(inode)
+    }
+
     pub(crate) fn lease_number(&self) -> Option<LeaseNumber> {
         self.cluster.lease().map(|(_, number)| number)
     }
@@ -245,7 +253,7 @@ impl<C: Cluster> Leases<C> {
         let mut leased = self.lock();
         // Others cannot see an inode on which this session has a write lease, or that only this session knows.
         let is_own = || match query {
-            Query::Attributes { inode } => {
+            Query::Attributes { inode } | Query::GetXattr { inode, .. } | Query::ListXattrs { inode } => {
                 leased.queue.is_private(*inode) || self.cluster.write_lease(*inode).is_some()
             }
             _ => false,
@@ -254,6 +262,15 @@ impl<C: Cluster> Leases<C> {
             None
         } else {
             leased.view.answer(number, query)
+        }
+    }
+
+    /// Caches the `extras` that came with a reply under `lease`, except those that queued entries have overtaken.
+    pub(crate) fn keep_extras(&self, lease: LeaseNumber, extras: Vec<InodeExtras>) {
+        let Leased { view, queue, .. } = &mut *self.lock();
+        if view.switch_to(lease) {
+            let current = extras.into_iter().filter(|found| !queue.changes(found.inode));
+            current.for_each(|found| view.keep_extras(found));
         }
     }
 
@@ -374,6 +391,8 @@ struct Effects {
     written: Vec<InodeNumber>,
     /// Operations that create directories which are empty after the command.
     directories: Vec<usize>,
+    /// Operations that may change extended attributes.
+    xattrs: Vec<usize>,
     /// Deferred operations that change no file data. Their effects are already in the cache.
     deferred: Vec<usize>,
     /// Whether the command adds a name to a directory whose number is unknown, because an earlier operation creates or opens it.
@@ -405,6 +424,11 @@ impl Effects {
         {
             self.directories.push(at);
         }
+        match operation {
+            Operation::SetXattr { .. } | Operation::RemoveXattr { .. } => self.xattrs.push(at),
+            Operation::SetAttributes { changes, .. } if changes.mode.is_some() => self.xattrs.push(at),
+            _ => {}
+        }
         let signature = operation.signature();
         self.written
             .extend(signature.content.and_then(|(file, _)| file.number()));
@@ -423,6 +447,11 @@ impl Effects {
     /// Records the outcome in the cache. Without a `lease`, the affected entries are invalidated instead.
     fn record(&self, view: &mut LeaseView, lease: Option<LeaseNumber>, outcome: &Outcome) {
         let index = outcome.index;
+        for result in self.xattrs.iter().filter_map(|at| outcome.results.get(*at)) {
+            if let OperationResult::Entry { inode, .. } = result {
+                view.forget_extras(*inode);
+            }
+        }
         view.changed(lease, index, &outcome.touched);
         outcome
             .changed_snapshots()

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::command::NewInode;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage, Reply};
 use quorumfs_proto::rules::Entry;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
@@ -23,6 +23,9 @@ pub(super) struct Overlay<'a, C> {
 impl<C: Cluster> Overlay<'_, C> {
     pub(super) async fn answer(&self, query: &Query) -> Result<Reply, FsError> {
         let created = query.subject().and_then(|inode| self.creation(inode));
+        if let Some(answer) = self.answer_from_extras(query) {
+            return answer;
+        }
         match (query, created) {
             (Query::Attributes { inode }, _) => self.attributes(*inode).await.map(Reply::Attributes),
             (Query::Lookup { parent, name }, _) => match self.names_in(*parent).get(name) {
@@ -47,14 +50,17 @@ impl<C: Cluster> Overlay<'_, C> {
                 extents: Vec::new(),
                 known_to: *to,
             })),
-            (Query::ReadLink { .. }, Some(new)) => match &new.kind {
-                NewKind::Symlink(target) => Ok(Reply::Target(target.clone())),
-                _ => Err(FsError::InvalidArgument),
-            },
+            (Query::ReadLink { .. }, Some(_)) => Err(FsError::InvalidArgument),
             (Query::GetXattr { .. }, Some(_)) => Err(FsError::NoAttribute),
             (Query::ListXattrs { .. }, Some(_)) => Ok(Reply::XattrNames(Vec::new())),
             _ => self.ask(query).await,
         }
+    }
+
+    fn answer_from_extras(&self, query: &Query) -> Option<Result<Reply, FsError>> {
+        let inode = query.subject()?;
+        let mut own = self.changes_of(inode).filter(|change| change.subject == inode);
+        own.find_map(|change| change.extras.as_ref())?.answer(query)
     }
 
     /// Returns the cluster's reply, with updated attributes.

@@ -1,12 +1,12 @@
 //! Requests listings, small files and write leases ahead of an application that works through a tree.
 //!
 //! Calls report what they use, and whether it was there. From that, a [`walk`] for each [`Kind`] of need learns where the application
-//! is and in which order it proceeds. One task sends what lies ahead in [`round`]s: a query with all guesses, and then their reads.
+//! is and how densely it uses the entries there. One task sends the unused ones in [`round`]s: a query with all guesses, and then their reads.
 //!
 //! Invariants:
 //! - Guesses only fill the caches, under the same rules as other replies. They affect nothing but speed, and report no error.
 //! - Only one round is in flight, and it occupies the link for a few round trips, so other requests never queue long behind it.
-//! - A call waits only for a round that brings what it needs, and only for as long as a round should take.
+//! - A call waits only for rounds that bring what it needs, or are about to, and only for as long as a round should take.
 
 mod round;
 mod walk;
@@ -29,7 +29,7 @@ use tokio::sync::Notify;
 
 use self::round::{PAGE_BYTES, Round, Selection, head_of};
 pub(crate) use self::walk::Kind;
-use self::walk::{Places, Walk};
+use self::walk::{Places, RECORDS_MAX, Walk};
 use crate::caches::cell::parts_of;
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
@@ -81,6 +81,8 @@ struct State {
     walks: [(Walk, Instant); Kind::ALL.len()],
     /// The pages that lookups have called for: a directory and a cookie.
     pages: Vec<(InodeNumber, u64)>,
+    /// The directories whose write leases were guessed, and that have not been changed since.
+    unused_leases: HashSet<InodeNumber, RandomState>,
     is_running: bool,
     in_flight: HashSet<(Kind, InodeNumber), RandomState>,
     round_began: Instant,
@@ -91,6 +93,20 @@ struct State {
 }
 
 impl State {
+    /// Returns the walk of this kind, which starts again after a pause.
+    fn walk(&mut self, kind: Kind) -> &mut Walk {
+        let (walk, used_at) = &mut self.walks[kind as usize];
+        if used_at.elapsed() > PAUSE {
+            (*walk, *used_at) = (Walk::default(), Instant::now());
+        }
+        walk
+    }
+
+    fn is_about_to_guess(&self, file: InodeNumber) -> bool {
+        let (walk, _) = &self.walks[Kind::Data as usize];
+        walk.is_about_to_guess(file, &self.places)
+    }
+
     fn note_place(&mut self, inode: InodeNumber, directory: InodeNumber, name: &Name) {
         if self
             .places
@@ -108,6 +124,7 @@ impl<C: Cluster> Prefetcher<C> {
             places: caches::by_inode(PLACES_MAX, UnitWeighter),
             walks: Kind::ALL.map(|_| (Walk::default(), Instant::now())),
             pages: Vec::new(),
+            unused_leases: HashSet::default(),
             is_running: false,
             in_flight: HashSet::default(),
             round_began: Instant::now(),
@@ -130,22 +147,43 @@ impl<C: Cluster> Prefetcher<C> {
         (state.guesses, state.hits)
     }
 
+    /// Returns `inodes` without the directories whose write leases are unused guesses.
+    pub(crate) fn without_unused_leases(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
+        let unused = &self.state.lock().unused_leases;
+        Vec::from_iter(inodes.iter().filter(|inode| !unused.contains(*inode)).copied())
+    }
+
     fn is_enabled(&self) -> bool {
         self.mount.leases.takes_leases && self.mount.cluster.serves_prefetches()
     }
 
     /// Records that an application's query goes to the cluster.
-    pub(crate) fn note_query(&self) {
-        self.state.lock().queried_at = Instant::now();
+    pub(crate) fn note_query(&self, query: &Query) {
+        let mut state = self.state.lock();
+        // Smaller rounds would only cause more misses like this one.
+        if !matches!(query, Query::Extents { inode, .. } if state.is_about_to_guess(*inode)) {
+            state.queried_at = Instant::now();
+        }
     }
 
-    /// Records the reply to an application's lookup or listing. Other queries are ignored.
+    /// Records the reply to an application's lookup, listing or open. Other queries are ignored.
     pub(crate) fn note_reply(
         self: &Arc<Self>,
         query: Query,
         reply: &Result<Reply, FsError>,
         was_cached: bool,
     ) {
+        // An application may never read the file, or find its data cached.
+        if let Query::Extents {
+            inode,
+            from: 0,
+            extents_max: EXTENTS_OF_FILE_MAX,
+            ..
+        } = query
+            && self.is_enabled()
+        {
+            return self.note_use(&mut self.state.lock(), Kind::Data, inode, was_cached);
+        }
         let (Query::Lookup {
             parent: directory, ..
         }
@@ -185,8 +223,28 @@ impl<C: Cluster> Prefetcher<C> {
     pub(crate) fn note_read(self: &Arc<Self>, inode: InodeNumber, first: &[Extent]) {
         if self.is_enabled() {
             let is_cached = self.mount.chunks.has_head(inode, first);
-            self.note_use(&mut self.state.lock(), Kind::Data, inode, is_cached);
+            let state = &mut *self.state.lock();
+            let size = self
+                .mount
+                .leases
+                .lock()
+                .view
+                .peek_attributes(inode)
+                .map(|file| file.size);
+            state.walk(Kind::Data).note_size(size.unwrap_or(0));
+            self.note_use(state, Kind::Data, inode, is_cached);
         }
+    }
+
+    /// Waits for the round that brings the file `inode`. Readers of an open directory also wait for the rounds before that one, because
+    /// they would otherwise fetch one by one what is about to arrive together.
+    pub(crate) async fn before_open(&self, inode: InodeNumber) {
+        let is_coming = |state: &State| state.is_running && state.is_about_to_guess(inode);
+        let (extents, _) = Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX).into_parts();
+        if is_coming(&self.state.lock()) && self.mount.leases.cached_reply(&extents).is_none() {
+            self.wait_while(is_coming).await;
+        }
+        self.wait_for(Kind::Data, inode).await;
     }
 
     /// Lets the reader of a large file start small, unless the previous such file was read beyond its head.
@@ -242,18 +300,23 @@ impl<C: Cluster> Prefetcher<C> {
         {
             self.wait_for(kind, inode).await;
             let is_own = cluster.write_lease(inode).is_some() || leases.lock().queue.is_private(inode);
-            self.note_use(&mut self.state.lock(), kind, inode, is_own);
+            let state = &mut *self.state.lock();
+            state.unused_leases.remove(&inode);
+            self.note_use(state, kind, inode, is_own);
         }
     }
 
     /// Waits if the current round brings this for `inode`, and returns whether it does.
     pub(crate) async fn wait_for(&self, kind: Kind, inode: InodeNumber) -> bool {
+        self.wait_while(|state| state.in_flight.contains(&(kind, inode)))
+            .await
+    }
+
+    /// Waits while `is_pending`, but only as long as the current round should take. Returns whether it was pending at first.
+    async fn wait_while(&self, is_pending: impl Fn(&State) -> bool + Send + Sync) -> bool {
         let began = || {
             let state = self.state.lock();
-            state
-                .in_flight
-                .contains(&(kind, inode))
-                .then_some(state.round_began)
+            is_pending(&state).then_some(state.round_began)
         };
         let Some(since) = began() else {
             return false;
@@ -277,16 +340,17 @@ impl<C: Cluster> Prefetcher<C> {
     }
 
     fn note_use(self: &Arc<Self>, state: &mut State, kind: Kind, inode: InodeNumber, is_available: bool) {
+        let counts = state.walk(kind).counts(inode, is_available);
         let (walk, used_at) = &mut state.walks[kind as usize];
-        if walk.counts(inode, is_available) {
-            if std::mem::replace(used_at, Instant::now()).elapsed() > PAUSE {
-                *walk = Walk::default();
-            }
+        if counts {
+            *used_at = Instant::now();
             let window_max = match kind {
                 Kind::Data => DATA_WINDOW_MAX.min(self.mount.options.cache_bytes / 4),
                 _ => WINDOW_MAX,
             };
-            state.hits += u64::from(walk.note_use(kind, inode, is_available, &state.places, window_max));
+            let view = &self.mount.leases.lock().view;
+            let is_hit = walk.note_use(kind, inode, is_available, &state.places, view, window_max);
+            state.hits += u64::from(is_hit);
         }
         // The first round is selected here, so that the application's next call finds it in flight.
         if !state.is_running
@@ -340,6 +404,14 @@ impl<C: Cluster> Prefetcher<C> {
         state.is_running.then(|| {
             state.guesses += round.provided.len() as u64;
             state.in_flight.extend(&round.provided);
+            if state.unused_leases.len() >= RECORDS_MAX {
+                state.unused_leases.clear();
+            }
+            for guess in &round.guesses {
+                if matches!(guess, Guess::WriteLease { inode, directory } if inode == directory) {
+                    state.unused_leases.insert(guess.inode());
+                }
+            }
             state.round_began = Instant::now();
             round
         })

@@ -4,16 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use proptest::sample::select;
 use quorumfs_client::WriteBackHolder as _;
 use quorumfs_memory::MemoryCluster;
-use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, RenameMode, SetTime};
+use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, RenameMode, SetTime, XattrMode};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, SymlinkTarget, Timestamp};
 
 use super::held::{Mount, close, create, directory_of, mount_with, write};
 use super::support::{ROOT, pattern, read_write};
+use super::teams::{ACCESS, DEFAULT, acl_for};
 use crate::write_back::Holder;
 use crate::{Durability, NewFile, OpenFlags, Order, Reader};
 
+const LABEL: &[u8] = b"user.label";
 const NEW_FILE: NewFile = NewFile {
     mode: 0o640,
     umask: 0,
@@ -176,6 +179,9 @@ enum Change {
     RemoveDirectory,
     SetMode(u16),
     SetTime,
+    SetAcl { name: &'static [u8], group: u32 },
+    Label(XattrMode),
+    RemoveXattr(&'static [u8]),
     SyncDirectory,
 }
 
@@ -200,6 +206,9 @@ fn change() -> impl Strategy<Value = Change> {
         2 => Just(Change::RemoveDirectory),
         2 => (0..0o1000_u16).prop_map(Change::SetMode),
         1 => Just(Change::SetTime),
+        3 => (select(&[ACCESS, DEFAULT][..]), 0..3_u32).prop_map(|(name, group)| Change::SetAcl { name, group }),
+        3 => select(&[XattrMode::Set, XattrMode::Create, XattrMode::Replace][..]).prop_map(Change::Label),
+        2 => select(&[ACCESS, DEFAULT, LABEL][..]).prop_map(Change::RemoveXattr),
         1 => Just(Change::SyncDirectory),
     ]
 }
@@ -279,6 +288,18 @@ async fn make(fs: &Mount, at: Place, change: &Change) -> Result<(), FsError> {
             };
             fs.set_attributes(found?.inode, None, changes).await.map(drop)
         }
+        Change::SetAcl { name, group } => {
+            let inode = if *name == DEFAULT { parent } else { found?.inode };
+            fs.set_xattr(inode, name, acl_for(*group), XattrMode::Set).await
+        }
+        Change::Label(mode) => {
+            fs.set_xattr(found?.inode, LABEL, format!("{at:?}").into(), *mode)
+                .await
+        }
+        Change::RemoveXattr(name) => {
+            let inode = if *name == DEFAULT { parent } else { found?.inode };
+            fs.remove_xattr(inode, name).await
+        }
         Change::SyncDirectory => fs.fsync_directory(parent).await,
     }
 }
@@ -295,9 +316,10 @@ async fn seen(fs: &Mount, found: Attributes) -> String {
         content = read.await.unwrap().to_vec();
         close(fs, opened.handle).await.unwrap();
     }
+    let xattrs = fs.xattrs(found.inode).await.unwrap();
     let is_set = found.mtime == Timestamp::from_unix_ns(5);
     format!(
-        "{:?} {:o} {} {} links {} size {} is_set {is_set} content {} {}",
+        "{:?} {:o} {} {} links {} size {} is_set {is_set} content {} {} {xattrs:?}",
         found.kind,
         found.mode,
         found.uid,

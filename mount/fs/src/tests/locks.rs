@@ -359,3 +359,18 @@ async fn downgrade_commits_written_data() {
     other.locks().lock(second, shared, false).await.unwrap();
     assert_eq!(read(&other, second, 0, 3).await, "new");
 }
+
+#[tokio::test]
+async fn lock_test_sees_others_after_eviction() {
+    let (cluster, one, other) = super::closes::two_mounts();
+    let directory = held::directory_of(&one, "d").await;
+    let (inode, first) = held::create(&one, directory, "file").await;
+    let wanted = || exclusive(LockOwner::Process(1));
+    assert_eq!(one.locks().find_lock(first, wanted()).await, Ok(None));
+    assert!(one.leases().lock().queue.creates(inode), "it needs no commit");
+    one.fsync(first).await.unwrap();
+    cluster.evict(1).await;
+    let second = other.open(inode, read_write()).await.unwrap().handle;
+    other.locks().lock(second, wanted(), false).await.unwrap();
+    assert!(one.locks().find_lock(first, wanted()).await.unwrap().is_some());
+}

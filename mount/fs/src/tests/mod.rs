@@ -22,6 +22,7 @@ mod scattered;
 mod slow_links;
 mod space;
 pub(crate) mod support;
+mod teams;
 mod tmpfile;
 mod unlinked;
 mod unnamed;

@@ -31,7 +31,9 @@ use quorumfs_proto::command::{NameUse, Privileges, Signature, Target};
 use quorumfs_proto::lease::{Allowance, Tenure, WriteTerms};
 use quorumfs_proto::limits::{FILE_BYTES_MAX, RESERVED_INODES_MAX};
 use quorumfs_proto::rules::attributes::without_privileges;
-use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, OperationResult, Outcome};
+use quorumfs_proto::{
+    AclKind, Attributes, Command, FsError, InodeNumber, Operation, OperationResult, Outcome,
+};
 
 use super::WriteBack;
 use super::prediction::{Known, predict};
@@ -56,8 +58,24 @@ const LEAVING_TIME: Duration = Duration::from_secs(5);
 
 impl<C: Cluster> WriteBack<C> {
     /// Applies `operation` to the cache and queues it, if its call may return early and no other mount could observe the difference.
-    pub(crate) fn defer(self: &Arc<Self>, operation: &Operation, how: Deferral) -> Option<Outcome> {
+    /// The operations that follow it, `then`, must be those with which a new inode inherits its ACLs.
+    pub(crate) fn defer(
+        self: &Arc<Self>,
+        operation: &Operation,
+        then: &[Operation],
+        how: Deferral,
+    ) -> Option<Outcome> {
         let may_return = match (self.mount.options.durability, operation) {
+            // Applications rely on these calls being durable, unless the inode itself is not durable yet.
+            (
+                Durability::Fsync,
+                Operation::SetXattr { inode, name, .. } | Operation::RemoveXattr { inode, name },
+            ) => {
+                let (inode, queue) = (inode.number()?, &self.mount.leases.lock().queue);
+                // Other attributes may control access too, and a late change of them is not compared with the current value.
+                let is_safe_late = AclKind::of(name).is_some() || name.as_bytes().starts_with(b"user.");
+                queue.creates(inode) || (is_safe_late && queue.changes(inode))
+            }
             (Durability::Fsync, _) => true,
             (Durability::Close, Operation::SetAttributes { inode, .. }) => {
                 self.mount.leases.lock().queue.is_private(inode.number()?)
@@ -106,9 +124,9 @@ impl<C: Cluster> WriteBack<C> {
             changing,
             number: numbers.free.front().copied().filter(|_| creates),
             now,
-            tenure: terms.tenure,
+            terms,
         };
-        let (outcome, change) = predict(known, operation)?;
+        let (outcome, change) = predict(known, operation, then)?;
         if change.created.is_some() {
             numbers.free.pop_front();
         }

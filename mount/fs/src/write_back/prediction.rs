@@ -2,12 +2,17 @@
 //!
 //! A prediction is valid only if no other mount can change its inputs or observe its effects. Errors are never predicted.
 
-use quorumfs_proto::command::{NewInode, RenameMode, SeenState, Target};
-use quorumfs_proto::lease::Tenure;
+use bytes::Bytes;
+use quorumfs_proto::command::{NewInode, NewKind, RenameMode, SeenState, Target};
+use quorumfs_proto::extras::{Extras, XATTRS_MAX};
+use quorumfs_proto::lease::WriteTerms;
+use quorumfs_proto::name::CAPABILITY;
 use quorumfs_proto::rules::attributes::stamp;
+use quorumfs_proto::rules::xattrs::{Access, AclDigest, acl, apply_inheritance, inheritance};
 use quorumfs_proto::rules::{Accounting, Entry, Rows};
 use quorumfs_proto::{
-    Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Timestamp,
+    AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome,
+    Timestamp, XattrName, level,
 };
 
 use crate::caches::known_names::NameState;
@@ -25,7 +30,7 @@ pub(super) struct Known<'a> {
     /// The number for a new inode.
     pub(super) number: Option<InodeNumber>,
     pub(super) now: Timestamp,
-    pub(super) tenure: Tenure,
+    pub(super) terms: WriteTerms,
 }
 
 /// The outcome cannot be predicted, so the cluster must decide.
@@ -42,6 +47,8 @@ struct Loaded {
     /// The attributes before the operation; `None` if the operation creates the inode.
     before: Option<Attributes>,
     after: Attributes,
+    /// The extras after the operation, if it has changed them.
+    extras: Option<Extras>,
 }
 
 /// An operation that is being evaluated. The view stays unchanged until the operation has succeeded.
@@ -56,8 +63,12 @@ struct Prediction<'a> {
 }
 
 /// Applies `operation` to the view. Returns the outcome for the application, and the change to queue. Returns `None`, and applies
-/// nothing, if the operation would fail or cannot be predicted.
-pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcome, Change)> {
+/// nothing, if the operation would fail or cannot be predicted, or if `then` is not exactly what a new inode inherits.
+pub(super) fn predict(
+    known: Known<'_>,
+    operation: &Operation,
+    then: &[Operation],
+) -> Option<(Outcome, Change)> {
     let mut prediction = Prediction {
         known,
         inodes: Vec::new(),
@@ -65,7 +76,10 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         names: Vec::new(),
         quota: None,
     };
+    let seen_access = prediction.access_changed_by(operation).ok()?;
     let result = quorumfs_proto::rules::apply(&mut prediction, operation)?.ok()?;
+    let default_acl = prediction.inherit(operation, &result, then).ok()?;
+    let access = prediction.access_changed_by(operation).ok()?;
     if !prediction
         .inodes
         .iter()
@@ -94,9 +108,18 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
     };
     let seen = Vec::from_iter(before.filter(|before| Some(before.inode) == removed || is_moved_file(before)));
     let files = seen.iter().filter(|seen| seen.kind != FileKind::Directory);
+    let at = prediction.known.now;
     let mut change = Change {
         operations: [
-            prediction.statement(operation, inode, other, &seen),
+            match (default_acl, seen_access) {
+                (Some(default_acl), _) => Operation::DeferredCreation {
+                    at,
+                    inode,
+                    default_acl,
+                },
+                (_, Some(seen)) => Operation::DeferredAccess { at, inode, seen },
+                _ => prediction.statement(operation, inode, other, &seen),
+            },
             operation.clone(),
         ],
         inodes: Vec::new(),
@@ -104,19 +127,30 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
         predicted: Vec::new(),
         named: Vec::new(),
         subject: inode,
+        extras: None,
+        access,
         created: None,
         removed,
         versions: Vec::from_iter(files.map(|file| (file.inode, file.content_version))),
     };
     let view = prediction.known.view;
 
-    for Loaded { before, after } in prediction.inodes {
+    for Loaded {
+        before,
+        after,
+        extras,
+    } in prediction.inodes
+    {
         match before {
             Some(_) => view.set_attributes(&after),
             None => {
                 view.add_new(&after);
                 change.created = Some((after.inode, prediction.quota.flatten()));
             }
+        }
+        if let Some(extras) = extras {
+            view.set_extras(&after, extras.clone());
+            change.extras = Some(extras);
         }
         change.inodes.push(after.inode);
         change.predicted.push(after);
@@ -139,6 +173,101 @@ pub(super) fn predict(known: Known<'_>, operation: &Operation) -> Option<(Outcom
 }
 
 impl Prediction<'_> {
+    fn knows_acls(&self) -> bool {
+        self.known.terms.level >= level::TEAMS
+    }
+
+    /// Returns the current permissions of the inode whose permissions `operation` sets, if the cluster can compare them.
+    fn access_changed_by(&mut self, operation: &Operation) -> Result<Option<Access>, Unknown> {
+        let target = match operation {
+            Operation::SetAttributes { inode, changes }
+                if changes.mode.is_some() || changes.uid.or(changes.gid).is_some() =>
+            {
+                inode
+            }
+            Operation::SetXattr { inode, name, .. } | Operation::RemoveXattr { inode, name }
+                if AclKind::of(name).is_some() =>
+            {
+                inode
+            }
+            _ => return Ok(None),
+        };
+        let inode = self.number(*target)?;
+        // A pending direct change by this mount could invalidate the expected values.
+        if self.knows_acls() && !self.known.changing.announced.contains(&inode) {
+            Access::of(self, inode).map(Some)
+        } else if matches!(operation, Operation::SetAttributes { .. }) {
+            Ok(None)
+        } else {
+            Err(Unknown)
+        }
+    }
+
+    /// Gives the inode that `operation` has created its ACLs, which the caller has computed as `then`. Returns the default ACL from
+    /// which they stem, if the cluster can compare it.
+    fn inherit(
+        &mut self,
+        operation: &Operation,
+        result: &OperationResult,
+        then: &[Operation],
+    ) -> Result<Option<AclDigest>, Unknown> {
+        match (operation, result) {
+            (
+                Operation::Create {
+                    parent, inode: new, ..
+                },
+                OperationResult::Entry { inode, created: true },
+            ) if self.knows_acls() => {
+                let parent = self.number(*parent)?;
+                if inheritance(self, parent, new, Target::Created(0))? != then {
+                    return Err(Unknown);
+                }
+                apply_inheritance(self, parent, new, *inode)?;
+                Ok(Some(AclDigest::of(acl(self, parent, AclKind::Default)?.as_ref())))
+            }
+            _ if then.is_empty() => Ok(None),
+            _ => Err(Unknown),
+        }
+    }
+
+    /// Returns the current extras of `inode`.
+    fn extras(&mut self, inode: InodeNumber) -> Result<Extras, Unknown> {
+        if !self.knows_acls() || self.known.changing.announced.contains(&inode) {
+            return Err(Unknown);
+        }
+        let Loaded { before, extras, .. } = self.load(inode)?;
+        match (extras.clone(), before.clone()) {
+            (Some(changed), _) => Ok(changed),
+            (None, Some(before)) => Ok(Extras::clone(&*self.known.view.extras(&before).ok_or(Unknown)?)),
+            (None, None) => Ok(Extras::default()),
+        }
+    }
+
+    /// Changes the attribute `name` in the extras of `inode`, and returns the result of `change`.
+    fn change_extras(
+        &mut self,
+        inode: InodeNumber,
+        name: &XattrName,
+        change: impl FnOnce(&mut Extras) -> bool,
+    ) -> Result<bool, Unknown> {
+        let mut extras = self.extras(inode)?;
+        let existed = change(&mut extras);
+        let loaded = self.load(inode)?;
+        // Queued writes and mount tokens remove privileges, in ways that only the cluster knows.
+        let is_ordinary = match loaded.after.kind {
+            FileKind::Directory => true,
+            FileKind::File => loaded.after.mode & 0o6000 == 0 && !loaded.after.has_capability,
+            _ => false,
+        };
+        // The limits of extras also keep the queue small, and lie far below those of the cluster.
+        let fits = extras.xattr(name).is_some() && extras.xattrs.len() <= XATTRS_MAX as usize;
+        if !is_ordinary || !fits || name.as_bytes() == CAPABILITY {
+            return Err(Unknown);
+        }
+        loaded.extras = Some(extras);
+        Ok(existed)
+    }
+
     /// Returns the marker that tells the cluster what the prediction assumed. `inode` and `other` come from the predicted result.
     /// `seen` is the prior state of the inodes that must be unchanged if the operation arrives after an eviction.
     fn statement(
@@ -159,7 +288,7 @@ impl Prediction<'_> {
                 at,
                 inode,
                 other,
-                tenure: self.known.tenure,
+                tenure: self.known.terms.tenure,
                 seen: seen.iter().map(state).collect(),
             };
         }
@@ -188,7 +317,7 @@ impl Prediction<'_> {
     /// Whether the change of an inode can be deferred. An inode that this mount does not own may still lose or change its only name
     /// in a directory that the mount owns; otherwise `rm -r` would need a lease on every file. Only a process that has the file
     /// open can notice the delay, through ctime and the link count.
-    fn may_change(&self, Loaded { before, after }: &Loaded) -> bool {
+    fn may_change(&self, Loaded { before, after, .. }: &Loaded) -> bool {
         let Some(before) = before else {
             return true;
         };
@@ -220,7 +349,11 @@ impl Prediction<'_> {
                 return Err(Unknown);
             }
             let before = Some(after.clone());
-            self.inodes.push(Loaded { before, after });
+            self.inodes.push(Loaded {
+                before,
+                after,
+                extras: None,
+            });
         }
         let at = at.unwrap_or(self.inodes.len() - 1);
         Ok(&mut self.inodes[at])
@@ -234,6 +367,11 @@ impl Rows for Prediction<'_> {
         self.known.now
     }
 
+    /// Every cluster that grants write leases has ACLs, and nothing else depends on the level.
+    fn level(&self) -> u32 {
+        self.known.terms.level.max(level::WRITE_LEASES)
+    }
+
     fn number(&self, target: Target) -> Result<InodeNumber, Unknown> {
         target.number().ok_or(Unknown)
     }
@@ -244,7 +382,7 @@ impl Rows for Prediction<'_> {
 
     fn change(&mut self, inode: InodeNumber) -> Result<&mut Attributes, Unknown> {
         let now = self.known.now;
-        let Loaded { before, after } = self.load(inode)?;
+        let Loaded { before, after, .. } = self.load(inode)?;
         stamp(
             after,
             now,
@@ -273,8 +411,31 @@ impl Rows for Prediction<'_> {
     fn add_inode(&mut self, new: &NewInode, directory: InodeNumber) -> Result<InodeNumber, Unknown> {
         let (inode, now) = (self.known.number.take().ok_or(Unknown)?, self.known.now);
         let after = new.attributes(inode, Some(self.attributes(directory)?), now);
-        self.inodes.push(Loaded { before: None, after });
+        let extras = match &new.kind {
+            NewKind::Symlink(target) => Some(Extras {
+                xattrs: Vec::new(),
+                target: Some(target.clone()),
+            }),
+            _ => None,
+        };
+        self.inodes.push(Loaded {
+            before: None,
+            after,
+            extras,
+        });
         Ok(inode)
+    }
+
+    fn xattr(&mut self, inode: InodeNumber, name: &XattrName) -> Result<Option<Bytes>, Unknown> {
+        Ok(self.extras(inode)?.xattr(name).ok_or(Unknown)?.ok())
+    }
+
+    fn put_xattr(&mut self, inode: InodeNumber, name: &XattrName, value: &Bytes) -> Result<bool, Unknown> {
+        self.change_extras(inode, name, |extras| extras.set(name, value))
+    }
+
+    fn take_xattr(&mut self, inode: InodeNumber, name: &XattrName) -> Result<bool, Unknown> {
+        self.change_extras(inode, name, |extras| extras.remove(name))
     }
 
     fn account(&mut self, accounting: Accounting<'_>) -> Result<(), Unknown> {

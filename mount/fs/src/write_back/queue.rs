@@ -7,7 +7,9 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorumfs_proto::extras::Extras;
 use quorumfs_proto::lease::Allowance;
+use quorumfs_proto::rules::xattrs::Access;
 use quorumfs_proto::{Attributes, InodeNumber, Name, Operation, Outcome, Query, Timestamp};
 
 use crate::at_risk::Mark;
@@ -29,6 +31,10 @@ pub(crate) struct Change {
     pub(crate) named: Vec<Option<quorumfs_proto::rules::Entry>>,
     /// The inode that it creates, moves, links, removes or changes.
     pub(crate) subject: InodeNumber,
+    /// The extras of `subject` after the change, if it affects them.
+    pub(crate) extras: Option<Extras>,
+    /// The permissions of `subject` after the change, if it sets them.
+    pub(crate) access: Option<Access>,
     /// The new inode.
     pub(crate) created: Option<(InodeNumber, Quota)>,
     /// The inode that it removes or replaces.
@@ -215,6 +221,11 @@ impl<File> WriteBackQueue<File> {
     /// Records that the outcome of the newest entry was predicted from `view`.
     pub(crate) fn based_on(&mut self, view: &LeaseView) {
         self.clears = view.clears();
+    }
+
+    /// Whether `view` has not been cleared since the newest entry was predicted.
+    pub(crate) fn is_based_on(&self, view: &LeaseView) -> bool {
+        self.clears == view.clears()
     }
 
     /// Returns the number of the last entry.

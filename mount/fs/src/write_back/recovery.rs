@@ -1,7 +1,8 @@
 //! Saves the files of rejected changes in the cluster's recovery directory, under their original paths, for example
 //! `/quorumfs-recovered/TIME-SESSION/home/ann/notes`.
 //!
-//! Files keep their owner and mode. Their parent directories belong to root and have mode 0700, because the original directories may
+//! Files keep their owner and mode, but the copy of a file with extended attributes is private to its owner.
+//! Their parent directories belong to root and have mode 0700, because the original directories may
 //! have restricted access. With a mount token, the recovery directory is in the token's directory, and a fixed owner replaces all others.
 //!
 //! All commands here bypass the write-back queue, because this module is called while that queue is being committed. Each step can
@@ -13,13 +14,14 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quorumfs_proto::command::{
-    AttributeChanges, FileRange, IfExists, NewInode, NewKind, Privileges, SetTime, Target,
+    AttributeChanges, FileRange, IfExists, NewInode, NewKind, Privileges, SetTime, Target, XattrMode,
 };
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, NAME_BYTES_MAX};
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
+    XattrName,
 };
 
 use crate::mount::Mount;
@@ -53,8 +55,8 @@ pub(super) struct Recovery {
     mirrors: HashMap<InodeNumber, Stored>,
     /// The file that is being copied, and its copy.
     copy: Option<(InodeNumber, Stored)>,
-    /// The last complete copy of each file.
-    copies: HashMap<InodeNumber, InodeNumber>,
+    /// The last complete copy of each file, with its [`mode_mask`].
+    copies: HashMap<InodeNumber, (InodeNumber, u16)>,
 }
 
 /// Saves the files of rejected changes.
@@ -107,10 +109,28 @@ impl<C: Cluster> RecoveryDirectory<C> {
         let [statement, Operation::Create { inode, .. }] = &change.operations else {
             return Ok(None);
         };
+        // The new parent has no default ACL, so the inode gets the ACLs that it was predicted to inherit.
+        let statement = match *statement {
+            Operation::DeferredCreation { at, inode, .. } => Operation::Deferred {
+                at,
+                inode,
+                other: None,
+            },
+            _ => statement.clone(),
+        };
+        let acls = Vec::from_iter(change.extras.iter().flat_map(|extras| &extras.xattrs).flat_map(
+            |(name, value)| {
+                let set = value
+                    .clone()
+                    .map(|value| set_xattr(change.subject, name.clone(), value));
+                set.into_iter().flat_map(|set| [statement.clone(), set])
+            },
+        ));
         for _ in 0..ATTEMPTS_MAX {
             let diverting = async {
                 let mirror = self.mirror(parent, recovery).await?;
-                self.create_beside(&mirror, &name, inode, Some(statement)).await
+                self.create_beside(&mirror, &name, inode, Some((&statement, &acls)))
+                    .await
             };
             if let Some((_, path)) = after_attempt(diverting.await, recovery)? {
                 return Ok(Some(path));
@@ -196,9 +216,12 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 Ok(path)
             };
             if let Some(path) = after_attempt(copying.await, recovery)? {
-                recovery
-                    .copies
-                    .extend(recovery.copy.take().map(|(original, (copy, _))| (original, copy)));
+                recovery.copies.extend(
+                    recovery
+                        .copy
+                        .take()
+                        .map(|(original, (copy, _))| (original, (copy, mode_mask(seen)))),
+                );
                 return Ok(Some(path));
             }
         }
@@ -232,17 +255,25 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }))
     }
 
-    /// Applies `changes` to the saved copy of `original`, if there is one.
+    /// Applies `operation`, a change of attributes or extended attributes, to the saved copy of `original`, if there is one.
     pub(super) async fn change_copy(
         &self,
         original: InodeNumber,
-        changes: AttributeChanges,
+        mut operation: Operation,
         recovery: &Recovery,
     ) -> Result<(), FsError> {
-        match recovery.copies.get(&original) {
-            Some(copy) => unless_rejected(self.change(*copy, changes).await).map(drop),
-            None => Ok(()),
+        if let Some((copy, mask)) = recovery.copies.get(&original)
+            && let Operation::SetAttributes { inode, .. }
+            | Operation::SetXattr { inode, .. }
+            | Operation::RemoveXattr { inode, .. } = &mut operation
+        {
+            *inode = Target::Inode(*copy);
+            if let Operation::SetAttributes { changes, .. } = &mut operation {
+                changes.mode = changes.mode.map(|mode| mode & mask);
+            }
+            unless_rejected(self.send_alone(operation).await)?;
         }
+        Ok(())
     }
 
     async fn change(&self, copy: InodeNumber, changes: AttributeChanges) -> Result<(), FsError> {
@@ -266,7 +297,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
         let new = NewInode {
             kind: NewKind::File,
-            mode: seen.mode,
+            mode: seen.mode & mode_mask(seen),
             uid: seen.uid,
             gid: seen.gid,
         };
@@ -381,14 +412,14 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
     }
 
-    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. For a deferred creation, `statement` is its
-    /// deferral marker, which supplies the inode number.
+    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. For a deferred creation, `deferred` has its
+    /// marker, which supplies the inode number, and the operations that follow.
     async fn create_beside(
         &self,
         (parent, path): &Stored,
         name: &Name,
         inode: &NewInode,
-        statement: Option<&Operation>,
+        deferred: Option<(&Operation, &[Operation])>,
     ) -> Result<Stored, FsError> {
         let (mut free, mut taken) = (name.clone(), 0);
         loop {
@@ -398,7 +429,10 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 inode: inode.clone(),
                 existing: IfExists::Refuse,
             };
-            let command = Command::of(statement.cloned().into_iter().chain([create]).collect());
+            let command = match deferred {
+                Some((statement, then)) => Command::of([&[statement.clone(), create], then].concat()),
+                None => Command::single(create),
+            };
             match self.mount.leases.send_command(command, &[], 0).await {
                 Err(FsError::Exists) => taken += 1,
                 outcome => {
@@ -430,6 +464,20 @@ impl<C: Cluster> RecoveryDirectory<C> {
 
     pub(crate) fn name_of(&self, inode: InodeNumber) -> Option<ParentAndName> {
         self.file_names.lock().get(&inode).cloned()
+    }
+}
+
+/// Returns the mode bits that a copy of `original` may have. The copy has no ACL, which may have denied what the other bits grant.
+fn mode_mask(original: &Attributes) -> u16 {
+    if original.xattr_count > 0 { !0o077 } else { !0 }
+}
+
+fn set_xattr(inode: InodeNumber, name: XattrName, value: bytes::Bytes) -> Operation {
+    Operation::SetXattr {
+        inode: Target::Inode(inode),
+        name,
+        value,
+        mode: XattrMode::Set,
     }
 }
 

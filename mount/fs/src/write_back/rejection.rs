@@ -5,6 +5,8 @@
 //! - Later entries in the queue do not remove, replace or overwrite anything.
 //! - Data that cannot be stored at its path is saved in the recovery directory. Its entry stays queued until then.
 //! - Later changes to the attributes of such a file go to the saved copy.
+//! - If a change of permissions is rejected, the later data of that file is saved there too. For a directory, that holds for
+//!   all later names and data, because the mount cannot tell which files are below it.
 //! - Syncs of the affected files and directories fail, and the log explains what happened.
 
 use std::collections::HashSet;
@@ -14,7 +16,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use quorumfs_proto::command::{NameUse, NewKind};
-use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Query};
+use quorumfs_proto::rules::xattrs::Access;
+use quorumfs_proto::{AclKind, Command, FileKind, FsError, InodeNumber, Operation, Query, XattrName};
 
 use super::WriteBack;
 use super::recovery::Recovery;
@@ -35,6 +38,8 @@ pub(super) struct Incident {
     diverted: HashSet<InodeNumber>,
     /// The files whose data was rejected.
     rejected: HashSet<InodeNumber>,
+    /// Whether a directory did not get the permissions that an application has set.
+    is_unprotected: bool,
     recovery: Recovery,
 }
 
@@ -51,7 +56,19 @@ impl Incident {
         }
     }
 
-    /// Whether `packs` must not be written to `file`, because they would destroy committed data during an incident.
+    /// Whether `change` must not be sent, because it is destructive or may put a file below an unprotected directory.
+    pub(super) fn withholds(&self, change: &Change) -> bool {
+        let mut names = change.names.iter().zip(&change.named);
+        change.removed.is_some()
+            || names.any(|((directory, _), entry)| entry.is_some() && self.exposes(*directory))
+    }
+
+    /// Whether additions to `inode` may reach users whom the rejected permissions of a directory were to exclude.
+    fn exposes(&self, inode: InodeNumber) -> bool {
+        self.is_unprotected && !self.diverted.contains(&inode)
+    }
+
+    /// Whether `packs` must not be written to `file`, because they would destroy committed data or be exposed during an incident.
     pub(super) fn forbids<Put>(&self, file: &crate::handles::SharedInode<Put>, packs: &[Arc<Pack>]) -> bool {
         self.is_open() && !self.diverted.contains(&file.inode) && {
             let state = file.state.lock();
@@ -59,7 +76,8 @@ impl Incident {
             let packs = &packs[..packs.partition_point(|pack| state.pending.is_acknowledged(pack))];
             let size = state.committed.as_ref().map_or(0, |committed| committed.size);
             let mut ranges = packs.iter().flat_map(|pack| &pack.ranges);
-            ranges.any(|range| range.file_offset < size) || (size > 0 && after_truncation(packs).is_some())
+            ranges.any(|range| self.is_unprotected || range.file_offset < size)
+                || (size > 0 && after_truncation(packs).is_some())
         }
     }
 }
@@ -67,9 +85,11 @@ impl Incident {
 impl<C: Cluster> WriteBack<C> {
     /// Whether `change` sets the attributes of a file whose data was rejected, or will be.
     pub(super) fn belongs_to_rejected(&self, change: &Change, incident: &Incident) -> bool {
-        matches!(change.operations[1], Operation::SetAttributes { .. })
-            && (incident.rejected.contains(&change.subject)
-                || self.doomed_file(change.subject, incident).is_some())
+        matches!(
+            change.operations[1],
+            Operation::SetAttributes { .. } | Operation::SetXattr { .. } | Operation::RemoveXattr { .. }
+        ) && (incident.rejected.contains(&change.subject)
+            || self.doomed_file(change.subject, incident).is_some())
     }
 
     /// Returns the file `inode` if it has pending data that must not be committed.
@@ -96,9 +116,7 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         let [_, operation] = &change.operations;
-        if let Operation::SetAttributes { changes, .. } = operation
-            && self.belongs_to_rejected(change, incident)
-        {
+        if self.belongs_to_rejected(change, incident) {
             if let Some(file) = self.doomed_file(change.subject, incident) {
                 let _lock = file.lock_after_append().await?;
                 self.reject_content(&file, error, was_sent, incident).await?;
@@ -107,7 +125,7 @@ impl<C: Cluster> WriteBack<C> {
             self.report([change.subject]);
             return self
                 .recovery
-                .change_copy(change.subject, changes.clone(), &incident.recovery)
+                .change_copy(change.subject, operation.clone(), &incident.recovery)
                 .await;
         }
         if self.is_in_effect(change, was_sent).await? {
@@ -115,6 +133,20 @@ impl<C: Cluster> WriteBack<C> {
             return Ok(());
         }
         self.open_incident(incident);
+        if change.access.is_some()
+            && error == Some(FsError::Stale)
+            && !incident.diverted.contains(&change.subject)
+        {
+            // What follows may be meant only for those whom the rejected permissions admit.
+            incident.is_unprotected |= change
+                .predicted
+                .iter()
+                .any(|after| after.kind == FileKind::Directory);
+            self.mount.open.fence_writers(change.subject);
+            if let Some(file) = self.mount.open.find(change.subject) {
+                file.state.lock().pending.reject();
+            }
+        }
         let mut new_names = operation
             .signature()
             .names()
@@ -225,7 +257,7 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         // An append whose first outcome is unknown must not be made twice.
-        if !was_sent && self.append_late(file).await? {
+        if !was_sent && !incident.exposes(file.inode) && self.append_late(file).await? {
             return Ok(());
         }
         if self.is_freed_temporary(file).await? {
@@ -406,7 +438,8 @@ impl<C: Cluster> WriteBack<C> {
         let [_, operation] = &change.operations;
         let Some((parent, name, used)) = operation.signature().names().last() else {
             let is_unnamed = change.predicted.iter().all(|after| after.links == 0);
-            return Ok(is_unnamed && self.is_freed(change.subject).await?);
+            return Ok((is_unnamed && self.is_freed(change.subject).await?)
+                || self.has_attributes_of(change, was_sent).await?);
         };
         let lookup = async {
             let parent = parent.number().ok_or(FsError::NotFound)?;
@@ -425,6 +458,37 @@ impl<C: Cluster> WriteBack<C> {
             },
             _ => unless_rejected(lookup.await)?.is_some_and(|found| found.inode == change.subject),
         })
+    }
+
+    /// Whether the inode has the permissions or the extended attribute that `change` sets. If the change `was_sent`, later ones may
+    /// have taken effect with it.
+    async fn has_attributes_of(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
+        let (cluster, inode) = (&self.mount.cluster, change.subject);
+        let Some(now) = unless_rejected(cluster.ask(Query::attributes(inode)).await)? else {
+            return Ok(false);
+        };
+        let xattr = async |name: XattrName| unless_rejected(cluster.ask(Query::xattr(inode, name)).await);
+        if change.access.is_none() {
+            return Ok(match &change.operations[1] {
+                Operation::SetXattr { name, value, .. } => xattr(name.clone()).await?.as_ref() == Some(value),
+                Operation::RemoveXattr { name, .. } => xattr(name.clone()).await?.is_none(),
+                _ => false,
+            });
+        }
+        let acls = [
+            xattr(AclKind::Access.name()).await?,
+            xattr(AclKind::Default.name()).await?,
+        ];
+        let access = Some(Access::new(&now, &acls));
+        let leads_there = |change: &Change| {
+            change.access == access
+                && change
+                    .predicted
+                    .iter()
+                    .any(|after| (after.inode, after.mode) == (inode, now.mode))
+        };
+        let queued = self.mount.leases.lock().queue.queued_changes();
+        Ok(leads_there(change) || (was_sent && queued.iter().any(|later| leads_there(later))))
     }
 
     /// Invalidates all predicted state. The queue accepts no new entries until it is empty.
@@ -454,7 +518,7 @@ impl<C: Cluster> WriteBack<C> {
 
 fn explain(error: Option<FsError>) -> &'static str {
     match error {
-        None => "an earlier change was rejected, so this one must not remove or overwrite anything",
+        None => "an earlier change was rejected, so this one must not remove, overwrite or expose anything",
         Some(FsError::NoSpace) => "the disks are full",
         Some(FsError::AccessDenied) => "this mount has lost its access",
         Some(_) => {

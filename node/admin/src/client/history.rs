@@ -9,13 +9,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use quorumfs_api::time::rfc3339;
 use quorumfs_proto::InodeNumber;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{JoinedMount, resolved};
+use super::{JoinedMount, locate};
 use crate::file_errors::FileContext as _;
 use crate::local_time::shown;
 use crate::output::Column::{Left, Right};
@@ -95,37 +95,6 @@ fn listing(heading: &'static str, versions: &[Version]) -> String {
         [Left("MODIFIED", 19), Right("SIZE", 13), Left(heading, 0)],
         rows,
     )
-}
-
-/// Returns the working mount that contains `path`, and the absolute path. A path that leads into no mount begins at the root of the
-/// only one, as it would on a node.
-fn locate(path: &Path) -> anyhow::Result<(JoinedMount, PathBuf)> {
-    let mut mounts = JoinedMount::all();
-    mounts.sort_by(|one, other| other.directory.cmp(&one.directory));
-    let around = |path: &Path| mounts.iter().position(|mount| path.starts_with(&mount.directory));
-    let check = |at: usize| {
-        mounts[at]
-            .check()
-            .with_context(|| mounts[at].directory.display().to_string())
-    };
-    let local = std::path::absolute(Path::new(".").join(path))?;
-    // Resolving the path would hang in a mount that does not respond.
-    around(&local).map(check).transpose()?;
-    // A symbolic link in a mount has versions of its own.
-    let local = match (around(&local), local.parent(), local.file_name()) {
-        (Some(_), Some(parent), Some(name)) => resolved(parent)?.join(name),
-        _ => resolved(&local)?,
-    };
-    let (at, local) = match (around(&local), &mounts[..]) {
-        (Some(at), _) => (at, local),
-        (None, [only]) => (0, only.directory.join(path.strip_prefix("/").unwrap_or(path))),
-        (None, _) => bail!(
-            "{} is not in a mount; `quorumfs status` lists the mounts",
-            local.display()
-        ),
-    };
-    check(at)?;
-    Ok((mounts.swap_remove(at), local))
 }
 
 #[derive(Default)]

@@ -20,6 +20,7 @@ use quorumfs_proto::command::{
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::DirectoryEntry;
 use quorumfs_proto::scope::Owner;
+use quorumfs_proto::upload_modes::TEAM_UMASK;
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome};
 
 use super::resource::{Resource, destination};
@@ -55,7 +56,7 @@ struct SourceAndDestination {
 
 impl Call {
     pub(super) async fn mkcol(
-        self,
+        mut self,
         resource: Resource,
         owner: Option<Owner>,
         body: &[u8],
@@ -67,10 +68,8 @@ impl Call {
         if resource.found.is_some() {
             return Err(exists_already(&resource.names));
         }
-        let (entry, mut parent) = self.entry(&resource).await?;
-        if let Some(owner) = owner {
-            (parent.uid, parent.gid) = (owner.uid, owner.gid);
-        }
+        let (entry, parent) = self.entry(&resource).await?;
+        self.access.caller.owner = owner.or(self.access.caller.owner);
         let confirmation = owner.map(|owner| [(OWNER_HEADER, owner.to_string())]);
         let guard = self.guard(&resource).await?;
         let required = guard.requirements(&self.access, &entry, PathUse::Adds)?;
@@ -223,9 +222,11 @@ impl Call {
             let (_, parent) = self.destination_entry(&paths).await?;
             let default_acl = self.access.default_acl(&parent).await?;
             let running = Running {
+                owner: self.access.owner_in(&parent),
+                is_for_team: self.access.umask_in(&parent).await? == TEAM_UMASK,
                 call: self,
                 listed,
-                parent,
+                parent: parent.inode,
                 default_acl,
             };
             running.run(source, paths, depth).await
@@ -286,8 +287,12 @@ fn exists_already(names: &[Name]) -> ApiError {
 struct Running {
     call: Call,
     listed: Arc<CopyProgress>,
-    /// The destination's parent directory, whose owner the copies get.
-    parent: Attributes,
+    /// The destination's parent directory.
+    parent: InodeNumber,
+    /// The owner of the copies.
+    owner: Owner,
+    /// Whether `parent` is a team directory.
+    is_for_team: bool,
     /// The default ACL of `parent`.
     default_acl: Option<Acl>,
 }
@@ -388,10 +393,10 @@ impl Running {
     async fn copy_file(&self, source: &Attributes) -> Result<Unnamed, ApiError> {
         let access = &self.call.access;
         let new = NewFile {
-            mode: source.mode & 0o777,
+            mode: self.mode_for(source),
             umask: 0,
-            uid: self.parent.uid,
-            gid: self.parent.gid,
+            uid: self.owner.uid,
+            gid: self.owner.gid,
         };
         for _ in 0..ATTEMPTS_MAX {
             let file = access.create_unnamed(new, Vec::new()).await?;
@@ -399,11 +404,15 @@ impl Running {
             let before = access.attributes(source.inode).await?;
             share_range(access, source.inode, 0..before.size, copy).await?;
             let xattrs = access.xattrs(&before).await?;
-            let inherited = self.inherited_acl(&before, &xattrs, AclKind::Access);
+            // Linking sets the mode, which must not widen the mask of the source's own ACL.
+            let mode = match self.inherited_acl(&before, &xattrs, AclKind::Access) {
+                Some(list) => list.merged_into(new.mode),
+                None if has_acl(&xattrs, AclKind::Access) => source.mode & 0o777,
+                None => new.mode,
+            };
             self.set_xattrs(&before, xattrs, copy).await?;
             if access.attributes(source.inode).await?.content_version == before.content_version {
                 self.listed.count(1, 0);
-                let mode = inherited.map_or(new.mode, |list| list.merged_into(new.mode));
                 return Ok(Unnamed::File(file, NewFile { mode, ..new }));
             }
         }
@@ -412,11 +421,18 @@ impl Running {
         ))
     }
 
+    /// Returns the permissions of a copy. A team may write what the owner could write and the group could read, so private and
+    /// read-only entries stay so.
+    fn mode_for(&self, source: &Attributes) -> u16 {
+        let is_shared = self.is_for_team && source.mode & 0o240 == 0o240;
+        source.mode & 0o777 | if is_shared { 0o020 } else { 0 }
+    }
+
     /// Returns the ACL that a copy inherits from the destination directory, unless `source` has its own among its `xattrs`.
     fn inherited_acl(&self, source: &Attributes, xattrs: &Xattrs, kind: AclKind) -> Option<Acl> {
         let default = self.default_acl.as_ref()?;
         match kind {
-            _ if xattrs.iter().any(|(name, _)| *name == kind.name()) => None,
+            _ if has_acl(xattrs, kind) => None,
             AclKind::Access => (source.kind != FileKind::Symlink).then(|| default.inherited(source.mode)),
             AclKind::Default => (source.kind == FileKind::Directory).then(|| default.clone()),
         }
@@ -425,7 +441,7 @@ impl Running {
     /// Copies a directory, recursively if `depth` is infinity.
     async fn copy_tree(&self, source: &Attributes, depth: Depth) -> Result<Detached<Client>, ApiError> {
         let access = &self.call.access;
-        let (place, new) = (self.parent.inode, self.new_inode(NewKind::Directory, source));
+        let (place, new) = (self.parent, self.new_inode(NewKind::Directory, source));
         let tree = access
             .change(move |filesystem| async move { filesystem.create_detached(place, new).await })
             .await?;
@@ -512,9 +528,9 @@ impl Copier for Running {
     fn new_inode(&self, kind: NewKind, source: &Attributes) -> NewInode {
         NewInode {
             kind,
-            mode: source.mode & 0o777,
-            uid: self.parent.uid,
-            gid: self.parent.gid,
+            mode: self.mode_for(source),
+            uid: self.owner.uid,
+            gid: self.owner.gid,
         }
     }
 
@@ -533,6 +549,10 @@ impl Copier for Running {
             xattrs.extend(inherited.map(|list| (kind.name(), list.encode())));
         }
     }
+}
+
+fn has_acl(xattrs: &Xattrs, kind: AclKind) -> bool {
+    xattrs.iter().any(|(name, _)| AclKind::of(name) == Some(kind))
 }
 
 /// Creates the 409 for a source that was removed during the copy.

@@ -5,7 +5,7 @@
 //! preconditions and lock checks are part of that command; see [`crate::files::conditional::Guard`].
 //!
 //! GET and PUT reuse the handlers of `/download/` and `/upload/`. Symbolic links are hidden, because a client would resolve them on
-//! its own machine. As with uploads, a new entry belongs to the owner of its parent directory.
+//! its own machine. A new entry gets the same owner as an upload.
 //!
 //! | Module | Purpose |
 //! |---|---|

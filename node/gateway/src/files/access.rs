@@ -20,10 +20,11 @@ use quorumfs_fs::{Filesystem, Handle, NewFile, OpenFlags, Pending};
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::object::{ObjectDetail, ObjectLookup};
 use quorumfs_proto::query::TypedQuery;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
-    Acl, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query, SymlinkTarget,
-    XattrName, level,
+    Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query, SymlinkTarget,
+    XattrName, level, upload_modes,
 };
 use quorumfs_runtime::ToEnd;
 use tokio::runtime;
@@ -35,8 +36,6 @@ use crate::connections::ClientProgress;
 
 pub(crate) const FILE_MODE: u16 = 0o666;
 pub(crate) const DIRECTORY_MODE: u16 = 0o777;
-/// The umask for these modes. It does not apply if the directory has a default ACL.
-pub(crate) const UMASK: u16 = 0o022;
 
 /// Extended attributes with their values.
 pub(crate) type Xattrs = Vec<(XattrName, Bytes)>;
@@ -44,6 +43,10 @@ pub(crate) type Xattrs = Vec<(XattrName, Bytes)>;
 /// The directory to which a request is restricted. The authorization layer attaches it as a request extension.
 #[derive(Clone, Debug)]
 pub struct PermittedDirectory(pub Vec<Name>);
+
+/// The owner of the entries that a request creates, if its token names one. It grants and denies nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct TokenOwner(pub Owner);
 
 /// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of files.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +66,8 @@ pub(crate) struct Caller {
     /// A directory that is moved into it brings along its `.snapshots`, which expose what it contained at its old location.
     /// Path-based authorization cannot detect this, so [`Access`] checks every lookup that enters a snapshot.
     pub(crate) home: Arc<[Name]>,
+    /// The owner of the entries that the client creates. By default, they belong to the owner of their directory.
+    pub(crate) owner: Option<Owner>,
 }
 
 impl FromRequestParts<Arc<Service>> for Caller {
@@ -74,6 +79,7 @@ impl FromRequestParts<Arc<Service>> for Caller {
             service: Arc::clone(service),
             progress: ClientProgress::of(head, service.node.timeouts),
             home: home.map(|home| home.0.as_slice().into()).unwrap_or_default(),
+            owner: head.extensions.get::<TokenOwner>().map(|owner| owner.0),
         })
     }
 }
@@ -85,6 +91,7 @@ impl Caller {
             service: Arc::clone(service),
             progress: Arc::new(ClientProgress::new(service.node.timeouts, None, None)),
             home: home.into(),
+            owner: None,
         }
     }
 
@@ -299,7 +306,30 @@ impl Access {
         if_present(opened.await)
     }
 
-    /// Creates an empty file or directory that belongs to the owner of `parent`. The command ends with `then`.
+    /// Returns the owner of a new entry of `directory`. A setgid directory passes on its group, as it does on a mount.
+    pub(crate) fn owner_in(&self, directory: &Attributes) -> Owner {
+        let Attributes { uid, gid, mode, .. } = *directory;
+        match self.caller.owner {
+            None => Owner { uid, gid },
+            Some(owner) if u32::from(mode) & libc::S_ISGID != 0 => Owner { gid, ..owner },
+            Some(owner) => owner,
+        }
+    }
+
+    /// Returns the umask for a new entry of `directory`.
+    pub(crate) async fn umask_in(&self, directory: &Attributes) -> Result<u16, CallError> {
+        if !upload_modes::has_team_mode(directory.mode) {
+            return Ok(upload_modes::UMASK);
+        }
+        let xattrs = self.xattrs_unless_removed(directory).await?;
+        let [access, default] = [AclKind::Access, AclKind::Default].map(|kind| {
+            let found = xattrs.iter().find(|(name, _)| AclKind::of(name) == Some(kind));
+            found.map(|(_, value)| &value[..])
+        });
+        Ok(upload_modes::umask_in(directory.mode, access, default))
+    }
+
+    /// Creates an empty file or directory. The command ends with `then`.
     pub(crate) async fn create(
         &self,
         parent: &Attributes,
@@ -312,11 +342,12 @@ impl Access {
         } else {
             FILE_MODE
         };
-        let Attributes { inode, uid, gid, .. } = *parent;
+        let (inode, umask) = (parent.inode, self.umask_in(parent).await?);
+        let Owner { uid, gid } = self.owner_in(parent);
         let new = NewInode { kind, mode, uid, gid };
         self.change(|filesystem| async move {
             filesystem
-                .make_node(inode, name.as_bytes(), new, UMASK, &then)
+                .make_node(inode, name.as_bytes(), new, umask, &then)
                 .await
         })
         .await

@@ -27,6 +27,7 @@ pub mod times;
 pub(crate) mod upload_body;
 mod upload_turns;
 pub(crate) mod walk;
+pub(crate) mod zip_framing;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,7 @@ use limiter::RequestLimiter;
 use store::Stored;
 use upload_turns::UploadTurns;
 
-pub use access::{MountCertificate, PermittedDirectory, Unprivileged};
+pub use access::{MountCertificate, PermittedDirectory, TokenOwner, Unprivileged};
 
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,6 +77,8 @@ const LISTINGS_MAX: usize = 4;
 const ARCHIVES_MAX: usize = 4;
 /// The maximum number of directory entries that all archives share: about 80 MiB.
 const ARCHIVE_ITEMS_MAX: usize = 4 * walk::ITEMS_MAX;
+/// The memory that the indexes of all ZIP archives share. One archive cannot take all of it.
+const ZIP_INDEXES_BYTES_MAX: usize = 2 * zip_framing::INDEX_BYTES_MAX;
 /// The maximum number of directory pages that streamed responses read concurrently.
 const PAGE_READS_MAX: usize = 16;
 /// The maximum number of large XML bodies of S3 requests that are received and parsed concurrently.
@@ -161,6 +164,7 @@ impl Gateway {
             lists: RequestLimiter::new("listings", LISTINGS_MAX),
             archives: RequestLimiter::new("archives", ARCHIVES_MAX),
             archive_items: Arc::new(Semaphore::new(ARCHIVE_ITEMS_MAX)),
+            zip_index_bytes: Arc::new(Semaphore::new(ZIP_INDEXES_BYTES_MAX)),
             page_reads: Semaphore::new(PAGE_READS_MAX),
             documents: RequestLimiter::new("large XML requests", DOCUMENTS_MAX),
             completions: RequestLimiter::new("completions of multipart uploads", COMPLETIONS_MAX),
@@ -184,6 +188,7 @@ pub(crate) struct Service {
     pub(crate) lists: Arc<RequestLimiter>,
     pub(crate) archives: Arc<RequestLimiter>,
     pub(crate) archive_items: Arc<Semaphore>,
+    pub(crate) zip_index_bytes: Arc<Semaphore>,
     page_reads: Semaphore,
     pub(crate) documents: Arc<RequestLimiter>,
     pub(crate) completions: Arc<RequestLimiter>,

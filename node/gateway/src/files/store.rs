@@ -18,12 +18,13 @@ use quorumfs_proto::attributes::Attributes;
 use quorumfs_proto::command::{IfExists, Privileges};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::path_lock::PathUse;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Acl, AclKind, FileKind, FsError, Name, Query, Sha256, Timestamp};
 use ring::digest;
 
 use super::SMALL_BYTES_MAX;
 use super::access::{
-    ATTEMPTS_MAX, Access, DIRECTORY_MODE, FILE_MODE, OpenFile, UMASK, Xattrs, changed_each_time, if_exists,
+    ATTEMPTS_MAX, Access, DIRECTORY_MODE, FILE_MODE, OpenFile, Xattrs, changed_each_time, if_exists,
     unless_outdated,
 };
 use super::conditional::{Entry, Guard};
@@ -79,7 +80,7 @@ pub(crate) struct Stored {
 pub(crate) struct Target {
     /// Its extended attributes are the replaced file's `user.` attributes and ACL, or an inherited ACL.
     pub(crate) destination: Destination,
-    /// Owner and mode. The owner is that of the replaced file, or otherwise of the directory.
+    /// Owner and mode, which are those of the replaced file if there is one.
     pub(crate) new_file: NewFile,
     is_new: bool,
     replaced_bytes: u64,
@@ -303,20 +304,23 @@ impl Upload {
         existing: Option<Attributes>,
         default_acl: Option<Acl>,
     ) -> Result<Target, ApiError> {
-        let owner = existing.as_ref().unwrap_or(directory);
+        let resolved = Instant::now();
+        let Owner { uid, gid } = self.access.owner_in(directory);
+        // Missing directories pass on the group and the permissions of `directory`, so one umask serves all of them.
+        let umask = self.access.umask_in(directory).await?;
         let mut new_file = NewFile {
-            uid: owner.uid,
-            gid: owner.gid,
-            mode: FILE_MODE & !UMASK,
+            uid,
+            gid,
+            mode: FILE_MODE & !umask,
             umask: 0,
         };
         let (is_new, mut attributes, mut replaced_bytes) = (existing.is_none(), Vec::new(), 0);
-        let resolved = Instant::now();
         if let Some(found) = &existing {
             if self.wants_absent {
                 return Err(exists(&self.path));
             }
             locate::require_file(&self.access, self.path.names(), found).await?;
+            (new_file.uid, new_file.gid) = (found.uid, found.gid);
             new_file.mode = found.mode & KEPT_MODE_BITS;
             attributes = kept_attributes(self.access.xattrs_unless_removed(found).await?);
             replaced_bytes = found.allocated_bytes;
@@ -336,7 +340,7 @@ impl Upload {
             missing,
             new_directory: NewFile {
                 mode: DIRECTORY_MODE,
-                umask: UMASK,
+                umask,
                 ..new_file
             },
             default_acl: default_acl.filter(|_| is_new),

@@ -1,9 +1,9 @@
-//! `GET /archive/{path}`: streams a directory as a tar archive, with bounded memory.
+//! `GET /archive/{path}`: streams a directory as a tar or ZIP archive, with bounded memory.
 //!
 //! Each file is consistent in itself, but the archive is not a point-in-time snapshot. An error aborts the connection, so that a
 //! client cannot mistake a truncated archive for a complete one. FIFOs, sockets and devices are skipped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,14 +29,31 @@ use crate::files::omitted::Omitted;
 use crate::files::path::{FilePath, encode_path, query_value};
 use crate::files::tar_head::{ZEROS, header_of, padding, push_head};
 use crate::files::walk::{Depth, OWN_ITEMS_MAX, Step, Walk, WalkEntry, Wanted};
+use crate::files::zip_framing::ZipFraming;
 
 /// Effectively unlimited: `Walk` requires a deadline, but an archive takes as long as its client needs to read it.
 const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
 
-/// Returns a directory, or some of its entries, as a tar archive.
+/// The parameters of a request.
+#[derive(Default)]
+pub(crate) struct Options {
+    /// The entries to include, relative to the directory; empty for all.
+    chosen: Vec<FilePath>,
+    format: Format,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Format {
+    #[default]
+    Tar,
+    Zip,
+}
+
+/// Returns a directory, or some of its entries, as a tar or ZIP archive.
 ///
 /// Paths in the archive begin with the name of the directory (`files` for the root). If a file is written in place while it is
-/// read, the connection is aborted.
+/// read, the connection is aborted. The same happens if a ZIP archive exceeds the node's memory for indexes, which suffices for at
+/// least 100,000 entries with paths of 250 bytes. ZIP archives are not compressed.
 #[utoipa::path(
     get,
     path = "/archive/{*path}",
@@ -44,9 +61,10 @@ const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
     params(
         ("path" = String, Path, description = "The directory; empty for the root"),
         ("only" = Option<Vec<String>>, Query, description = "The entries to include, relative to the directory; all by default"),
+        ("format" = Option<String>, Query, pattern = "^(tar|zip)$", description = "`tar`, the default, or `zip`"),
     ),
     responses(
-        (status = 200, description = "The archive", body = Vec<u8>, content_type = "application/x-tar"),
+        (status = 200, description = "The archive", content((Vec<u8> = "application/x-tar"), (Vec<u8> = "application/zip"))),
         (status = 400, description = "A path or a parameter is invalid"),
         (status = 404, description = "A path does not exist"),
         (status = 409, description = "A parent component of a path is a symbolic link or a file"),
@@ -54,8 +72,8 @@ const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
     )
 )]
 pub(crate) async fn archive(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
-    let (names, chosen) = (names_of(&uri)?, chosen(uri.query().unwrap_or_default())?);
-    archive_of(caller, names, chosen, &|_, _| true).await
+    let (names, options) = (names_of(&uri)?, options_in(uri.query().unwrap_or_default())?);
+    archive_of(caller, names, options, &|_, _| true).await
 }
 
 /// Serves the `chosen` entries of the directory `names`, or all of them. Below them, only
@@ -63,7 +81,7 @@ pub(crate) async fn archive(caller: Caller, uri: Uri) -> Result<Response, ApiErr
 pub(crate) async fn archive_of(
     caller: Caller,
     names: Vec<Name>,
-    chosen: Vec<FilePath>,
+    Options { chosen, format }: Options,
     wanted: Wanted<'static>,
 ) -> Result<Response, ApiError> {
     let access = caller.access().await?;
@@ -74,9 +92,15 @@ pub(crate) async fn archive_of(
         .inode;
     let name = names.last().map_or(&b"files"[..], |name| name.as_bytes());
     let mut tops = Vec::new();
+    let all = BTreeSet::from_iter(chosen.iter().map(FilePath::names));
     for below in &chosen {
         let whole = FilePath::from_names([&names, below.names()].concat()).expect("a path has a name");
         let attributes = find_entry(&access, &whole).await?;
+        // A ZIP archive cannot have a path twice. The walk of a directory reaches everything in it except its snapshots.
+        let mut parents = (1..below.names().len()).map(|depth| below.names().split_at(depth));
+        if parents.any(|(parent, rest)| all.contains(parent) && !rest.iter().any(Name::is_of_snapshots)) {
+            continue;
+        }
         tops.push(WalkEntry {
             path: [name, b"/", &below.to_bytes()].concat(),
             attributes,
@@ -95,16 +119,24 @@ pub(crate) async fn archive_of(
         None
     };
     let reading = Arc::new(access.permit(|limits| &limits.downloads).await?);
+    let (content_type, extension) = match format {
+        Format::Tar => ("application/x-tar", "tar"),
+        Format::Zip => ("application/zip", "zip"),
+    };
     let headers = [
-        (CONTENT_TYPE, "application/x-tar".to_string()),
+        (CONTENT_TYPE, content_type.to_string()),
         (
             CONTENT_DISPOSITION,
-            format!("attachment; filename*=UTF-8''{}.tar", encode_path(name)),
+            format!("attachment; filename*=UTF-8''{}.{extension}", encode_path(name)),
         ),
     ];
     let progress = Arc::clone(&access.caller.progress);
     let stream = try_stream! {
         let (_selection, pages) = (selection, StreamedPages(&access));
+        let mut framing = match format {
+            Format::Tar => Framing::Tar,
+            Format::Zip => Framing::Zip(Box::new(ZipFraming::new(&access.caller.service.zip_index_bytes)?)),
+        };
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;
             let start = (top.attributes.inode, [&top.path[..], b"/"].concat());
@@ -113,31 +145,37 @@ pub(crate) async fn archive_of(
                 .within(&access.caller.service.archive_items);
             let mut next = Step::Entry(top);
             while let Step::Entry(entry) = next {
-                for await bytes in member(&access, &names, entry, &reading) {
+                for await bytes in member(&access, &names, entry, &reading, &mut framing) {
                     yield bytes?;
                 }
                 next = if is_tree { walk.next().await? } else { Step::End };
             }
         }
-        yield Bytes::from_static(&ZEROS);
+        yield framing.finish()?;
     };
     let stream = stream.inspect_err(|error: &anyhow::Error| tracing::warn!(%error, "an archive was aborted"));
     Ok((headers, excluded, monitored_body(stream, progress)).into_response())
 }
 
-fn chosen(query: &str) -> Result<Vec<FilePath>, ApiError> {
-    let parameters: BTreeSet<&str> = query
-        .split('&')
-        .filter(|parameter| !parameter.is_empty())
-        .collect();
-    let path = |parameter: &str| match parameter.strip_prefix("only=") {
-        Some(path) => Ok(FilePath::from_url(&encode_path(&query_value(path)?))?),
-        None => Err(ApiError::bad_request(
-            "invalid_parameter",
-            format!("unknown parameter '{parameter}'; expected only=PATH"),
-        )),
-    };
-    parameters.into_iter().map(path).collect()
+fn options_in(query: &str) -> Result<Options, ApiError> {
+    let (mut chosen, mut format) = (BTreeMap::new(), Format::default());
+    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+        match parameter.split_once('=') {
+            Some(("only", path)) => {
+                let path = FilePath::from_url(&encode_path(&query_value(path)?))?;
+                chosen.insert(path.to_bytes(), path);
+            }
+            Some(("format", "tar")) => format = Format::Tar,
+            Some(("format", "zip")) => format = Format::Zip,
+            _ => {
+                let message =
+                    format!("unknown parameter '{parameter}'; expected only=PATH, format=tar or format=zip");
+                return Err(ApiError::bad_request("invalid_parameter", message));
+            }
+        }
+    }
+    let chosen = chosen.into_values().collect();
+    Ok(Options { chosen, format })
 }
 
 /// Streams one entry, or nothing if it has been removed since it was listed.
@@ -146,25 +184,28 @@ fn member(
     directory: &[Name],
     entry: WalkEntry,
     permit: &Arc<RequestPermit>,
+    framing: &mut Framing,
 ) -> impl Stream<Item = anyhow::Result<Bytes>> {
     try_stream! {
         let WalkEntry { path, attributes } = entry;
         match attributes.kind {
-            FileKind::Directory => yield header(&path, &attributes, None),
+            FileKind::Directory => yield framing.head(&path, &attributes, None)?,
             FileKind::Symlink => {
                 if let Ok(target) = fs_result(access.read_link(attributes.inode).await)? {
-                    yield header(&path, &attributes, Some(target.as_bytes()));
+                    yield framing.head(&path, &attributes, Some(target.as_bytes()))?;
                 }
             }
             FileKind::File => {
                 if let Some(file) = open(access, directory, &path, attributes.inode).await? {
                     let attributes = file.attributes()?;
-                    yield header(&path, &attributes, None);
+                    yield framing.head(&path, &attributes, None)?;
                     let content = Content::new(access, file, &attributes, permit.clone());
                     for await bytes in content.stream(0..attributes.size) {
-                        yield bytes?;
+                        let bytes = bytes?;
+                        framing.count(&bytes)?;
+                        yield bytes;
                     }
-                    yield padding(attributes.size);
+                    yield framing.padding(attributes.size);
                 }
             }
             _ => {}
@@ -199,8 +240,44 @@ async fn open(
     ))
 }
 
+/// The bytes that a format puts around the data of the files.
+enum Framing {
+    Tar,
+    Zip(Box<ZipFraming>),
+}
+
+impl Framing {
+    fn head(&mut self, path: &[u8], of: &Attributes, target: Option<&[u8]>) -> anyhow::Result<Bytes> {
+        match self {
+            Framing::Tar => Ok(tar_header(path, of, target)),
+            Framing::Zip(zip) => zip.head(path, of, target),
+        }
+    }
+
+    fn count(&mut self, data: &[u8]) -> std::io::Result<()> {
+        match self {
+            Framing::Tar => Ok(()),
+            Framing::Zip(zip) => zip.count(data),
+        }
+    }
+
+    fn padding(&self, size: u64) -> Bytes {
+        match self {
+            Framing::Tar => padding(size),
+            Framing::Zip(_) => Bytes::new(),
+        }
+    }
+
+    fn finish(self) -> anyhow::Result<Bytes> {
+        match self {
+            Framing::Tar => Ok(Bytes::from_static(&ZEROS)),
+            Framing::Zip(zip) => zip.finish(),
+        }
+    }
+}
+
 /// Returns an entry's tar header, preceded by extension headers for a long path or link target.
-fn header(path: &[u8], attributes: &Attributes, target: Option<&[u8]>) -> Bytes {
+fn tar_header(path: &[u8], attributes: &Attributes, target: Option<&[u8]>) -> Bytes {
     let mut header = header_of(attributes);
     header.set_mode(u32::from(attributes.mode & 0o777));
     if attributes.kind == FileKind::File {

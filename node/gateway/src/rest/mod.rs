@@ -5,8 +5,8 @@
 //! - **Paths** are percent-decoded bytes and are not normalized. An empty component, `.`, `..`, NUL, an encoded slash, a name over
 //!   255 bytes or a path over 4,096 bytes fails with 400.
 //! - **Uploads** are atomic. Replacing a file keeps its owner, mode (except setuid, setgid, sticky), ACL and `user.` attributes;
-//!   readers that have it open keep the old file. A new file belongs to its directory's owner and has mode 0644, and missing
-//!   directories are created with 0755, unless a default ACL applies. The upload fails with 409 if the path is not a regular file
+//!   readers that have it open keep the old file. New entries belong to the token's owner, or else to that of their directory.
+//!   Their modes follow a default ACL, or else [`quorumfs_proto::upload_modes`]. The upload fails with 409 if the path is not a regular file
 //!   or a parent is not a directory. With `If-None-Match: *`, it fails with 412 if the path exists. `Idempotency-Key` (cached per
 //!   node, in memory) replays the first response. After a 503 the outcome may be unknown, but retrying is always safe.
 //! - **Preconditions** (`If-Match`, `If-None-Match`, `If-Unmodified-Since`) are checked atomically with the change, and fail with

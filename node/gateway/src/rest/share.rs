@@ -196,9 +196,12 @@ impl Gateway {
             service: self.0.clone(),
             progress: ClientProgress::of(&head, self.0.node.timeouts),
             home: home.into(),
+            owner: None,
         };
         let served = match share.kind {
-            ShareKind::Directory => archive::archive_of(caller, share.path, Vec::new(), &is_shared).await,
+            ShareKind::Directory => {
+                archive::archive_of(caller, share.path, archive::Options::default(), &is_shared).await
+            }
             ShareKind::File => {
                 let path = FilePath::from_names(share.path).ok_or(PathError::Empty)?;
                 let serving = async {

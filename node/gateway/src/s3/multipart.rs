@@ -62,7 +62,7 @@ pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
     condition.store(&mut record);
     ObjectWrite::prepare(&request, object.path, condition, Parents::Created).await?;
     let (bucket, id) = (request.find_bucket().await?, new_id());
-    let mut operations = Upload::creation(&bucket, &id, object.key.as_str(), record);
+    let mut operations = Upload::creation(&request.access, &bucket, &id, object.key.as_str(), record).await?;
     operations.push(unlocked(upload_path(&request, &id), PathUse::Adds));
     fs_result(request.access.apply(operations).await)?.map_err(|error| match error {
         FsError::NotFound | FsError::Stale => no_such_bucket(),

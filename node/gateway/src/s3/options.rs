@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{InodeNumber, Name};
 
 use super::syntax::error::S3Error;
@@ -61,6 +62,8 @@ pub struct Identity {
     pub secret: Option<String>,
     /// The directory that contains the buckets.
     pub home: Vec<Name>,
+    /// The owner of the entries that the holder creates, if the token names one.
+    pub owner: Option<Owner>,
     /// The holder's permissions.
     pub permits: Permits,
 }

@@ -46,6 +46,7 @@ pub(super) async fn visitor(
             .split_last()
             .map_or(&[][..], |(_, home)| home)
             .to_vec(),
+        owner: None,
         permits: Box::new(move |intent, path| {
             if intent == Intent::Read && path.starts_with(&bucket.path) {
                 Ok(())

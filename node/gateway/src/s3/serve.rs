@@ -150,6 +150,7 @@ impl Exchange {
             } else {
                 home.into()
             },
+            owner: None,
         }
     }
 
@@ -238,7 +239,11 @@ impl Exchange {
         head.operation.check_conditions(&head.headers)?;
         unsupported::check_version(head.parameters.get("versionId"))?;
 
-        let access = self.caller(&identity.home).access().await?;
+        let caller = Caller {
+            owner: identity.owner,
+            ..self.caller(&identity.home)
+        };
+        let access = caller.access().await?;
         if !access.has_objects {
             return Err(Code::ServiceUnavailable.because(
                 "S3 becomes available when all nodes have been upgraded; `quorumfs status` shows their versions",

@@ -1,6 +1,7 @@
 //! The harness that tests the complete file API against an in-process cluster.
 
 mod abandoned_uploads;
+mod archives;
 mod cluster;
 mod downloads;
 mod failures;

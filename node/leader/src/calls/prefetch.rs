@@ -3,8 +3,6 @@
 //! Invariants: each guess passes the checks of the ordinary query that it stands for. None recalls a write lease, waits for deferred
 //! changes, or counts as the use of a directory.
 
-use std::time::Duration;
-
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{ApplyResult, LeaseRecordChange, LogBody, TokenId, View};
@@ -21,8 +19,8 @@ use crate::leases::{LeaseCall, WriteOffer};
 const EXTENTS_MAX: u32 = 16;
 /// Approximate size of an entry with its attributes, without its name.
 const ENTRY_BYTES: usize = 128;
-/// Maximum wait for other sessions to return the leases from their guesses. The rest of the batch is granted without them.
-const YIELD_TIME_MAX: Duration = Duration::from_millis(250);
+/// Readers do not yield larger files, because a wrong guess would cost them the cached data.
+const YIELDED_BYTES_MAX: u64 = 1 << 20;
 
 impl LeaderCalls {
     pub(super) async fn prefetch(
@@ -76,13 +74,14 @@ impl LeaderCalls {
             }
         }
         // Keeps other sessions from recording leases on these inodes meanwhile, because a new leader trusts the later record.
+        // It also keeps the read leases that are granted from now on from yielding.
         let _needed = self.leases.need(session, &ShownInodes::These(numbers(&wanted)));
         let offer = self.offer_ahead(session, &wanted, request).await;
         let grant = self.leases.grant_guesses(&call, &mut replies, as_of, offer);
         Ok((ClientResponse::Reply(Ok(Reply::Prefetched(replies))), Some(grant)))
     }
 
-    /// Records write leases on `inodes`, and has other sessions return the read leases that they got on them by guessing.
+    /// Records write leases on `inodes`, and asks other sessions to give up their read leases on them.
     async fn offer_ahead(
         &self,
         session: SessionId,
@@ -100,6 +99,14 @@ impl LeaderCalls {
         if unrecorded.is_empty() {
             return self.offer(session, &wanted, None, holding);
         }
+        let mut asked = inodes.to_vec();
+        let is_small = |inode| {
+            self.context
+                .view()
+                .attributes(inode)
+                .is_ok_and(|found| found.size <= YIELDED_BYTES_MAX)
+        };
+        asked.retain(|wanted| unrecorded.contains(&wanted.inode) && is_small(wanted.inode));
         let change = LeaseRecordChange::Add(unrecorded);
         let recording = self
             .write_path
@@ -107,13 +114,7 @@ impl LeaderCalls {
         let Ok(ApplyResult::Outcome(Ok(recorded))) = recording.await else {
             return None;
         };
-        self.leases.recall_guesses(session, inodes, recorded.index);
-        let shown = ShownInodes::These(numbers(inodes));
-        let _ = tokio::time::timeout(
-            YIELD_TIME_MAX,
-            self.leases.settle(session, &shown, recorded.index),
-        )
-        .await;
+        self.leases.ask_to_yield(session, &asked, recorded.index).await;
         self.offer(session, &wanted, Some(recorded.index), holding)
     }
 }

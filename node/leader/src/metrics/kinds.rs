@@ -152,6 +152,8 @@ impl OperationKind {
             Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
             Operation::Deferred { .. }
             | Operation::DeferredWriteV1 { .. }
+            | Operation::DeferredAccess { .. }
+            | Operation::DeferredCreation { .. }
             | Operation::DeferredPermissions { .. }
             | Operation::DeferredRemoval { .. }
             | Operation::DeferredWrite { .. }

@@ -60,6 +60,12 @@ impl<Sample> Window<Sample> {
             self.samples.pop_front();
         }
     }
+
+    /// Returns the oldest and the newest sample, and the time between them.
+    pub fn ends(&self) -> Option<(&Sample, &Sample, Duration)> {
+        let ((began, first), (ended, last)) = self.samples.front().zip(self.samples.back())?;
+        Some((first, last, ended.duration_since(*began)))
+    }
 }
 
 impl Window<HistogramSnapshot> {

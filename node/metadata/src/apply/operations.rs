@@ -3,7 +3,8 @@
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::rules::Rows as _;
 use quorumfs_proto::rules::names::directory;
-use quorumfs_proto::{FsError, Operation, OperationResult, Outcome, Timestamp};
+use quorumfs_proto::rules::xattrs::{AclDigest, acl, apply_inheritance};
+use quorumfs_proto::{AclKind, FsError, Operation, OperationResult, Outcome, Timestamp};
 
 use super::transaction::{Deferred, Transaction};
 use super::writer::RowWriter;
@@ -12,15 +13,16 @@ use crate::fault::{Failure, StorageFault};
 use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
 use crate::locks::files::{change_locks, reclaim_locks, reclaim_shared_locks};
 use crate::locks::paths::change_path_locks;
-use crate::namespace::apply::attributes::{note_accesses, remove_xattr, set_xattr};
+use crate::namespace::apply::attributes::note_accesses;
 use crate::namespace::apply::conditions::require;
 use crate::namespace::apply::creation::{create_detached, create_unlinked};
 use crate::namespace::apply::entries::remove_tree;
 use crate::objects::apply::records::{keep_customized_directory, set_object};
 use crate::quotas::apply::accounting::set_quota;
 use crate::sessions::apply::deferred::{
-    assert_recalled, begin_deferred, begin_deferred_permissions, is_late, recalled_for,
-    require_content_version, require_unchanged, require_unwritten, reserve_inodes,
+    assert_recalled, begin_deferred, begin_deferred_access, begin_deferred_creation,
+    begin_deferred_permissions, is_late, recalled_for, require_content_version, require_unchanged,
+    require_unwritten, reserve_inodes,
 };
 use crate::sessions::apply::write_leases::record_write_leases;
 use crate::simulation::step_limit;
@@ -108,13 +110,6 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             extents,
             privileges,
         } => append(transaction, *inode, extents, *privileges),
-        Operation::SetXattr {
-            inode,
-            name,
-            value,
-            mode,
-        } => set_xattr(transaction, *inode, name, value, *mode),
-        Operation::RemoveXattr { inode, name } => remove_xattr(transaction, *inode, name),
         Operation::SetObject { inode, change } => set_object(transaction, *inode, change),
         Operation::ReleaseUnlinked { inodes } => release_unlinked(transaction, inodes),
         Operation::Locks { inode, action } => change_locks(transaction, *inode, action),
@@ -132,6 +127,14 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             uid,
             gid,
         } => begin_deferred_permissions(transaction, *at, *inode, (*mode, *uid, *gid)),
+        Operation::DeferredCreation {
+            at,
+            inode,
+            default_acl,
+        } => begin_deferred_creation(transaction, *at, *inode, *default_acl),
+        Operation::DeferredAccess { at, inode, seen } => {
+            begin_deferred_access(transaction, *at, *inode, *seen)
+        }
         Operation::DeferredRemoval {
             at,
             inode,
@@ -207,8 +210,20 @@ fn operate_deferred(
     operation: &Operation,
     deferred: Deferred,
 ) -> Result<OperationResult, Failure> {
+    let mut heir = None;
     match operation {
-        Operation::Create { .. } | Operation::Link { .. } => {}
+        Operation::Create { parent, inode, .. } => {
+            if let Some(expected) = deferred.default_acl {
+                let parent = directory(transaction, *parent)?;
+                if AclDigest::of(acl(transaction, parent, AclKind::Default)?.as_ref()) != expected {
+                    return Err(FsError::Stale.into());
+                }
+                heir = Some((parent, inode));
+            }
+        }
+        Operation::Link { .. } => {}
+        Operation::SetXattr { .. } | Operation::RemoveXattr { .. } if transaction.level() >= level::TEAMS => {
+        }
         Operation::SetAttributes { changes, .. } if changes.size.is_none() => {}
         Operation::Unlink { .. } | Operation::RemoveDirectory { .. } | Operation::Rename { .. } => {
             let expected = [Some(deferred.inode), deferred.other];
@@ -225,7 +240,12 @@ fn operate_deferred(
     transaction.now = deferred.at.min(now);
     // `make_inode` takes the number of a new inode from this field.
     transaction.deferred = Some(deferred);
-    let result = operate(transaction, operation);
+    let result = operate(transaction, operation).and_then(|result| {
+        if let (Some((parent, new)), OperationResult::Entry { inode, created: true }) = (heir, &result) {
+            apply_inheritance(transaction, parent, new, *inode)?;
+        }
+        Ok(result)
+    });
     transaction.deferred = None;
     transaction.now = now;
     result

@@ -1,19 +1,20 @@
 //! Connects [`quorumfs_proto::rules`] to the tables, and implements the accounting hooks that only a node can perform.
 
+use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, Privileges, Target};
 use quorumfs_proto::rules::{Accounting, Entry, Rows};
-use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp, level};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Timestamp, XattrName, level};
 
 use super::transaction::Transaction;
 use crate::content::apply::truncate;
 use crate::fault::{Failure, StorageFault};
-use crate::namespace::apply::attributes::{drop_capability, follow_mode, lose_privileges};
+use crate::namespace::apply::attributes::{drop_capability, lose_privileges, put_xattr, take_xattr};
 use crate::namespace::apply::creation::make_inode;
 use crate::namespace::apply::entries::{require_detached, write_entry};
 use crate::omissions::apply::exclusions::inherit_exclusion;
 use crate::quotas::apply::accounting::count_in;
 use crate::snapshots::apply::catalog::require_unreserved;
-use crate::tables::{DirentKey, Dirents};
+use crate::tables::{DirentKey, Dirents, Xattrs};
 use crate::unlinked::apply::{make_orphan, prepare_first_link};
 
 impl Rows for Transaction<'_> {
@@ -21,6 +22,10 @@ impl Rows for Transaction<'_> {
 
     fn now(&self) -> Timestamp {
         self.now
+    }
+
+    fn level(&self) -> u32 {
+        self.writer.summary.feature_level
     }
 
     fn number(&self, target: Target) -> Result<InodeNumber, Failure> {
@@ -52,6 +57,18 @@ impl Rows for Transaction<'_> {
         make_inode(self, new, Some(directory))
     }
 
+    fn xattr(&mut self, inode: InodeNumber, name: &XattrName) -> Result<Option<Bytes>, Failure> {
+        Ok(self.writer.get::<Xattrs>(&(inode, name.clone()))?)
+    }
+
+    fn put_xattr(&mut self, inode: InodeNumber, name: &XattrName, value: &Bytes) -> Result<bool, Failure> {
+        put_xattr(self, inode, name, value)
+    }
+
+    fn take_xattr(&mut self, inode: InodeNumber, name: &XattrName) -> Result<bool, Failure> {
+        take_xattr(self, inode, name)
+    }
+
     fn account(&mut self, accounting: Accounting<'_>) -> Result<(), Failure> {
         match accounting {
             Accounting::NewName(name) => Ok(require_unreserved(self, name)?),
@@ -72,7 +89,6 @@ impl Rows for Transaction<'_> {
                 lose_privileges(self, inode, Privileges::Keep)
             }
             Accounting::LosesCapability(inode) => drop_capability(self, inode),
-            Accounting::NewMode(inode) => follow_mode(self, inode),
         }
     }
 }

@@ -30,6 +30,8 @@ pub(crate) struct Deferred {
     pub(crate) at: Timestamp,
     pub(crate) inode: InodeNumber,
     pub(crate) other: Option<InodeNumber>,
+    /// If the next operation creates an inode that inherits ACLs, the default ACL that its directory must have.
+    pub(crate) default_acl: Option<quorumfs_proto::rules::xattrs::AclDigest>,
 }
 
 /// A mutation in progress.

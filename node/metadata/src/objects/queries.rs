@@ -11,7 +11,7 @@
 
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, ObjectRecord, Part};
-use quorumfs_proto::{AclKind, Attributes, FileKind, FsError, InodeNumber, Name, codec};
+use quorumfs_proto::{AclKind, Attributes, FileKind, FsError, InodeNumber, Name, codec, level, upload_modes};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -80,7 +80,6 @@ impl View {
     /// Whether pruning `directory` would lose something: its permissions are neither those of its parent, as after `chown -R`,
     /// `chmod -R` or `setfacl -R`, nor those that the next upload would give it.
     fn has_own_permissions(&self, directory: &Attributes) -> Result<bool, Failure> {
-        const UPLOAD_MODE: u16 = 0o755;
         const SET_GROUP_ID: u16 = 0o2000;
         let parent = directory.parent.in_present();
         let parent = directory
@@ -98,9 +97,14 @@ impl View {
         let has_other_xattrs = directory.xattr_count as usize > own.iter().flatten().count();
         let [access, default] = own;
         let is_like_parent = (&access, directory.mode) == (&parent_access, parent.mode);
+        let umask = if self.summary.feature_level >= level::TEAMS {
+            upload_modes::umask_in(parent.mode, parent_access.as_deref(), parent_default.as_deref())
+        } else {
+            upload_modes::UMASK
+        };
         let is_like_new = access == parent_default
             && directory.mode & !0o777 == parent.mode & SET_GROUP_ID
-            && (access.is_some() || directory.mode & 0o777 == UPLOAD_MODE);
+            && (access.is_some() || directory.mode & 0o777 == 0o777 & !umask);
         Ok(has_other_xattrs
             || (directory.uid, directory.gid, default) != (parent.uid, parent.gid, parent_default)
             || !(is_like_parent || is_like_new))

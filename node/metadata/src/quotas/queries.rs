@@ -17,7 +17,7 @@ use crate::view::View;
 pub(crate) const NO_DIRECTORY: InodeNumber = InodeNumber(0);
 
 /// Maximum number of ancestors visited. A path of PATH_MAX bytes has far fewer components.
-const ANCESTORS_MAX: usize = 16_384;
+pub(super) const ANCESTORS_MAX: usize = 16_384;
 
 /// The number of names of a file, by boundary.
 pub(crate) type NameCounts = BTreeMap<InodeNumber, u32>;
@@ -46,10 +46,23 @@ impl Summary {
         directory: InodeNumber,
         record: impl Fn(InodeNumber) -> Result<Option<InodeRecord>, StorageFault>,
     ) -> Result<InodeNumber, StorageFault> {
+        self.quota_within_known(directory, &BTreeMap::new(), record)
+    }
+
+    /// Like [`Summary::quota_within`], but stops at the first directory whose result is `known`.
+    pub(super) fn quota_within_known(
+        &self,
+        directory: InodeNumber,
+        known: &BTreeMap<InodeNumber, InodeNumber>,
+        mut record: impl FnMut(InodeNumber) -> Result<Option<InodeRecord>, StorageFault>,
+    ) -> Result<InodeNumber, StorageFault> {
         let mut at = directory;
         for _ in 0..ANCESTORS_MAX {
             if self.quotas.is_empty() || self.is_boundary(at) {
                 break;
+            }
+            if let Some(towards) = known.get(&at) {
+                return Ok(*towards);
             }
             // The parent of a removed directory may be gone, but nothing can be created there anyway.
             let Some(record) = record(at)? else {

@@ -67,6 +67,7 @@ single_layout! {
     crate::sessions::mounts::AbsentMount,
     crate::snapshots::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,
+    quorumfs_proto::scope::Owner,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
     InodeNumber, crate::tokens::tables::ScopeOrigin,
     OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>, Vec<quorumfs_proto::Name>,

@@ -261,6 +261,36 @@ fn a_quota_counts_what_was_there_before_and_what_has_a_name() {
 }
 
 #[test]
+fn deep_tree_is_counted_in_one_step() {
+    let steps_at = |level| {
+        let mut node = Node::with_sessions(1);
+        node.apply(LogBody::RaiseFeatureLevel { level });
+        let [home, outside] = ["home", "outside"].map(|text| directory(&mut node, ROOT, text));
+        let chain = |node: &mut Node, top| (0..30).fold(top, |parent, _| directory(node, parent, "d"));
+        let inner = chain(&mut node, home);
+        chain(&mut node, inner);
+        chain(&mut node, outside);
+        for top in [home, inner] {
+            node.operate(set_quota(top, limits(None, None))).unwrap();
+        }
+        let mut steps = 0;
+        while node.view().counts_for_quotas() {
+            node.apply(LogBody::CountForQuotas { entries_max: 4096 });
+            steps += 1;
+        }
+        assert_eq!([home, inner].map(|top| used(&node, top).inodes), [60, 30]);
+        check_quotas(&node.view(), &BTreeSet::new());
+        steps
+    };
+    assert_eq!(steps_at(level::TEAMS), 1);
+    assert_eq!(
+        steps_at(level::TEAMS - 1),
+        13,
+        "old entries must replay as before"
+    );
+}
+
+#[test]
 fn deleted_file_is_limited_after_an_upgrade() {
     let mut node = Node::with_sessions(1);
     node.apply(LogBody::RaiseFeatureLevel {

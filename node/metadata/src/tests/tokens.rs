@@ -66,3 +66,29 @@ fn below_its_level_no_token_is_kept() {
     set(&mut node, 1, Some(token("early")));
     assert!(node.view().tokens().unwrap().is_empty());
 }
+
+#[test]
+fn owner_needs_its_level_and_ends_with_its_token() {
+    let (id, owner) = (TokenId(1), scope::Owner { uid: 7, gid: 8 });
+    let set_owned = |node: &mut Node| {
+        let token = token("owned");
+        node.apply(LogBody::SetTokenWithOwner { id, token, owner }).result
+    };
+    let mut node = Node::new();
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::TEAMS - 1,
+    });
+    assert_eq!(
+        set_owned(&mut node),
+        ApplyResult::Outcome(Err(FsError::NotSupported))
+    );
+    assert!(node.view().tokens().unwrap().is_empty());
+
+    node.apply(LogBody::RaiseFeatureLevel { level: level::TEAMS });
+    for successor in [Some(token("plain")), None] {
+        assert_eq!(set_owned(&mut node), ApplyResult::Done);
+        assert_eq!(node.view().token_owner(id).unwrap(), Some(owner));
+        set(&mut node, id.0, successor);
+        assert_eq!(node.view().token_owner(id).unwrap(), None);
+    }
+}

@@ -1,6 +1,8 @@
-//! The tables of mount tokens, which are empty below feature level 18. [`super::scopes`] explains how they confine a session.
+//! The tables of mount tokens and of the owners of API tokens, which are empty below feature level 18. [`super::scopes`] explains how
+//! they confine a session.
 
 use quorumfs_proto::quota::QuotaLimits;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{InodeNumber, SessionId};
 use serde::{Deserialize, Serialize};
@@ -22,6 +24,8 @@ rows! {
 rows_of_meta! {
     /// 32 random bytes that never change. The leader stores them at level 19, or earlier with the first mount token.
     ClusterKeyRow(b"cluster_key", (), ClusterKey),
+    /// The owners of the API tokens that have one, from level 30 on. A row ends with its token.
+    TokenOwners(b"token_owner", TokenId, Owner),
     /// By the root of a scope. Absent unless its directory has been deleted or restored.
     ScopeOrigins(b"scope_origin", InodeNumber, ScopeOrigin),
     /// Removed mount tokens that may still have rows in [`Reservations`]. Absent if there are none.

@@ -127,6 +127,7 @@ pub(super) async fn answer(
                 metrics.mounts.heard(
                     session,
                     description,
+                    token_name_of(node, session),
                     statistics.into(),
                     request.certificate_ends_unix_s,
                 );
@@ -191,6 +192,11 @@ fn description_of(node: &Node, session: SessionId) -> Option<String> {
     let view = node.parts()?.context.view();
     // Read errors are ignored here. The code that needs the data reports them.
     Some(view.session(session).ok()??.description)
+}
+
+fn token_name_of(node: &Node, session: SessionId) -> Option<String> {
+    let view = node.parts()?.context.view();
+    Some(view.mount_token(view.session_token(session)?)?.name.clone())
 }
 
 /// A call that is being executed.

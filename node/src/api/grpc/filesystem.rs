@@ -201,6 +201,9 @@ fn encode_notice(caller: &Caller, notice: Notice) -> wire::CallResponse {
             }
             if !updated.is_empty() {
                 response.updated = codec::encode(&updated);
+                if let Some(parts) = caller.node.parts() {
+                    response.updated_extras = codec::encode(&parts.context.view().extras_of(&updated));
+                }
             }
             response.recall = codec::encode(&recall);
         }

@@ -812,6 +812,19 @@ async fn administer(
                 codec::decode(&change).map_err(|error| invalid(format!("not a change of a job: {error}")))?;
             quorumfs_node_leader::backups::change_job(leader, id, change).await?
         }
+        // An older member could not decode the log entry.
+        Some(Action::SetTokenWithOwner(_)) if parts.context.feature_level() < level::TEAMS => {
+            Err(FsError::NotSupported)
+        }
+        Some(Action::SetTokenWithOwner(set)) => {
+            let (id, token, owner) =
+                codec::decode(&set).map_err(|error| invalid(format!("not a token: {error}")))?;
+            mounts::commit(
+                leader,
+                quorumfs_metadata::LogBody::SetTokenWithOwner { id, token, owner },
+            )
+            .await?
+        }
         Some(Action::NodeStops(_)) => {
             mounts::prepare_for_stop(leader).await;
             Ok(())
@@ -842,10 +855,7 @@ fn contacts(node: &Node, parts: &Components) -> Vec<wire::MountContact> {
     let contacts = parts.sessions.last_contacts().into_iter();
     Vec::from_iter(contacts.map(|(session, address, silence)| {
         let report = reports.get(session.to_string().as_str()).copied();
-        let bytes_of = |verb: &str| {
-            let mut verbs = report?.statistics.verbs.iter();
-            Some(verbs.find(|row| row.verb == verb).map_or(0, |row| row.bytes))
-        };
+        let bytes_of = |verb| report.map(|report| report.statistics.bytes_of(verb));
         wire::MountContact {
             session: session.0,
             address: address.map(|address| address.ip().to_canonical().to_string()),
@@ -854,6 +864,7 @@ fn contacts(node: &Node, parts: &Components) -> Vec<wire::MountContact> {
             read_bytes: bytes_of("read"),
             written_bytes: bytes_of("write"),
             trust: parts.sessions.trust_of(session),
+            rates: report.and_then(|report| report.rates).map(Into::into),
         }
     }))
 }

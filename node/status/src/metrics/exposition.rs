@@ -12,9 +12,10 @@ use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::ClusterState;
+use quorumfs_api::load::{MountRates, location_and_version};
 use quorumfs_api::metrics::{
-    ClusterIndicators, CompactionReport, HardwareReport, HttpRow, LinkRow, MetricsReport, OperationRow,
-    ReplicationReport, S3Row,
+    ClusterIndicators, CompactionReport, HardwareReport, HttpRow, LinkRow, MetricsReport, MountRow,
+    OperationRow, ReplicationReport, S3Row,
 };
 use quorumfs_api::nodes::DiskSummary;
 use quorumfs_proto::measure::HistogramSnapshot;
@@ -46,6 +47,9 @@ const BOUNDS_NS: [u64; 19] = [
 /// Upper bounds of the number of entries in a flush.
 const BOUNDS_ENTRIES: [u64; 10] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 1024];
 
+/// Maximum number of mounts, and of tokens, that get a label of their own.
+const LABELLED_MAX: usize = 50;
+
 /// The `Content-Type` of the result of [`text`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -68,6 +72,7 @@ pub fn text(report: &MetricsReport) -> Result<String, prometheus::Error> {
     replication(&mut families, &report.replication);
     compaction(&mut families, &report.compaction);
     links(&mut families, &report.links);
+    load(&mut families, &report.mounts);
     node(&mut families, report);
     if let Some(report) = &report.hardware {
         hardware(&mut families, report);
@@ -403,6 +408,43 @@ fn links(families: &mut Families, rows: &[LinkRow]) {
     }
 }
 
+/// These are gauges, because a sum of counters would fall whenever a mount ends or drops out of the busiest.
+fn load(families: &mut Families, rows: &[MountRow]) {
+    let mounts = busiest(rows, |row| Some(location_and_version(&row.description).0));
+    let tokens = busiest(rows, |row| row.token.as_deref());
+    for (label, ranked) in [("mount", mounts), ("token", tokens)] {
+        let mut add = |name: &str, help: &str, value: fn(&MountRates) -> Option<f64>| {
+            let gauges = ranked
+                .iter()
+                .filter_map(|(key, rates)| Some(gauge(&[(label, key)], value(rates)?)));
+            families.add_gauges(
+                &format!("quorumfs_{label}_{name}_per_second"),
+                &format!(
+                    "{help}, by {label}. The empty label has the sum of all but the {LABELLED_MAX} busiest."
+                ),
+                gauges.collect(),
+            );
+        };
+        add("calls", "Calls of applications", |rates| Some(rates.calls_per_s));
+        add("requests", "Requests to the cluster", |rates| {
+            rates.requests_per_s
+        });
+        add("read_bytes", "Bytes that applications read", |rates| {
+            Some(rates.read_bytes_per_s)
+        });
+        add("written_bytes", "Bytes that applications write", |rates| {
+            Some(rates.written_bytes_per_s)
+        });
+    }
+}
+
+/// Returns the rates by `key`. Those beyond the busiest are summed under the empty key.
+fn busiest(rows: &[MountRow], key: fn(&MountRow) -> Option<&str>) -> Vec<(&str, MountRates)> {
+    let ranked = MountRates::ranked(rows.iter().filter_map(|row| key(row).zip(row.rates)));
+    let limited = |(rank, (key, rates))| (if rank < LABELLED_MAX { key } else { "" }, rates);
+    MountRates::ranked(ranked.into_iter().enumerate().map(limited))
+}
+
 fn node(families: &mut Families, report: &MetricsReport) {
     let (raft, content, space) = (&report.raft, &report.content, &report.space);
     let memory = &report.memory;
@@ -470,6 +512,35 @@ mod tests {
         has("quorumfs_operation_duration_seconds_bucket{kind=\"create\",origin=\"rest\",le=\"0.0005\"} 2");
         has("quorumfs_operation_duration_seconds_bucket{kind=\"create\",origin=\"rest\",le=\"+Inf\"} 4");
         has("quorumfs_operation_duration_seconds_count{kind=\"create\",origin=\"rest\"} 4");
+    }
+
+    #[test]
+    fn labels_of_mounts_are_bounded() {
+        let row = |number: u32| MountRow {
+            session: String::new(),
+            description: format!("mount on h{}:/mnt (version 1, process {number})", number / 2),
+            age_ms: 0,
+            certificate_expires_unix_s: None,
+            statistics: Default::default(),
+            token: (number < 3).then(|| "a\"\nb".to_string()),
+            rates: Some(MountRates {
+                calls_per_s: f64::from(number),
+                ..MountRates::default()
+            }),
+        };
+        let mut families = Families::default();
+        load(&mut families, &Vec::from_iter((0..200).map(row)));
+        families.0.retain(|family| !family.get_metric().is_empty());
+        let text = TextEncoder::new().encode_to_string(&families.0).unwrap();
+        assert_eq!(text.matches("mount_calls_per_second{").count(), LABELLED_MAX + 1);
+        for line in [
+            r#"quorumfs_mount_calls_per_second{mount="h99:/mnt"} 397"#,
+            r#"quorumfs_mount_calls_per_second{mount=""} 4950"#,
+            r#"quorumfs_token_calls_per_second{token="a\"\nb"} 3"#,
+        ] {
+            assert!(text.lines().any(|found| found == line), "no {line} in:\n{text}");
+        }
+        assert!(!text.contains("requests_per_second"), "unknown is not zero");
     }
 
     #[test]

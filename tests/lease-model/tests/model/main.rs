@@ -5,11 +5,13 @@
 //! see an older state of an inode than a call that finished before it started. If any one [`Rule`] is left out, the checker finds a
 //! violation.
 //!
+//! A smaller search adds a batch of guessed write leases, to which a read lease yields.
+//!
 //! A stopped or partitioned client is modelled by delaying its next step.
 
 use std::collections::VecDeque;
 
-use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames, Recall, RecallScope};
+use quorumfs_proto::lease::{ChangedInode, Recall, RecallScope};
 use quorumfs_proto::{InodeNumber, SessionId};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -56,6 +58,8 @@ enum Rule {
     OthersAreConfirmed,
     /// A response that no quorum has confirmed does not extend the lease.
     UnconfirmedDoesNotExtend,
+    /// A lease that is granted while a batch is being recorded does not yield to it.
+    LateLeaseIsFirm,
 }
 
 /// The protocol variant to check, and the bounds of the search.
@@ -64,13 +68,25 @@ struct Protocol {
     changes_max: usize,
     queries_max: usize,
     ticks_max: u32,
+    /// Whether the first client requests a write lease ahead on the first inode. This takes the place of the change of leader.
+    has_batch: bool,
+}
+
+/// The progress of a batch of guessed write leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Batch {
+    Unsent,
+    Begun,
+    Recorded(u64),
+    Asked,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     ticks: u32,
-    /// The inode that each entry of the log changed. The version of an inode is the index of its last change.
-    log: Vec<usize>,
+    /// The inode that each entry of the log changed, if any. The version of an inode is the index of its last change.
+    log: Vec<Option<usize>>,
+    batch: Batch,
     nodes: [LeaseTable; 2],
     leader: usize,
     /// The length of the log that the first node has, once it is deposed.
@@ -162,6 +178,8 @@ enum Step {
     Return(usize),
     /// A client's stream closes, losing all messages in flight, and the client connects to the current leader.
     Reconnect(usize),
+    /// The batch takes its next step.
+    Batch,
     Elect,
     Tick,
 }
@@ -174,6 +192,10 @@ fn number(inode: usize) -> InodeNumber {
     InodeNumber(inode as u64 + 1)
 }
 
+fn change(inode: usize) -> ChangedInode {
+    ChangedInode::without_names(number(inode))
+}
+
 impl State {
     fn now(&self) -> Time {
         TICK * self.ticks
@@ -182,7 +204,7 @@ impl State {
     fn version(&self, inode: usize, as_of: u64) -> u64 {
         let mut changes = self.log[..as_of as usize].iter();
         changes
-            .rposition(|changed| *changed == inode)
+            .rposition(|changed| *changed == Some(inode))
             .map_or(0, |at| at as u64 + 1)
     }
 
@@ -191,6 +213,39 @@ impl State {
         let (now, shown) = (self.now(), ShownInodes::These(vec![number(inode)]));
         let wait = self.nodes[node].must_wait(session(client), &shown, as_of, now);
         wait.is_none() || without == Rule::RepliesWait
+    }
+
+    fn send(&mut self, recalls: Vec<(SessionId, Recall)>) {
+        for (session, recall) in recalls {
+            let holder = &mut self.clients[session.0 as usize - 1];
+            if holder.node == self.leader {
+                holder.stream.push_back(Message::Recall(recall));
+            }
+        }
+    }
+
+    fn advance_batch(&mut self, without: Rule) -> Option<()> {
+        let (now, table) = (self.now(), &mut self.nodes[self.leader]);
+        self.batch = match self.batch {
+            Batch::Unsent => {
+                if without != Rule::LateLeaseIsFirm {
+                    table.begin_call(session(0), &[number(0)]);
+                }
+                Batch::Begun
+            }
+            Batch::Begun => {
+                self.log.push(None);
+                Batch::Recorded(self.log.len() as u64)
+            }
+            Batch::Recorded(index) => {
+                let recalls = table.ask_to_yield(session(0), &[change(0)], index, now);
+                table.end_call(session(0), &[number(0)]);
+                self.send(recalls);
+                Batch::Asked
+            }
+            Batch::Asked => return None,
+        };
+        Some(())
     }
 
     fn show(&mut self, inode: usize, version: u64, least: u64) {
@@ -268,6 +323,7 @@ impl Model for Protocol {
         vec![State {
             ticks: 0,
             log: Vec::new(),
+            batch: Batch::Unsent,
             nodes,
             leader: 0,
             deposed_at: 0,
@@ -286,7 +342,7 @@ impl Model for Protocol {
                 if at.query.is_none() && state.queries_sent < self.queries_max {
                     steps.push(Step::Send { client, inode });
                 }
-                if at.node == state.leader && state.log.len() < self.changes_max {
+                if at.node == state.leader && state.log.iter().flatten().count() < self.changes_max {
                     steps.push(Step::Change { client, inode });
                 }
             }
@@ -311,7 +367,9 @@ impl Model for Protocol {
         }
         steps.extend((0..state.changes.len()).map(Step::Finish));
         steps.extend((0..state.returns.len()).map(Step::Return));
-        if state.leader == 0 {
+        if self.has_batch {
+            steps.push(Step::Batch);
+        } else if state.leader == 0 {
             steps.push(Step::Elect);
         }
         if state.ticks < self.ticks_max {
@@ -383,21 +441,11 @@ impl Model for Protocol {
                 }
             }
             Step::Change { client, inode } => {
-                state.log.push(inode);
+                state.log.push(Some(inode));
                 let index = state.log.len() as u64;
-                let change = ChangedInode {
-                    inode: number(inode),
-                    names: Vec::new(),
-                    other_names: OtherNames::Gone,
-                    content: ContentChange::Same,
-                };
-                let recalls = state.nodes[state.leader].changed(index, session(client), &[change], now);
-                for (session, recall) in recalls {
-                    let holder = &mut state.clients[session.0 as usize - 1];
-                    if holder.node == state.leader {
-                        holder.stream.push_back(Message::Recall(recall));
-                    }
-                }
+                let recalls =
+                    state.nodes[state.leader].changed(index, session(client), &[change(inode)], now);
+                state.send(recalls);
                 state.changes.push(PendingChange { client, inode, index });
             }
             Step::Finish(at) => {
@@ -439,6 +487,7 @@ impl Model for Protocol {
                 let expires_in = reconnecting.lease.expires_in(now);
                 state.nodes[state.leader].report(session(client), expires_in, now);
             }
+            Step::Batch => state.advance_batch(self.without)?,
             Step::Elect => {
                 (state.leader, state.deposed_at) = (1, state.log.len());
                 let living = match self.without {
@@ -490,6 +539,7 @@ fn no_call_shows_an_older_state_than_an_earlier_one() {
         changes_max: 1,
         queries_max: 2,
         ticks_max: 2,
+        has_batch: false,
     };
     let checker = protocol.checker().threads(2).spawn_bfs().join();
     eprintln!("{} states", checker.unique_state_count());
@@ -513,7 +563,21 @@ fn every_rule_is_needed() {
             changes_max: 1,
             queries_max: 2,
             ticks_max: 2,
+            has_batch: false,
         };
         assert!(is_broken(protocol), "{without:?} is not needed");
     }
+}
+
+#[test]
+fn yielding_shows_no_older_state() {
+    let protocol = |without| Protocol {
+        without,
+        changes_max: 1,
+        queries_max: 2,
+        ticks_max: 0,
+        has_batch: true,
+    };
+    assert!(!is_broken(protocol(Rule::None)));
+    assert!(is_broken(protocol(Rule::LateLeaseIsFirm)));
 }

@@ -10,6 +10,9 @@ use quorumfs_proto::Name;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
 use rand::random_bool;
 
+use quorumfs_proto::AclKind;
+
+use super::teams::{acl_for, group_of};
 use super::{Program, Work};
 use crate::calls::blocking_call;
 use crate::content::{some_length, unique};
@@ -26,6 +29,8 @@ const LARGE_BYTES: usize = 1_320_000;
 pub enum Storage {
     /// As the owner of a file.
     AsOwner,
+    /// As a group in the ACL of a file.
+    InAcl,
     /// As content that is overwritten: close-to-open.
     InPlace,
     /// As a file that replaces the one before, which others may have open.
@@ -134,6 +139,13 @@ impl Register {
         self.calls.lock().begin_write(mount.number, value);
         match self.held {
             Storage::AsOwner => mount.chown(path, value).await?,
+            Storage::InAcl => {
+                // An ACL is deferred only behind another change.
+                mount.chown(path, 0).await?;
+                mount
+                    .set_xattr(path, AclKind::Access.name().as_bytes(), acl_for(value))
+                    .await?
+            }
             Storage::InPlace => {
                 let closed = mount
                     .with_file(path, libc::O_WRONLY, async |file| {
@@ -166,6 +178,11 @@ impl Register {
     async fn read(&self, mount: &Mount, path: &str) -> Outcome<u32> {
         if self.held == Storage::AsOwner {
             return mount.stat(path, |file| file.uid).await;
+        }
+        if self.held == Storage::InAcl {
+            return Ok(group_of(
+                &mount.xattr(path, AclKind::Access.name().as_bytes()).await?,
+            ));
         }
         let values = mount
             .with_file(path, libc::O_RDONLY, async |file| {
@@ -203,6 +220,7 @@ impl Program for Register {
     fn path(&self) -> &'static str {
         match self.held {
             Storage::AsOwner => "/owned",
+            Storage::InAcl => "/granted",
             Storage::InPlace => "/overwritten",
             Storage::ByName => "/replaced",
         }
@@ -213,13 +231,19 @@ impl Program for Register {
     }
 
     fn may_conflict(&self) -> bool {
-        self.held != Storage::AsOwner
+        !matches!(self.held, Storage::AsOwner | Storage::InAcl)
     }
 
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         self.calls.lock().begin_write(mount.number, 0);
         Box::pin(self.checked(mount, async {
-            mount.create(self.path(), 0, self.length).await.and(Ok(0))
+            mount.create(self.path(), 0, self.length).await?;
+            if self.held == Storage::InAcl {
+                mount
+                    .set_xattr(self.path(), AclKind::Access.name().as_bytes(), acl_for(0))
+                    .await?;
+            }
+            Ok(0)
         }))
     }
 

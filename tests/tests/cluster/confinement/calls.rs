@@ -191,6 +191,19 @@ pub fn changes(session: SessionId, tree: Tree, content_version: u64) -> Vec<Comm
             chmod(0o640),
         ],
         vec![
+            Operation::DeferredAccess {
+                at,
+                inode: tree.file,
+                seen: quorumfs_proto::rules::xattrs::Access {
+                    mode: 0o640,
+                    uid: 0,
+                    gid: 0,
+                    acls: Default::default(),
+                },
+            },
+            chmod(0o640),
+        ],
+        vec![
             Operation::DeferredPermissions {
                 at,
                 inode: tree.file,

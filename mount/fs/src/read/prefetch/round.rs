@@ -5,17 +5,13 @@
 use quorumfs_proto::query::{GUESSES_MAX, Guess};
 use quorumfs_proto::{Extent, FileKind, InodeNumber};
 
-use super::walk::{DEPTH_MAX, Kind, Walk};
+use super::walk::{DEPTH_MAX, INODE_COST, Kind, LEASE_COST, Walk};
 use crate::Cluster;
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::known_names::KnownNames;
 use crate::metadata::leased::Leased;
 use crate::mount::Mount;
 
-/// The share of a window that each inode takes in addition to its bytes.
-const INODE_COST: u64 = 4 << 10;
-/// The share that a write lease takes. An unused one blocks other mounts if this one vanishes.
-const LEASE_COST: u64 = 8 << 10;
 /// The usual and the largest size of an entry with its attributes.
 pub(super) const ENTRY_BYTES: u64 = 144;
 const ENTRY_BYTES_MAX: u64 = 384;
@@ -61,7 +57,7 @@ pub(super) fn head_of(extents: &[Extent], end: u64) -> Vec<Extent> {
         .collect()
 }
 
-/// Adds the guesses of one walk to a round. Its methods return `None` once the window or the round is full.
+/// Adds the guesses of one walk to a round. Its methods return `None` once the window, the credit or the round is used up.
 pub(super) struct Selection<'a, C: Cluster> {
     pub(super) mount: &'a Mount<C>,
     pub(super) leased: &'a Leased<C>,
@@ -78,11 +74,14 @@ impl<'a, C: Cluster> Selection<'a, C> {
     pub(super) fn select(mut self) {
         self.walk.is_due = false;
         let path = self.walk.path.clone();
+        // The trees below the root tend to have different users, whom a write lease blocks if this mount vanishes.
+        let takes_write_leases = matches!(self.kind, Kind::DirectoryLeases | Kind::FileLeases);
         path.into_iter()
+            .filter(|directory| !takes_write_leases || *directory != InodeNumber::ROOT)
             .try_for_each(|directory| self.add_entries(directory, 0));
     }
 
-    /// Adds the entries of `directory` that the application has not passed, or the listing that will show them.
+    /// Adds the entries of `directory` that the application may still use, or the listing that will show them.
     fn add_entries(&mut self, directory: InodeNumber, depth: usize) -> Option<()> {
         let names = self
             .leased
@@ -98,13 +97,11 @@ impl<'a, C: Cluster> Selection<'a, C> {
         let Some(names) = names.filter(|_| depth < DEPTH_MAX) else {
             return Some(());
         };
-        if self.walk.take_disorder(directory) {
-            self.add_all_extents(names)?;
-        }
         self.walk
             .entries(self.kind, directory, names)
             .try_for_each(|(inode, found)| match (found, self.kind) {
                 (FileKind::Directory, _) => self.add_directory(inode, depth + 1),
+                _ if self.walk.used.contains(&inode) => Some(()),
                 (_, Kind::Data) => self.add_data(inode),
                 _ => self.add_lease(inode, directory),
             })
@@ -124,22 +121,6 @@ impl<'a, C: Cluster> Selection<'a, C> {
             self.walk.expected.entry(inode).or_default().cost = LEASE_COST + cost;
         }
         self.add_entries(inode, depth)
-    }
-
-    /// Adds the extents of a page of files. They are small, and halve the round trips of a reader in any order.
-    fn add_all_extents(&mut self, names: &KnownNames) -> Option<()> {
-        let (view, session) = (&self.leased.view, self.mount.cluster.session());
-        let cached = names
-            .present()
-            .take((PAGE_BYTES / ENTRY_BYTES) as usize)
-            .filter_map(|(_, _, inode, _)| view.peek_attributes(inode));
-        for file in cached.filter(|file| file.kind == FileKind::File) {
-            if self.mount.leases.extents.get(session, file).is_none() {
-                self.provide(file.inode, 0)?;
-                self.round.guesses.push(Guess::Extents(file.inode));
-            }
-        }
-        Some(())
     }
 
     fn provide(&mut self, inode: InodeNumber, bytes: u64) -> Option<()> {
@@ -210,7 +191,8 @@ impl<'a, C: Cluster> Selection<'a, C> {
             _ => self.reach.min(SMALL_FILE_BYTES_MAX),
         };
         // Without its data, the extents of a file still save a round trip.
-        let end = if INODE_COST + wanted <= self.walk.window.min(self.round.bytes_max) {
+        let fits = INODE_COST + wanted <= self.walk.window.min(self.round.bytes_max);
+        let end = if fits && wanted <= self.walk.head_bytes_max {
             wanted
         } else {
             0
@@ -241,19 +223,16 @@ impl<'a, C: Cluster> Selection<'a, C> {
 
     /// Records that `inode` is within the window. Returns whether this round must request it, with `bytes` of data.
     fn expect(&mut self, inode: InodeNumber, cost: u64, is_missing: bool, bytes: u64) -> Option<bool> {
-        let is_needed = is_missing
-            && self
-                .walk
-                .expected
-                .get(&inode)
-                .is_none_or(|expected| expected.cost < cost);
+        let paid = self.walk.expected.get(&inode).map_or(0, |expected| expected.cost);
+        let is_needed = is_missing && paid < cost;
         if is_needed {
+            let credit = self.walk.credit.checked_sub(cost - paid)?;
             self.provide(inode, bytes)?;
+            self.walk.credit = credit;
         }
         let expected = self.walk.expected.entry(inode).or_default();
         expected.cost = expected.cost.max(cost);
         expected.is_guessed |= is_needed;
-        expected.lacks_data = self.kind == Kind::Data && bytes == 0;
         Some(is_needed)
     }
 

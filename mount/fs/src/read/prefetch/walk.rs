@@ -1,19 +1,26 @@
-//! Follows an application through a tree, and decides how far ahead of it to guess. This module does no I/O.
+//! Follows an application through a tree, and decides how much to guess around it. This module does no I/O.
+//!
+//! The candidates are the entries that the application has not used, nearest first. Once it has used enough files of a directory, in
+//! any order, that directory is *dense*, and so is one with enough dense subdirectories. A miss there *opens* it: all its unused
+//! entries become candidates, and not only those ahead. An order thus matters only where the candidates exceed the window.
 //!
 //! Invariants:
 //! - Guesses stay below the highest directory in which two different entries were used.
-//! - The *window* limits the cost of the unused guesses. A hit widens it by twice its cost and a miss halves it. Consecutive misses open
-//!   a closed window ever more rarely, so random accesses fetch little that they do not need.
+//! - The *window* limits the cost of the candidates. A hit widens it by twice its cost, and a miss outside open directories halves it.
+//!   Consecutive misses open a closed window ever more rarely, so random accesses fetch little that they do not need.
+//! - Data and leases are paid from a *credit* that grows with the window. Only a hit refunds a guess, so skipped ones use it up.
 
 use std::cmp::Ordering;
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use quick_cache::unsync::Cache;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 
+use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::known_names::KnownNames;
+use crate::caches::lease_view::LeaseView;
 
 /// The size with which a window opens: a few small files, listings or write leases.
 const WINDOW_MIN: u64 = 64 << 10;
@@ -21,12 +28,23 @@ const WINDOW_MIN: u64 = 64 << 10;
 const MISSES_PER_ATTEMPT_MAX: u32 = 32;
 /// This many misses in visited directories mean that another pass has begun.
 const RETURNS_MAX: u32 = 8;
-/// After this many misses among the files of one directory, their order counts as unpredictable.
-const DISORDER_MISSES: u32 = 3;
+/// A directory is dense when this many of its files have been used, and one in this many. Opening it multiplies their cost by that.
+const DENSE_USES_MIN: u64 = 4;
+const SPARSENESS_MAX: u64 = 24;
+/// A dense subdirectory counts as this many files.
+const SUBDIRECTORY_USES: u64 = 2;
+/// The calls for one file are one use, unless this many other files were used between them, as by other threads.
+const RECENT_FILES_MAX: usize = 16;
+/// A file's data is guessed only if it costs at most this many times as much as a file that was read.
+const SIZE_RATIO_MAX: u64 = 4;
+/// The share of a window that each inode takes in addition to its bytes.
+pub(super) const INODE_COST: u64 = 4 << 10;
+/// The share that a write lease takes. An unused one blocks other mounts if this one vanishes.
+pub(super) const LEASE_COST: u64 = 8 << 10;
 /// Maximum number of directories above and below an application that a walk considers.
 pub(super) const DEPTH_MAX: usize = 32;
-/// Maximum number of visited directories, and of guesses, that a walk remembers. It then starts again.
-const RECORDS_MAX: usize = 16 << 10;
+/// Maximum number of visited directories, of used files and of guesses that a walk remembers.
+pub(super) const RECORDS_MAX: usize = 16 << 10;
 /// The sorted listings of a walk are dropped beyond this many entries, about 3 MiB.
 const SORTED_ENTRIES_MAX: usize = 64 << 10;
 
@@ -67,7 +85,7 @@ struct Entry {
     name: Name,
 }
 
-/// The orders in which applications visit entries: by inode number, by name, and as they are listed. The last one wins a tie.
+/// The measures of which entries are near each other: by inode number, by name, and as they are listed. The last one wins a tie.
 const ORDERS: [fn(&Entry, &Entry) -> Ordering; 3] = [
     |a, b| a.inode.cmp(&b.inode),
     |a, b| a.name.cmp(&b.name),
@@ -87,8 +105,12 @@ struct Visit {
     latest: ByKind<Option<Entry>>,
     /// Whether two different entries were used.
     is_walked: bool,
-    file_misses: u32,
-    is_disordered: bool,
+    /// The files that were used in it, plus [`SUBDIRECTORY_USES`] for each dense subdirectory.
+    uses: u64,
+    /// The cost of the files that were used in and below it.
+    cost: u64,
+    is_dense: bool,
+    is_open: bool,
 }
 
 /// An inode within the window.
@@ -97,14 +119,15 @@ pub(super) struct Expected {
     pub(super) cost: u64,
     /// Whether something was requested for it; otherwise it was already cached.
     pub(super) is_guessed: bool,
-    /// Whether it is a file whose data did not fit, so that a read is a hit although it waits.
-    pub(super) lacks_data: bool,
 }
 
 /// The uses of one [`Kind`] since the last pause.
 #[derive(Debug, Default)]
 pub(super) struct Walk {
     pub(super) window: u64,
+    pub(super) credit: u64,
+    /// The most data that is guessed of one file. It is zero until the application reads, because some only open files.
+    pub(super) head_bytes_max: u64,
     /// The directory of the latest use, and those above it in which guesses are made.
     pub(super) path: Vec<InodeNumber>,
     /// Whether the window may contain something that has not been requested.
@@ -112,7 +135,10 @@ pub(super) struct Walk {
     pub(super) expected: HashMap<InodeNumber, Expected, RandomState>,
     /// The directories whose listings have been requested, so that a refusal is not repeated.
     pub(super) listed: HashSet<InodeNumber, RandomState>,
-    latest: Option<InodeNumber>,
+    /// The files that have been used in this pass.
+    pub(super) used: HashSet<InodeNumber, RandomState>,
+    /// The latest uses, the newest first.
+    recent: VecDeque<InodeNumber>,
     visits: HashMap<InodeNumber, Visit, RandomState>,
     /// The misses since the last hit.
     misses: u32,
@@ -129,7 +155,29 @@ pub(super) struct Walk {
 impl Walk {
     /// Whether a use of `inode` is a hit or a miss. Most uses are neither.
     pub(super) fn counts(&self, inode: InodeNumber, is_available: bool) -> bool {
-        self.expected.contains_key(&inode) || (!is_available && self.latest != Some(inode))
+        self.expected.contains_key(&inode) || (!is_available && !self.recent.contains(&inode))
+    }
+
+    /// Records that the application reads a file of this size.
+    pub(super) fn note_size(&mut self, size: u64) {
+        let head_bytes = size.min(SMALL_FILE_BYTES_MAX);
+        // Files like this one have been guessed without their data.
+        self.is_due |= head_bytes > self.head_bytes_max && self.window > 0;
+        let similar = SIZE_RATIO_MAX * (INODE_COST + head_bytes);
+        self.head_bytes_max = self.head_bytes_max.max(similar.min(SMALL_FILE_BYTES_MAX));
+    }
+
+    /// Whether one of the next rounds will probably bring the file `inode`, wherever it lies in its directory.
+    pub(super) fn is_about_to_guess(&self, inode: InodeNumber, places: &Places) -> bool {
+        let above = std::iter::successors(Some(inode), |at| Some(places.peek(at)?.0));
+        self.is_due
+            && !self.expected.contains_key(&inode)
+            && !self.used.contains(&inode)
+            && above.take(DEPTH_MAX).any(|directory| self.is_open(directory))
+    }
+
+    fn is_open(&self, directory: InodeNumber) -> bool {
+        self.visits.get(&directory).is_some_and(|visit| visit.is_open)
     }
 
     /// Records a hit or a miss. Returns whether a guess has saved a request.
@@ -139,10 +187,10 @@ impl Walk {
         inode: InodeNumber,
         is_available: bool,
         places: &Places,
+        view: &LeaseView,
         window_max: u64,
     ) -> bool {
         let expected = self.expected.remove(&inode);
-        let is_available = is_available || expected.is_some_and(|expected| expected.lacks_data);
         if self.visits.len().max(self.expected.len()).max(self.listed.len()) >= RECORDS_MAX
             || self.returns >= RETURNS_MAX
         {
@@ -150,9 +198,18 @@ impl Walk {
         }
         let is_first = kind.concerns_files() || !self.visits.contains_key(&inode);
         let is_in_new_tree = self.move_to(kind, inode, places);
+        if kind.concerns_files() {
+            self.count_file(kind, inode, view);
+        }
+        let walked = self
+            .path
+            .iter()
+            .rposition(|directory| self.visits[directory].is_walked);
+        self.path.truncate(walked.map_or(0, |highest| highest + 1));
         match expected {
             Some(Expected { cost, .. }) if is_available => {
                 self.window += 2 * cost;
+                self.credit += 3 * cost;
                 (self.misses, self.returns, self.consumed) = (0, 0, self.consumed + cost);
                 self.is_due |= self.consumed >= self.window.min(window_max) / 4;
             }
@@ -162,44 +219,81 @@ impl Walk {
                 self.misses = self.misses.saturating_add(1);
                 let is_attempt =
                     self.misses.is_power_of_two() || self.misses.is_multiple_of(MISSES_PER_ATTEMPT_MAX);
-                self.window = match self.window / 2 {
+                let granted = self.open_dense().max(if is_attempt { WINDOW_MIN } else { 0 });
+                let kept = match self.window / 2 {
+                    _ if self.path.iter().any(|directory| self.is_open(*directory)) => self.window,
                     // Hits in one tree say nothing about the trees beside it.
                     half @ WINDOW_MIN.. if !is_in_new_tree => half,
-                    _ if is_attempt => WINDOW_MIN,
                     _ => 0,
                 };
+                (self.window, self.credit) = (kept.max(granted), self.credit.max(granted));
                 if expected.is_some() && is_attempt {
                     // The guess was refused or has expired, and so may the others.
                     self.expected.clear();
                     self.listed.clear();
                 }
                 self.is_due = self.window > 0;
-                if kind == Kind::Data
-                    && let Some(visit) = self
-                        .path
-                        .first()
-                        .and_then(|directory| self.visits.get_mut(directory))
-                {
-                    visit.file_misses = visit.file_misses.saturating_add(1);
-                    self.is_due |= visit.file_misses == DISORDER_MISSES;
-                }
             }
         }
-        self.window = self.window.min(window_max);
+        (self.window, self.credit) = (self.window.min(window_max), self.credit.min(window_max));
         if self.is_due {
             self.consumed = 0;
         }
         is_available && expected.is_some_and(|expected| expected.is_guessed)
     }
 
-    /// Returns whether this use has extended the walk to a higher directory.
+    /// Adds the use of a file to the density of the directories above it.
+    fn count_file(&mut self, kind: Kind, inode: InodeNumber, view: &LeaseView) {
+        // A file that is needed again begins another pass.
+        if self.used.len() >= RECORDS_MAX || self.used.contains(&inode) {
+            self.used.clear();
+        }
+        self.used.insert(inode);
+        let size_of = |inode| view.peek_attributes(inode).map(|found| found.size);
+        let cost = match kind {
+            Kind::Data => INODE_COST + size_of(inode).unwrap_or(0).min(self.head_bytes_max),
+            _ => LEASE_COST,
+        };
+        let mut uses = 1;
+        for directory in &self.path {
+            let visit = self.visits.entry(*directory).or_default();
+            visit.cost += cost;
+            visit.uses += uses;
+            let is_enough =
+                |entries: u64| visit.uses >= entries.min(DENSE_USES_MIN).max(entries / SPARSENESS_MAX);
+            let becomes_dense = uses > 0 && !visit.is_dense && size_of(*directory).is_some_and(is_enough);
+            visit.is_dense |= becomes_dense;
+            uses = if becomes_dense { SUBDIRECTORY_USES } else { 0 };
+        }
+    }
+
+    /// Opens the dense directories above a miss. Returns the cost of the guesses that this permits, which each directory does once.
+    fn open_dense(&mut self) -> u64 {
+        let mut granted = 0;
+        for directory in &self.path {
+            if let Some(visit) = self.visits.get_mut(directory)
+                && visit.is_dense
+                && !std::mem::replace(&mut visit.is_open, true)
+            {
+                granted = granted.max(SPARSENESS_MAX * visit.cost);
+            }
+        }
+        granted
+    }
+
+    /// Sets the path to all directories above `inode`. Returns whether this use has extended the walk to a higher one.
     fn move_to(&mut self, kind: Kind, inode: InodeNumber, places: &Places) -> bool {
-        self.latest = Some(inode);
+        self.recent.push_front(inode);
+        self.recent.truncate(if kind.concerns_files() {
+            RECENT_FILES_MAX
+        } else {
+            1
+        });
         self.path.clear();
-        let (mut at, mut walked, mut is_extended) = (inode, 0, false);
+        let (mut at, mut is_extended) = (inode, false);
         if !kind.concerns_files() {
             self.path.push(inode);
-            walked = usize::from(self.visits.entry(inode).or_default().is_walked);
+            self.visits.entry(inode).or_default();
         }
         while self.path.len() < DEPTH_MAX
             && let Some((parent, name)) = places.get(&at)
@@ -228,24 +322,14 @@ impl Walk {
             }
             self.path.push(*parent);
             if visit.is_walked {
-                (walked, is_extended) = (self.path.len(), !was_walked);
+                is_extended = !was_walked;
             }
             at = *parent;
         }
-        self.path.truncate(walked);
         is_extended
     }
 
-    /// Returns true once if the application keeps missing files in `directory`, whose order therefore cannot be predicted.
-    pub(super) fn take_disorder(&mut self, directory: InodeNumber) -> bool {
-        let visit = self
-            .visits
-            .get_mut(&directory)
-            .filter(|visit| visit.file_misses >= DISORDER_MISSES);
-        visit.is_some_and(|visit| !std::mem::replace(&mut visit.is_disordered, true))
-    }
-
-    /// Returns the entries of `directory` that the application has not passed, in its order.
+    /// Returns the entries of `directory` that lie ahead of the application, and then, if it is open, those behind.
     pub(super) fn entries(
         &mut self,
         kind: Kind,
@@ -300,7 +384,29 @@ impl Walk {
             .get(next.directories)
             .zip(sorted.files[..next.files].last());
         let files_first = passed.is_some_and(|(directory, file)| precedes(directory, file));
-        std::iter::from_fn(move || {
+        let (files_behind, directories_behind) = if self.is_open(directory) {
+            (next.files, next.directories)
+        } else {
+            (0, 0)
+        };
+        // A dense subdirectory is either finished, or opened by its own next miss.
+        let is_pending = |inode: &InodeNumber| {
+            !self.path.contains(inode) && self.visits.get(inode).is_none_or(|visit| !visit.is_dense)
+        };
+        let pending = sorted.directories[..directories_behind]
+            .iter()
+            .rev()
+            .map(|entry| entry.inode);
+        let pending = Vec::from_iter(
+            pending
+                .filter(is_pending)
+                .map(|inode| (inode, FileKind::Directory)),
+        );
+        let all = Arc::clone(&sorted);
+        let behind = (0..files_behind)
+            .rev()
+            .map(move |at| (all.files[at].inode, FileKind::File));
+        let ahead = std::iter::from_fn(move || {
             match (
                 sorted.directories.get(next.directories),
                 sorted.files.get(next.files),
@@ -316,6 +422,7 @@ impl Walk {
                     Some((directory?.inode, FileKind::Directory))
                 }
             }
-        })
+        });
+        ahead.chain(behind).chain(pending)
     }
 }

@@ -10,9 +10,10 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorumfs_proto::command::{Condition, IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
 use quorumfs_proto::object::{Object, ObjectChange, ObjectRecord};
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Timestamp};
 
-use crate::files::access::{Access, if_exists};
+use crate::files::access::{Access, DIRECTORY_MODE, if_exists};
 use crate::files::conditional::{Version, unchanged};
 use crate::files::entries::Entries;
 use crate::s3::request::{S3Request, no_such_bucket};
@@ -34,28 +35,44 @@ pub(super) struct Upload {
 
 impl Upload {
     /// Returns the operations that create an upload.
-    pub(super) fn creation(
+    pub(super) async fn creation(
+        access: &Access,
         bucket: &Attributes,
         id: &Name,
         key: &str,
         mut record: ObjectRecord,
-    ) -> Vec<Operation> {
-        let create = |parent, name, mode, existing| Operation::Create {
+    ) -> Result<Vec<Operation>, S3Error> {
+        let create = |parent, name, mode, Owner { uid, gid }, existing| Operation::Create {
             parent,
             name,
             inode: NewInode {
                 kind: NewKind::Directory,
                 mode,
-                uid: bucket.uid,
-                gid: bucket.gid,
+                uid,
+                gid,
             },
             existing,
         };
         record.upload = Some(key.to_string());
-        vec![
-            create(Target::Inode(bucket.inode), uploads_name(), 0o755, IfExists::Open),
+        // All uploads share their parent, so it does not belong to the token that happens to create it.
+        let (uid, gid) = (bucket.uid, bucket.gid);
+        let mode = DIRECTORY_MODE & !access.umask_in(bucket).await?;
+        Ok(vec![
+            create(
+                Target::Inode(bucket.inode),
+                uploads_name(),
+                mode,
+                Owner { uid, gid },
+                IfExists::Open,
+            ),
             // The parts are private, because the key may lead into a directory that other users cannot read.
-            create(Target::Created(0), id.clone(), 0o700, IfExists::Refuse),
+            create(
+                Target::Created(0),
+                id.clone(),
+                0o700,
+                access.owner_in(bucket),
+                IfExists::Refuse,
+            ),
             Operation::SetObject {
                 inode: Target::Created(1),
                 change: ObjectChange::record(record),
@@ -64,7 +81,7 @@ impl Upload {
                 inode: Target::Created(0),
                 change: ObjectChange::ImplicitIfNew,
             },
-        ]
+        ])
     }
 
     /// Reads the upload that `request` names, which must be for the key of the request.

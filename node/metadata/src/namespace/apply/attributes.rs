@@ -1,13 +1,11 @@
-//! Applies changes to access times and extended attributes, and keeps their inode's record in step. ACLs are extended attributes that
-//! stay consistent with the mode. The kernel on each mount's machine enforces them.
+//! Applies changes to access times and privileges, and stores extended attributes within their limits.
 
 use bytes::Bytes;
-use quorumfs_proto::command::{Privileges, Target, XattrMode};
+use quorumfs_proto::command::Privileges;
 use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_NAME_BYTES_MAX};
+use quorumfs_proto::name::CAPABILITY;
 use quorumfs_proto::rules::attributes::{drop_privileges, valid_time};
-use quorumfs_proto::{
-    Acl, AclKind, FileKind, FsError, InodeNumber, OperationResult, Timestamp, XattrName, level,
-};
+use quorumfs_proto::{FsError, InodeNumber, OperationResult, Timestamp, XattrName, level};
 
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::KeptFor;
@@ -68,113 +66,16 @@ pub(crate) fn drop_capability(transaction: &mut Transaction, inode: InodeNumber)
     Ok(())
 }
 
-pub(crate) fn set_xattr(
-    transaction: &mut Transaction,
-    target: Target,
-    name: &XattrName,
-    value: &Bytes,
-    mode: XattrMode,
-) -> Result<OperationResult, Failure> {
-    let inode = transaction.resolve(target)?;
-    transaction.inode(inode)?;
-    let entry = OperationResult::found(inode);
-    match AclKind::of(name) {
-        Some(kind) if has_acls(transaction) => {
-            return set_acl(transaction, inode, kind, value).map(|()| entry);
-        }
-        Some(_) if transaction.bounded_work() => return Err(FsError::NotSupported.into()),
-        _ => {}
-    }
-    if transaction.bounded_work() {
-        name.require_known_namespace()?;
-    }
-    let exists = transaction.writer.contains::<Xattrs>(&(inode, name.clone()))?;
-    match (mode, exists) {
-        (XattrMode::Create, true) => return Err(FsError::Exists.into()),
-        (XattrMode::Replace, false) => return Err(FsError::NoAttribute.into()),
-        _ => {}
-    }
-    put_xattr(transaction, inode, name, value)?;
-    Ok(entry)
-}
-
-pub(crate) fn remove_xattr(
-    transaction: &mut Transaction,
-    target: Target,
-    name: &XattrName,
-) -> Result<OperationResult, Failure> {
-    let inode = transaction.resolve(target)?;
-    transaction.inode(inode)?;
-    let is_hidden = transaction.writer.summary.feature_level >= level::OBJECTS && HiddenRow::has_name(name);
-    let existed = !is_hidden && take_xattr(transaction, inode, name)?;
-    // As on local Linux filesystems, removing an absent ACL succeeds.
-    let may_be_absent = has_acls(transaction) && AclKind::of(name).is_some();
-    match existed || may_be_absent {
-        true => Ok(OperationResult::found(inode)),
-        false => Err(FsError::NoAttribute.into()),
-    }
-}
-
-fn has_acls(transaction: &Transaction) -> bool {
-    transaction.writer.summary.feature_level >= level::RANGES
-}
-
-/// Sets an ACL. An access ACL also updates the mode, and is not stored if the mode alone can express it.
-fn set_acl(
-    transaction: &mut Transaction,
-    inode: InodeNumber,
-    kind: AclKind,
-    value: &Bytes,
-) -> Result<(), Failure> {
-    let acl = Acl::decode(value)?;
-    match (kind, transaction.inode(inode)?.attributes.kind) {
-        (_, FileKind::Symlink) => return Err(FsError::NotSupported.into()),
-        (AclKind::Access, _) | (AclKind::Default, FileKind::Directory) => {}
-        (AclKind::Default, _) if acl.is_none() => {}
-        (AclKind::Default, _) => return Err(FsError::AccessDenied.into()),
-    }
-    let name = kind.name();
-    let attributes = transaction.change(inode)?;
-    if let (AclKind::Access, Some(acl)) = (kind, &acl) {
-        attributes.mode = acl.merged_into(attributes.mode);
-    }
-    match acl {
-        Some(acl) if kind == AclKind::Default || !acl.is_plain() => {
-            put_xattr(transaction, inode, &name, &acl.encode())
-        }
-        _ => take_xattr(transaction, inode, &name).map(drop),
-    }
-}
-
-/// Updates the access ACL of an inode after a chmod.
-pub(crate) fn follow_mode(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
-    let mode = transaction.inode(inode)?.attributes.mode;
-    if !has_acls(transaction) {
-        return Ok(());
-    }
-    let name = AclKind::Access.name();
-    let Some(value) = transaction.writer.get::<Xattrs>(&(inode, name.clone()))? else {
-        return Ok(());
-    };
-    match Acl::decode(&value)? {
-        Some(acl) => put_xattr(transaction, inode, &name, &acl.with_mode(mode).encode()),
-        None => Ok(()),
-    }
-}
-
-/// File capabilities (capabilities(7)); the kernel reads them before it executes a file.
-const CAPABILITY: &[u8] = b"security.capability";
-
 /// Maximum number of extended attributes of an inode. A command may have to read all their names.
 const XATTRS_MAX: u32 = 1024;
 
-/// Sets an extended attribute, whether it exists or not.
-fn put_xattr(
+/// Implements [`quorumfs_proto::rules::Rows::put_xattr`].
+pub(crate) fn put_xattr(
     transaction: &mut Transaction,
     inode: InodeNumber,
     name: &XattrName,
     value: &Bytes,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let key = (inode, name.clone());
     let exists = transaction.writer.contains::<Xattrs>(&key)?;
     if !exists {
@@ -185,23 +86,20 @@ fn put_xattr(
         require_space_for(transaction, inode, count, name)?;
     }
     transaction.writer.put::<Xattrs>(&key, value);
-    let attributes = transaction.change(inode)?;
-    attributes.xattr_count = attributes.xattr_count.saturating_add(u32::from(!exists));
-    attributes.has_capability |= name.as_bytes() == CAPABILITY;
-    Ok(())
+    Ok(exists)
 }
 
-/// Removes an extended attribute; returns whether it existed.
-fn take_xattr(transaction: &mut Transaction, inode: InodeNumber, name: &XattrName) -> Result<bool, Failure> {
-    let key = (inode, name.clone());
-    if !transaction.writer.remove_existing::<Xattrs>(&key)? {
-        return Ok(false);
-    }
-
-    let attributes = transaction.change(inode)?;
-    attributes.xattr_count = attributes.xattr_count.saturating_sub(1);
-    attributes.has_capability &= name.as_bytes() != CAPABILITY;
-    Ok(true)
+/// Implements [`quorumfs_proto::rules::Rows::take_xattr`].
+pub(crate) fn take_xattr(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    name: &XattrName,
+) -> Result<bool, Failure> {
+    let is_hidden = transaction.writer.summary.feature_level >= level::OBJECTS && HiddenRow::has_name(name);
+    Ok(!is_hidden
+        && transaction
+            .writer
+            .remove_existing::<Xattrs>(&(inode, name.clone()))?)
 }
 
 /// Fails with [`FsError::NoSpace`] if listxattr(2) could no longer return all names.

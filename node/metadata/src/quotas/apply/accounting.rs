@@ -18,7 +18,6 @@
 //! `apply` never rejects a deferred change for exceeding a quota, because its write lease included an allowance. The exception is a
 //! confined session, which may exceed a quota only by a fixed amount, because its claim that a change was deferred cannot be trusted.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -32,7 +31,7 @@ use crate::apply::transaction::Transaction;
 use crate::apply::writer::{KeptFor, RowWriter};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COUNTED_ANCESTORS_MAX, OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level};
-use crate::quotas::queries::Counted;
+use crate::quotas::queries::{ANCESTORS_MAX, Counted};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Dirents, Inodes, Key as _, QuotaCount, QuotaRecord, Quotas};
 
@@ -259,22 +258,29 @@ fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -
     let rows = transaction.writer.collect::<Dirents>(rest, entries_max)?;
     let last = rows.last().filter(|_| rows.len() == entries_max);
     let mut last = last.map(|(key, _)| Bytes::from(key.to_key()));
-    let mut known = None;
-    let reads = Cell::new(0u32);
+    let (mut previous, mut known, mut reads) = (None, BTreeMap::new(), 0u32);
     let is_bounded = transaction.writer.summary.feature_level >= level::MOUNT_TOKENS;
+    // A step moves no directory and no boundary, so it needs to read each ancestor only once. That changes where the step ends.
+    let remembers_ancestors = transaction.writer.summary.feature_level >= level::TEAMS;
     for (at, (key, entry)) in rows.iter().enumerate() {
-        if is_bounded && reads.get() >= COUNTED_ANCESTORS_MAX {
+        if is_bounded && reads >= COUNTED_ANCESTORS_MAX {
             last = Some(Bytes::from(rows[at - 1].0.to_key()));
             break;
         }
-        let towards = match known {
+        let (summary, mut passed) = (&transaction.writer.summary, Vec::new());
+        let towards = match previous {
             Some((directory, towards)) if directory == key.directory => towards,
-            _ => transaction.writer.summary.quota_within(key.directory, |inode| {
-                reads.set(reads.get().saturating_add(1));
+            _ => summary.quota_within_known(key.directory, &known, |inode| {
+                passed.push(inode);
                 transaction.peek(inode)
             })?,
         };
-        known = Some((key.directory, towards));
+        previous = Some((key.directory, towards));
+        reads = reads.saturating_add(passed.len() as u32);
+        // A walk that was cut off says nothing about the directories that it has passed.
+        if remembers_ancestors && passed.len() < ANCESTORS_MAX {
+            known.extend(passed.into_iter().map(|directory| (directory, towards)));
+        }
         let Some(record) = transaction.peek(entry.inode)? else {
             continue;
         };
@@ -285,11 +291,7 @@ fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -
                 .writer
                 .set_foreign(entry.inode, key.clone(), is_elsewhere.then_some(towards))?
             {
-                reads.set(
-                    reads
-                        .get()
-                        .saturating_add(follow_names(transaction, entry.inode)?),
-                );
+                reads = reads.saturating_add(follow_names(transaction, entry.inode)?);
             }
         } else if is_elsewhere
             && !(has_other_names

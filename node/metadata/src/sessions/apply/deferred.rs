@@ -6,6 +6,7 @@
 use quorumfs_proto::command::SeenState;
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::rules::attributes::valid_time;
+use quorumfs_proto::rules::xattrs::{Access, AclDigest};
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp,
 };
@@ -27,9 +28,41 @@ pub(crate) fn begin_deferred(
     if transaction.confinement.is_some() {
         valid_time(at)?;
     }
-    transaction.deferred = Some(Deferred { at, inode, other });
+    transaction.deferred = Some(Deferred {
+        at,
+        inode,
+        other,
+        default_acl: None,
+    });
     transaction.has_deferred = true;
     Ok(OperationResult::Done)
+}
+
+/// Applies [`Operation::DeferredCreation`].
+pub(crate) fn begin_deferred_creation(
+    transaction: &mut Transaction,
+    at: Timestamp,
+    inode: InodeNumber,
+    default_acl: AclDigest,
+) -> Result<OperationResult, Failure> {
+    let result = begin_deferred(transaction, at, inode, None)?;
+    if let Some(deferred) = &mut transaction.deferred {
+        deferred.default_acl = Some(default_acl);
+    }
+    Ok(result)
+}
+
+/// Applies [`Operation::DeferredAccess`].
+pub(crate) fn begin_deferred_access(
+    transaction: &mut Transaction,
+    at: Timestamp,
+    inode: InodeNumber,
+    seen: Access,
+) -> Result<OperationResult, Failure> {
+    if Access::of(transaction, inode)? != seen {
+        return Err(FsError::Stale.into());
+    }
+    begin_deferred(transaction, at, inode, None)
 }
 
 /// Applies [`Operation::DeferredPermissions`].

@@ -91,7 +91,7 @@ fn reports_cannot_add_locks_without_limit() {
 #[test]
 fn a_deep_tree_is_counted_in_short_steps() {
     let (mut node, [a, ..]) = projects();
-    let deepest = (0..30).fold(a, |parent, _| directory(&mut node, parent, "d"));
+    let deepest = (0..120).fold(a, |parent, _| directory(&mut node, parent, "d"));
     create_token(&mut node, 2, writable(a));
     node.apply(LogBody::CountForQuotas { entries_max: 4096 });
     assert!(node.view().counts_for_quotas());

@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{FsError, InodeNumber, SessionId, Timestamp};
 
 use super::scopes::add_scope;
@@ -22,7 +23,7 @@ use crate::store::overlay::KeyRange;
 use crate::tables::{Chunks, OpenUntilToken, SessionKeys, Sessions, Tokens};
 use crate::tokens::scope_index::ScopeIndex;
 use crate::tokens::tables::{
-    ClusterKeyRow, MountTokens, RemovedTokens, Reservations, ReservedUntil, SessionTokens,
+    ClusterKeyRow, MountTokens, RemovedTokens, Reservations, ReservedUntil, SessionTokens, TokenOwners,
 };
 use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
 
@@ -34,6 +35,7 @@ impl RowWriter {
         if self.summary.feature_level < level::TOKENS {
             return Ok(());
         }
+        self.remove_existing::<TokenOwners>(&id)?;
         let Some(token) = token else {
             self.remove::<Tokens>(&id);
             return Ok(());
@@ -50,6 +52,19 @@ impl RowWriter {
             ..token.clone()
         };
         self.put::<Tokens>(&id, &token);
+        Ok(())
+    }
+
+    /// Applies [`crate::LogBody::SetTokenWithOwner`].
+    pub(crate) fn set_token_with_owner(
+        &mut self,
+        id: TokenId,
+        token: &Token,
+        owner: Owner,
+    ) -> Result<(), Failure> {
+        self.require_level(level::TEAMS)?;
+        self.set_token(id, Some(token))?;
+        self.put::<TokenOwners>(&id, &owner);
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use quorumfs_api::access::{MountState, MountView, MountsQuery};
 use quorumfs_api::errors;
+use quorumfs_api::load::location_and_version;
 use quorumfs_api::metrics::Origin;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{AbsentMount, Failure, View, level};
@@ -118,6 +119,7 @@ fn describe(
         silent_s: contact.silent_s,
         read_bytes: contact.read_bytes,
         written_bytes: contact.written_bytes,
+        rates: contact.rates.map(Into::into),
         locked_files: view.files_locked_by(session, LOCKED_FILES_MAX)?,
         authorities: trust.authorities.iter().map(hex::encode).collect(),
         certificate_authority: trust.issuer.map(hex::encode),
@@ -149,20 +151,12 @@ fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<O
         silent_s: now.seconds.abs_diff(ended.seconds),
         read_bytes: None,
         written_bytes: None,
+        rates: None,
         locked_files: 0,
         authorities: Vec::new(),
         certificate_authority: None,
         warning: None,
     }))
-}
-
-/// Splits `mount on HOST:PATH (version VERSION, process ID)`, which is how released mounts describe themselves.
-fn location_and_version(description: &str) -> (&str, Option<&str>) {
-    let rest = description.strip_prefix("mount on ").unwrap_or(description);
-    match rest.rsplit_once(" (version ") {
-        Some((location, details)) => (location, details.split_once(',').map(|(version, _)| version)),
-        None => (rest, None),
-    }
 }
 
 /// Evicts a mount: ends its session, and so releases its locks and write leases.
@@ -237,28 +231,5 @@ pub(super) async fn fence(
         )
         .hint("power its machine off, or revoke its token or certificate; upgrade it before mounting again")),
         Err(error) => Err(error.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn any_description_gives_a_location() {
-        for (description, expected) in [
-            (
-                "mount on a:/mnt (version 0.2.0, process 7)",
-                ("a:/mnt", Some("0.2.0")),
-            ),
-            (
-                "mount on a:/x (version 2) (version 1.0, process 7)",
-                ("a:/x (version 2)", Some("1.0")),
-            ),
-            ("mount on a:/truncated (version 0.", ("a:/truncated", None)),
-            ("another client", ("another client", None)),
-        ] {
-            assert_eq!(location_and_version(description), expected);
-        }
     }
 }

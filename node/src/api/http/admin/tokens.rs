@@ -14,12 +14,14 @@ use quorumfs_api::errors;
 use quorumfs_metadata::{ClusterKey, Failure, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
-use quorumfs_proto::{FsError, InodeNumber, Name, Timestamp, codec};
+use quorumfs_proto::{FsError, InodeNumber, Name, Timestamp, codec, level};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_wire as wire;
 use quorumfs_wire::administer_mounts_request::Action;
 
-use super::leader::{administer_mounts, call_leader, confirmed_view, key_and_view, require_support};
+use super::leader::{
+    administer_mounts, call_leader, confirmed_view, key_and_view, require_support, unsupported,
+};
 use super::{RequestBody, Urls, blocking, existing_directory, parts, refusal};
 use crate::api::http::authorization::derived::{NO_SECRET, s3_secret};
 use crate::api::http::authorization::{Authorizer, scope_name};
@@ -37,7 +39,7 @@ pub(super) const DAYS_MAX: u32 = 36_525;
 /// How long to wait for this node to apply a change that the leader has acknowledged.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn token_view(id: TokenId, token: &Token) -> TokenView {
+fn token_view(id: TokenId, token: &Token, owner: Option<Owner>) -> TokenView {
     TokenView {
         id: format!("{:016x}", id.0),
         name: token.name.clone(),
@@ -46,7 +48,7 @@ fn token_view(id: TokenId, token: &Token) -> TokenView {
         created: rfc3339(token.created),
         expires: token.expires.map(rfc3339),
         mount: false,
-        owner: None,
+        owner: owner.map(|owner| owner.to_string()),
         ready: true,
         missing: false,
         invited: false,
@@ -113,7 +115,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Token
 fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
     let mut tokens = Vec::new();
     for (id, token) in view.tokens()? {
-        tokens.push((token.created, token_view(id, &token)));
+        tokens.push((token.created, token_view(id, &token, view.token_owner(id)?)));
     }
     for (id, job) in view.backup_jobs() {
         let token = Token {
@@ -129,7 +131,7 @@ fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
             job.created,
             TokenView {
                 scope,
-                ..token_view(id, &token)
+                ..token_view(id, &token, None)
             },
         ));
     }
@@ -180,7 +182,7 @@ pub(super) async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<
         (status = 201, description = "The token was created for the whole cluster", body = NewToken),
         (status = 404, description = "The directory of a mount token does not exist"),
         (status = 409, description = "There are too many tokens"),
-        (status = 501, description = "Not all nodes support mount tokens or S3"),
+        (status = 501, description = "Not all nodes support mount tokens, S3 or the owner of an API token"),
         errors::NoLeader,
     )
 )]
@@ -235,14 +237,10 @@ pub(super) async fn create_token(
                 .hint("create two tokens"),
         );
     }
+    let owner = request.owner.as_deref().map(str::parse::<Owner>).transpose();
+    let owner = owner.map_err(|reason| ApiError::bad_request("invalid_owner", reason))?;
     if request.mount {
-        return create_mount_token(node, text, token, request.owner.as_deref()).await;
-    }
-    if request.owner.is_some() {
-        return Err(
-            ApiError::bad_request("invalid_owner", "only a mount token can have an owner")
-                .hint(r#"add "mount": true"#),
-        );
+        return create_mount_token(node, text, token, owner).await;
     }
     let mut warning = None;
     if !token.directory.is_empty() {
@@ -264,8 +262,11 @@ pub(super) async fn create_token(
     } else {
         None
     };
-    set(node, text.id, Some(&token)).await?;
-    let view = token_view(text.id, &token);
+    match owner {
+        Some(owner) => set_with_owner(node, text.id, &token, owner).await?,
+        None => set(node, text.id, Some(&token)).await?,
+    }
+    let view = token_view(text.id, &token, owner);
     Ok(NewToken {
         token: text.to_string(),
         warning,
@@ -348,7 +349,29 @@ pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Resu
     };
     let ask = |mut leader: Peer| async move { leader.set_token(request.clone()).await };
     call_leader(node, ask, |reply| reply.not_leader).await?;
+    wait_until_applied(parts(node)?, id, token).await
+}
+
+/// Like [`set`], for a token that has an owner. Fails with 501 until no node can ignore the owner.
+async fn set_with_owner(node: &Node, id: TokenId, token: &Token, owner: Owner) -> Result<(), ApiError> {
     let parts = parts(node)?;
+    if confirmed_view(parts).await?.feature_level() < level::TEAMS {
+        return Err(unsupported("API tokens with an owner"));
+    }
+    let action = Action::SetTokenWithOwner(codec::encode(&(id, token, owner)));
+    administer_mounts(node, action)
+        .await?
+        .map_err(|error| match error {
+            FsError::NoSpace => {
+                ApiError::conflict("too_many_tokens", "the cluster has the maximum number of tokens")
+                    .hint("revoke one first")
+            }
+            other => other.into(),
+        })?;
+    wait_until_applied(parts, id, Some(token)).await
+}
+
+async fn wait_until_applied(parts: &Components, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
     let is_pending = || is_known(parts, id).is_ok_and(|known| known != token.is_some());
     parts
         .context
@@ -374,7 +397,7 @@ async fn create_mount_token(
     node: &Node,
     text: TokenText,
     token: Token,
-    owner: Option<&str>,
+    owner: Option<Owner>,
 ) -> Result<NewToken, ApiError> {
     let (parts, id) = (parts(node)?, text.id);
     if token.scope == TokenScope::Admin {
@@ -383,7 +406,6 @@ async fn create_mount_token(
                 .hint("use read or write"),
         );
     }
-    let owner = owner.map(str::parse::<Owner>).transpose();
     let token = &MountToken {
         secret: token.secret,
         name: token.name,
@@ -392,7 +414,7 @@ async fn create_mount_token(
             // The leader fills in the root.
             root: InodeNumber::ROOT,
             is_read_only: token.scope == TokenScope::Read,
-            owner: owner.map_err(|reason| ApiError::bad_request("invalid_owner", reason))?,
+            owner,
         },
         created: token.created,
         expires: token.expires,

@@ -138,7 +138,10 @@ impl Authorizer {
         let permission = Permission::of_token(&token).ok_or_else(|| {
             Code::ExpiredToken.because(format!("the token of this access key has expired; {REMEDY}"))
         })?;
-        Ok(identity(Some(s3_secret(&key, id, &token.secret)), permission))
+        Ok(Identity {
+            owner: self.view()?.token_owner(id).map_err(unreadable)?,
+            ..identity(Some(s3_secret(&key, id, &token.secret)), permission)
+        })
     }
 }
 
@@ -189,6 +192,7 @@ fn identity(secret: Option<String>, permission: Permission) -> Identity {
     Identity {
         secret,
         home: permission.directory.clone(),
+        owner: None,
         permits: Box::new(move |intent: Intent, path: &[Name]| {
             let scope = match intent {
                 Intent::Read => TokenScope::Read,

@@ -43,7 +43,7 @@ use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_node_gateway::files::{MountCertificate, PermittedDirectory, Unprivileged};
+use quorumfs_node_gateway::files::{MountCertificate, PermittedDirectory, TokenOwner, Unprivileged};
 use quorumfs_node_leader::connection_info::{Role, role_of};
 
 /// The name of the cookie that stores a browser's token.
@@ -194,6 +194,19 @@ impl Authorizer {
             .ok_or_else(|| refused(format!("the token \"{}\" has expired", known.name)))
     }
 
+    /// Returns the owner that the request's token names, if it has a valid one.
+    fn owner(&self, headers: &HeaderMap) -> Result<Option<TokenOwner>, ApiError> {
+        let (Ok(Some(token)), Ok(view)) = (request_token(headers), self.view()) else {
+            return Ok(None);
+        };
+        // The local admin token must work even if the metadata is unreadable.
+        if token.id == OwnToken::ID {
+            return Ok(None);
+        }
+        let owner = view.token_owner(token.id).map_err(unreadable)?;
+        Ok(owner.filter(|_| self.permission(&token).is_ok()).map(TokenOwner))
+    }
+
     /// Returns the settings of the backup job whose token the request has, if any.
     fn backup_job(&self, headers: &HeaderMap) -> Option<JobSettings> {
         let (token, view) = (request_token(headers).ok()??, self.view().ok()?);
@@ -260,7 +273,7 @@ async fn check(
         {
             authorizer.permission(&token)?;
         }
-        return Ok(next.run(request).await);
+        return run_as_owner(&authorizer, request, next).await;
     }
     // Parse paths and queries only after the client has authenticated.
     let required = |request: &Request| requirement_of(request.method(), request.uri(), request.headers());
@@ -274,7 +287,7 @@ async fn check(
             request.extensions_mut().insert(MountCertificate);
         }
         request.extensions_mut().insert(Caller::Unlisted);
-        return Ok(next.run(request).await);
+        return run_as_owner(&authorizer, request, next).await;
     }
     let Some(token) = request_token(request.headers())? else {
         if certificate.is_some_and(|shown| shown.is_revoked()) {
@@ -308,6 +321,18 @@ async fn check(
         request
             .extensions_mut()
             .insert(PermittedDirectory(permission.directory));
+    }
+    run_as_owner(&authorizer, request, next).await
+}
+
+/// Runs a request that has been permitted. The owner of its token applies even if the request did not need that token.
+async fn run_as_owner(
+    authorizer: &Authorizer,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
+    if let Some(owner) = authorizer.owner(request.headers())? {
+        request.extensions_mut().insert(owner);
     }
     Ok(next.run(request).await)
 }

@@ -292,5 +292,6 @@ fn terms(client: usize) -> WriteTerms {
         allowance: Allowance::MAX,
         defers_appends: false,
         defers_rewrites: false,
+        level: 0,
     }
 }
