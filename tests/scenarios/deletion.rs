@@ -262,7 +262,8 @@ fn member_leaves_beside_dead_holder() {
     let sandbox = stage("deletion-dead-holder");
     let cluster = Cluster::builder(&sandbox)
         .variable(4, "QUORUMFS_WITNESS", "true")
-        .nodes(4)
+        .variable(5, "QUORUMFS_WITNESS", "true")
+        .nodes(5)
         .founders(3)
         .for_faults()
         .build();
@@ -271,8 +272,10 @@ fn member_leaves_beside_dead_holder() {
     let files = some_files(&cluster);
 
     cluster.start_node(4);
-    wait_slowly("node 4 has joined", || {
-        ask(&cluster, 1, "/layout")["members"][3].is_object()
+    cluster.start_node(5);
+    wait_slowly("both witnesses vote", || {
+        let members = ask(&cluster, 1, "/membership");
+        (3..5).all(|at| members["members"][at]["voter"] == true)
     });
 
     cluster.wait_at_rest();
