@@ -3,7 +3,7 @@
 //! Invariant: a command carries only a tenure for which the open files are validated ([`crate::write::validation`]). The lock of the
 //! state is taken before those of the open files, and never held across an await.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -30,7 +30,8 @@ struct PeriodState {
     /// The leader's time at its last response in this tenure.
     last_contact: Timestamp,
     has_ended: bool,
-    has_conflict: bool,
+    /// The owners of the files of the applications that have lost a conflict; `None` for an unknown owner.
+    conflicted_owners: BTreeSet<Option<u32>>,
     /// The ctimes that this mount's own commands have set since the end.
     own_changes: HashMap<InodeNumber, Timestamp>,
 }
@@ -40,9 +41,11 @@ impl Period {
         self.0.lock().has_ended
     }
 
-    /// Whether a validation since the end has fenced a process or rejected data.
-    pub(crate) fn has_conflict(&self) -> bool {
-        self.0.lock().has_conflict
+    /// Whether `found` may belong to an application whose process was fenced, or whose data was rejected, since the end. The processes
+    /// of an application cannot be identified, but its files have one owner.
+    pub(crate) fn has_conflict(&self, found: &Attributes) -> bool {
+        let owners = &self.0.lock().conflicted_owners;
+        owners.contains(&Some(found.uid)) || owners.contains(&None)
     }
 
     /// Whether another client has created, changed or moved `found` since the last contact.
@@ -166,12 +169,12 @@ impl Tenures {
         }
     }
 
-    /// Completes the validation for `tenure`, unless that has ended meanwhile. `decide` returns whether there is a conflict.
-    pub(super) fn conclude(&self, tenure: Tenure, decide: impl FnOnce() -> bool) {
+    /// Completes the validation for `tenure`, unless that has ended meanwhile. `decide` returns the owners of the files in conflict.
+    pub(super) fn conclude(&self, tenure: Tenure, decide: impl FnOnce() -> BTreeSet<Option<u32>>) {
         let state = &mut *self.state.lock();
         if state.current == Some(tenure) {
-            let has_conflict = decide();
-            state.update_ended(|period| period.has_conflict |= has_conflict);
+            let owners = decide();
+            state.update_ended(|period| period.conflicted_owners.extend(&owners));
             state.needs_validation = false;
         }
     }

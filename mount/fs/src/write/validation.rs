@@ -158,15 +158,16 @@ impl<C: Cluster> Mount<C> {
         Ok(is_changed.then_some(node.inode))
     }
 
-    /// Fences processes and rejects data, given the `changed` files. Returns whether it did either.
-    fn decide(&self, changed: &BTreeSet<InodeNumber>) -> bool {
+    /// Fences processes and rejects data, given the `changed` files. Returns the owners of the rejected files, and of all files
+    /// that the affected processes have open.
+    fn decide(&self, changed: &BTreeSet<InodeNumber>) -> BTreeSet<Option<u32>> {
         let (writers, nodes) = (self.absent_writers(), self.open.nodes_with_closed());
         for file in &writers {
             let mut history = file.history.lock();
             (history.was_absent, history.is_unchecked) = (true, true);
             history.is_outdated |= changed.contains(&file.node.inode);
         }
-        let mut fenced = BTreeSet::new();
+        let (mut fenced, mut affected) = (BTreeSet::new(), Vec::new());
         for (handle, file) in self.open.handles() {
             if self.lock_table.has_lost(handle, || self.cluster.session()) && self.has_lost_lock(&file.node) {
                 // Taken, so that the same loss does not fence the process again after its next absence.
@@ -178,6 +179,7 @@ impl<C: Cluster> Mount<C> {
                     if has_excluded {
                         self.open.note_lost_lock(handle, locker, file.node.inode);
                     }
+                    affected.push(Arc::clone(&file.node));
                     fenced.insert(locker);
                     fenced.extend(file.flags.write.then_some(file.flags.process));
                 }
@@ -199,7 +201,6 @@ impl<C: Cluster> Mount<C> {
                 .filter(|file| file.outdates_process())
                 .map(|file| file.flags.process),
         );
-        let mut has_rejected = false;
         // The data of a file cannot be told apart by process, so its rejection spreads to the other files of all its writers.
         while let Some(at) = undecided.iter().position(|node| {
             changed.contains(&node.inode)
@@ -208,7 +209,7 @@ impl<C: Cluster> Mount<C> {
         }) {
             let node = undecided.swap_remove(at);
             node.state.lock().pending.reject();
-            has_rejected = true;
+            affected.push(Arc::clone(&node));
             fenced.extend(writers_of(node.inode).map(|file| file.flags.process));
             conflicted.extend(&fenced);
         }
@@ -218,7 +219,12 @@ impl<C: Cluster> Mount<C> {
         for node in &nodes {
             node.state.lock().base.thaw();
         }
-        has_rejected || !conflicted.is_empty()
+        let mut files = self.open.files_with_closed();
+        files.retain(|file| conflicted.contains(&file.flags.process));
+        let affected = affected.iter().chain(files.iter().map(|file| &file.node));
+        affected
+            .map(|node| node.state.lock().committed.as_ref().map(|file| file.uid))
+            .collect()
     }
 
     /// Waits until it is known whether `file` may make a change of this `kind`. Fails with [`FsError::Io`] if it is fenced.
@@ -257,7 +263,7 @@ impl<C: Cluster> Mount<C> {
             );
             for query in queries {
                 let found = unless_rejected(Box::pin(self.cluster.ask(query)).await)?;
-                if found.is_some_and(|found| began.has_conflict() || began.is_changed(&found)) {
+                if found.is_some_and(|found| began.has_conflict(&found) || began.is_changed(&found)) {
                     tracing::warn!(
                         change = %Command::single(operation.clone()),
                         "a call that was waiting while this mount was evicted fails, because another client has changed files meanwhile"

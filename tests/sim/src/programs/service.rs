@@ -292,6 +292,8 @@ impl Program for Service {
                         .await?;
                 }
                 file.close().await?;
+                // Like a database, it has a user of its own.
+                mount.chown(path, 999).await?;
                 let inode = mount.stat(path, |file| file.inode).await?;
                 FALLBACK_NAMES.lock().insert(format!("file-{inode}"));
             }
