@@ -12,12 +12,14 @@
 //!   is limited to a quarter of the size of the metadata database.
 //! - If a purge has waited 1 s for a follower, and the log has reached 16 units or its reserve is used up, the leader sends that
 //!   follower a snapshot instead.
-//! - While the log's reserve or the metadata reserve is used up, every file that the snapshot covers may be purged.
+//! - While the log's reserve or the metadata reserve is used up, or the log is larger than the space that is left for file data, every
+//!   file that the snapshot covers may be purged.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
+use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_blocks::disk::{Disk, reserve};
 use quorumfs_metadata::{LogBody, LogCommand};
 use quorumfs_runtime::{Step, StepResult};
@@ -70,6 +72,8 @@ struct LogRequests {
     checked_bytes: u64,
     /// While the log is quiet and long: the bytes to keep behind the snapshot.
     quiet_keep_bytes: Option<u64>,
+    /// Whether the log is larger than the space that is left for file data, so that writes may soon fail because of it.
+    displaces_data: bool,
 }
 
 /// What the maintenance keeps between its steps.
@@ -92,7 +96,8 @@ impl Consensus {
         if state.disk.is_none() {
             state.disk = Disk::of(&self.0.options.directory).ok().map(Arc::new);
         }
-        self.check_free_space(state.disk.clone()).await;
+        let data_bytes = self.check_free_space(state.disk.clone()).await;
+        state.requests.displaces_data = data_bytes < self.0.log.status().bytes;
         // A node with unreliable metadata does not purge its log, which may be all that it has left (see
         // `StateMachine::stall_or_fail`). Only the disk's capacity bounds the log then.
         if self.trouble().is_none() {
@@ -131,7 +136,8 @@ impl Consensus {
         }
     }
 
-    async fn check_free_space(&self, disk: Option<Arc<Disk>>) {
+    /// Returns the space that is left for file data on the log's disk.
+    async fn check_free_space(&self, disk: Option<Arc<Disk>>) -> u64 {
         let status = self.0.log.status();
         if !status.reserve_held {
             // Not awaited: creating the reserve can take a long time on a slow disk, and must not delay the check below.
@@ -146,9 +152,12 @@ impl Consensus {
         let free = quorumfs_runtime::blocking(move || disk?.space().ok());
         // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the reserve covers that
         // case.
-        let free_bytes = match free.await {
-            Ok(Some(space)) => space.available_bytes,
-            _ => u64::MAX,
+        let (free_bytes, reserved_bytes) = match free.await {
+            Ok(Some(space)) => (
+                space.available_bytes,
+                Reserve::of(&space, reserve::BYTES_MAX).after_writes,
+            ),
+            _ => (u64::MAX, 0),
         };
         self.0
             .flusher
@@ -169,6 +178,7 @@ impl Consensus {
                 "the log's disk is nearly full: only commands that free space are admitted"
             );
         }
+        free_bytes.saturating_sub(reserved_bytes)
     }
 
     /// Notices when a burst of writes has ended, so that its entries do not occupy the disk until the next burst.
@@ -189,11 +199,12 @@ impl Consensus {
     }
 
     /// Requests a snapshot when the log has grown enough since the last one, and purges the files that a snapshot covers. If the
-    /// log's reserve or the metadata reserve is used up, does both as soon as they can free any space.
+    /// disk is nearly full, does both as soon as they can free any space.
     async fn bound_log(&self, requests: &mut LogRequests) {
         let raft = &self.0.raft;
         let taken = self.0.watched.borrow_watched().snapshot;
-        let is_out_of_reserve = self.0.log.is_out_of_reserve() || !self.has_metadata_reserve();
+        let is_out_of_reserve =
+            self.0.log.is_out_of_reserve() || !self.has_metadata_reserve() || requests.displaces_data;
         let grown = self.0.log.index().bytes_after(taken.map(|id| id.index));
         // A new burst ends the quiet state immediately.
         let quiet_keep_bytes = requests

@@ -24,7 +24,7 @@ impl Default for ContentOptions {
     fn default() -> ContentOptions {
         ContentOptions {
             segment_bytes: 256 << 20,
-            reserve_bytes: 256 << 20,
+            reserve_bytes: quorumfs_blocks::disk::reserve::BYTES_MAX,
             unlisted: Unlisted::Refuse,
         }
     }

@@ -419,10 +419,9 @@ impl Compactor {
         let pacer = source.map_or_else(|| content.home_pacer(), |id| content.pacer_of(id));
         pacer.rest(took, Pace::Share(2)).await;
         let members = self.health.members();
-        let has_busy_member = members
-            .iter()
-            .filter_map(|view| view.report.as_deref())
-            .any(is_busy);
+        let mut reports = members.iter().filter_map(|view| view.report.as_deref());
+        // The reports are seconds old. If space is short, their clients may be waiting for this work by now.
+        let has_busy_member = reports.any(is_busy) && self.spare_bytes() > 0;
         if slow_rate.is_some() || peers.is_busy() || has_busy_member || metadata.position().index != index {
             sleep(took * (YIELDING_PAUSE - 1)).await;
         }

@@ -173,10 +173,13 @@ pub(crate) struct Entries {
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
 impl<C: Cluster> Mount<C> {
     /// Whether data that a caller waits for is split into inline chunks. A file that is written only once stays in one chunk, which is
-    /// cheaper to read. Nodes that name no tenure may be too old for such commands.
+    /// cheaper to read. Nodes that name no tenure may be too old for such commands. On nearly full disks, small chunks waste too much: they
+    /// lengthen the log, and their space returns only when their segment is rewritten.
     pub(crate) fn prefers_inline(&self, node: &OpenInode<C>) -> bool {
         let is_rewritten = node.state.lock().committed_size() > 0;
-        is_rewritten && self.tenures.current().is_some()
+        is_rewritten
+            && self.tenures.current().is_some()
+            && self.space.everywhere() != Some(super::space::Space::TightDisks)
     }
 
     /// Sends one command: the packs, then the operations of `add`.

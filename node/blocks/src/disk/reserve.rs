@@ -10,6 +10,8 @@ use super::{DiskSpace, QUOTA_RESERVE_BYTES};
 
 /// An upper bound on the bytes that the database's own metadata adds to a flush.
 pub const FLUSH_MARGIN_BYTES: u64 = 4 << 20;
+/// The default limit of the reserve.
+pub const BYTES_MAX: u64 = 256 << 20;
 /// Maximum size of a log file. Even an empty log occupies two files.
 pub const LOG_FILE_BYTES_MAX: u64 = 16 << 20;
 /// The space for the rows that a restore changes between two flushes.
