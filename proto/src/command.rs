@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::access::{Access, AclDigest};
 use crate::attributes::Timestamp;
 use crate::chunk::{ChunkBody, Extent, NewChunk};
 use crate::codec;
@@ -16,7 +17,6 @@ use crate::name::{Name, XattrName};
 use crate::object::ObjectChange;
 use crate::path_lock::PathLockAction;
 use crate::quota::QuotaLimits;
-use crate::rules::xattrs::{Access, AclDigest};
 use crate::snapshot::SnapshotAction;
 
 mod arguments;

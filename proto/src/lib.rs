@@ -9,6 +9,7 @@
 //!
 //! This crate knows nothing about sockets, disks, FUSE or Raft, and never reads a clock.
 
+pub mod access;
 pub mod acl;
 pub mod attributes;
 pub mod call;

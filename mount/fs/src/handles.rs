@@ -66,7 +66,7 @@ pub struct SharedInode<Put> {
     /// Notified when a command of this mount has been applied to the cached extents.
     pub(crate) patched: Notify,
     /// The writes that bypass the buffer and wait for the commit lock.
-    pub(crate) waiting_writes: WaitingWrites<Put>,
+    pub(crate) waiting_writes: WaitingWrites<OpenFile<Put>>,
     /// The puts of this file, for the timeout of calls that wait for them.
     pub(crate) uploads: Uploads,
     pub state: Mutex<InodeState<Put>>,

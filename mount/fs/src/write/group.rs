@@ -13,16 +13,14 @@ use parking_lot::Mutex;
 use quorumfs_proto::FsError;
 use quorumfs_proto::command::Privileges;
 
-use crate::handles::OpenFile;
-
 /// The limits of a group. It always fits into one command, and its puts saturate a link.
 const GROUP_WRITES_MAX: usize = 256;
 const GROUP_BYTES_MAX: usize = 8 << 20;
 
 /// A write whose caller waits for its commit.
 #[derive(Debug)]
-pub struct WaitingWrite<Put> {
-    pub file: Arc<OpenFile<Put>>,
+pub struct WaitingWrite<File> {
+    pub file: Arc<File>,
     pub offset: u64,
     pub data: Bytes,
     pub privileges: Privileges,
@@ -31,7 +29,7 @@ pub struct WaitingWrite<Put> {
     pub outcome: OnceLock<Result<(), FsError>>,
 }
 
-impl<Put> WaitingWrite<Put> {
+impl<File> WaitingWrite<File> {
     /// Records the outcome for the caller.
     pub fn decide(&self, outcome: Result<(), FsError>) {
         self.outcome.get_or_init(|| outcome);
@@ -40,17 +38,17 @@ impl<Put> WaitingWrite<Put> {
 
 /// The writes that are in no group yet, in the order of their arrival.
 #[derive(Debug)]
-pub struct WaitingWrites<Put>(Mutex<Vec<Arc<WaitingWrite<Put>>>>);
+pub struct WaitingWrites<File>(Mutex<Vec<Arc<WaitingWrite<File>>>>);
 
-impl<Put> Default for WaitingWrites<Put> {
+impl<File> Default for WaitingWrites<File> {
     fn default() -> Self {
         WaitingWrites(Mutex::default())
     }
 }
 
-impl<Put> WaitingWrites<Put> {
+impl<File> WaitingWrites<File> {
     /// Lets other callers send `write` until the returned guard is dropped.
-    pub fn offer<'a>(&'a self, write: &'a Arc<WaitingWrite<Put>>) -> impl Drop + use<'a, Put> {
+    pub fn offer<'a>(&'a self, write: &'a Arc<WaitingWrite<File>>) -> impl Drop + use<'a, File> {
         self.0.lock().push(Arc::clone(write));
         scopeguard::guard((), move |()| {
             self.0.lock().retain(|other| !Arc::ptr_eq(other, write))
@@ -58,14 +56,14 @@ impl<Put> WaitingWrites<Put> {
     }
 
     /// Removes and returns the group of `own`, which begins with it. The buffer is committed up to the pack `committed`.
-    pub fn take_group(&self, own: &Arc<WaitingWrite<Put>>, committed: u64) -> Vec<Arc<WaitingWrite<Put>>> {
+    pub fn take_group(&self, own: &Arc<WaitingWrite<File>>, committed: u64) -> Vec<Arc<WaitingWrite<File>>> {
         let (waiting, mut group) = (&mut *self.0.lock(), vec![Arc::clone(own)]);
         let Some(at) = waiting.iter().position(|other| Arc::ptr_eq(other, own)) else {
             return group;
         };
         waiting.remove(at);
         let mut bytes = own.data.len();
-        let joins = |other: &mut Arc<WaitingWrite<Put>>| {
+        let joins = |other: &mut Arc<WaitingWrite<File>>| {
             bytes += other.data.len();
             bytes <= GROUP_BYTES_MAX && other.privileges == own.privileges && other.after <= committed
         };

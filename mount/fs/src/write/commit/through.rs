@@ -72,7 +72,7 @@ impl<C: Cluster> Committer<C> {
     /// Sends `group`, which is not empty, in one command; the caller holds the commit lock.
     async fn send_group(
         &self,
-        group: &[Arc<WaitingWrite<Put<C>>>],
+        group: &[Arc<WaitingWrite<crate::handles::OpenFile<Put<C>>>>],
         requester: Requester<'_, C>,
     ) -> Result<(), FsError> {
         let (node, source) = (&group[0].file.node, Source::Write(group[0].privileges));
