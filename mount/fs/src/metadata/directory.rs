@@ -7,7 +7,7 @@
 //! Rule: attributes are queried after the request has arrived, never taken from a page of an earlier one. The kernel
 //! takes them as current, and would keep an old size or a removed name as long as a lease lasts.
 //!
-//! Rule: a handle that begins at an offset fetches small pages at first. An NFS server opens a directory anew for each piece of it.
+//! Rule: a handle that begins at an offset fetches small pages at first. An NFS server reopens a directory for each piece of it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
