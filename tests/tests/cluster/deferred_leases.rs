@@ -35,10 +35,10 @@ fn p6_a_mount_that_vanishes_does_not_block_a_shared_directory() {
     let cluster = Cluster::start(&sandbox);
     let (holder, other) = (cluster.mount_by_default(), cluster.mount());
     fs::create_dir(holder.path("work")).expect("mkdir");
-    // REST takes no read lease, so only the leader's record of these accesses prevents a write lease. A single one
-    // would count for only half a second.
+    // REST takes no read lease, so only the leader's record of these accesses prevents a write lease. The second one
+    // counts for twice the pause before it.
     cluster.http(1).get("/files?dir=work").expect(&[200]);
-    std::thread::sleep(std::time::Duration::from_millis(600));
+    std::thread::sleep(std::time::Duration::from_secs(2));
     cluster.http(1).get("/files?dir=work").expect(&[200]);
     write_closed(&holder.path("work/own"), b"own").expect("write");
     assert_blocks_nobody(&cluster, &holder, &other);

@@ -137,6 +137,23 @@ fn default_acl_is_cheap() {
 }
 
 #[test]
+fn earlier_reader_does_not_slow_writer() {
+    let sandbox = Sandbox::light("team-reader");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (writer, reader) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let run = shell_in(&cluster, &writer);
+    run("mkdir team; for d in $(seq 40); do mkdir -p ../source/$d; for f in a b c d e; do echo text >../source/$d/$f; done; done
+        setfattr -n user.a -v b ../source/*/*
+        cp -r --preserve=xattr ../source team/one; cp -r ../source team/two; sync .");
+    for script in ["cp -r --preserve=xattr ../source/. team/one", "rm -r team/two"] {
+        // The reader keeps its leases, and has not used them for longer than a directory counts as in use.
+        shell_in(&cluster, &reader)("grep -rc text team; sleep 3");
+        let requests = cost(&run, ".", &format!("{script}; sync ."));
+        assert!(requests <= 100, "{requests} requests: {script}");
+    }
+}
+
+#[test]
 fn symbolic_links_are_cheap() {
     let sandbox = Sandbox::light("team-links");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

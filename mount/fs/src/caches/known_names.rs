@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
+use std::time::Instant;
 
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
@@ -41,8 +42,8 @@ pub struct KnownNames {
     /// The range of cookies whose names are all known. The start is exclusive, and the end inclusive.
     listed: (u64, u64),
     bytes: usize,
-    /// Whether there was a cache hit since [`KnownNames::take_use`].
-    is_used: bool,
+    /// The last cache hit since [`KnownNames::take_use`].
+    used_at: Option<Instant>,
     paging: Paging,
 }
 
@@ -65,7 +66,7 @@ impl KnownNames {
     pub fn of_empty_directory() -> KnownNames {
         KnownNames {
             listed: (0, u64::MAX),
-            is_used: true,
+            used_at: Some(Instant::now()),
             ..KnownNames::default()
         }
     }
@@ -75,16 +76,18 @@ impl KnownNames {
         self.bytes
     }
 
-    /// Whether there was a cache hit since the last call.
-    pub fn take_use(&mut self) -> bool {
-        std::mem::take(&mut self.is_used)
+    /// Returns the time of the last cache hit, if there was one since the previous call.
+    pub fn take_use(&mut self) -> Option<Instant> {
+        self.used_at.take()
     }
 
     /// Returns what is known of `name`. Only a name that exists counts as a use: the lookup before each creation must not keep a
     /// lease that every change of another mount has to recall.
     pub fn get(&mut self, name: &Name) -> NameState {
         let state = self.peek(name);
-        self.is_used |= matches!(state, NameState::Present(..));
+        if matches!(state, NameState::Present(..)) {
+            self.used_at = Some(Instant::now());
+        }
         state
     }
 
@@ -222,7 +225,9 @@ impl KnownNames {
             });
         }
         let is_known = page.end || !page.entries.is_empty();
-        self.is_used |= is_known;
+        if is_known {
+            self.used_at = Some(Instant::now());
+        }
         is_known.then_some(page)
     }
 }

@@ -10,6 +10,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use quick_cache::UnitWeighter;
 use quick_cache::unsync::Cache;
@@ -30,6 +31,8 @@ const NAMES_BYTES_MAX: usize = 32 << 20;
 const DIRECTORIES_MAX: usize = 16 << 10;
 /// Maximum number of changes whose log indices are remembered. A reply is rarely overtaken by more.
 const CHANGES_MAX: usize = 16 << 10;
+/// A directory does not yield for this long after a use. That covers an application which lists it every second.
+const IN_USE_FOR: Duration = Duration::from_secs(2);
 
 /// The number of a lease of this session.
 pub type LeaseNumber = u64;
@@ -357,11 +360,13 @@ impl LeaseView {
             self.changes.record(inode, index);
             self.recalls.record(inode, index);
             let update = updated.iter().find(|update| update.inode == inode);
+            // A recall without names is mostly another session's request to yield, which it does not repeat.
+            let counts = |used_at: Instant| !recalled.names.is_empty() || used_at.elapsed() < IN_USE_FOR;
             let is_kept = recalled.other_names == OtherNames::Kept
                 && self
                     .directories
                     .get_mut(&inode)
-                    .is_some_and(|names| names.take_use() || update.is_some());
+                    .is_some_and(|names| names.take_use().is_some_and(counts) || update.is_some());
             if is_kept {
                 // Only cached attributes prove that the recall is not older than the lease, so that later changes are recalled too.
                 match update.zip(self.attributes.peek(&inode)) {

@@ -204,13 +204,17 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Sets or removes an extended attribute. The change is deferred if the inode has other deferred changes.
     async fn change_xattr(&self, inode: InodeNumber, operation: Operation) -> Result<(), FsError> {
-        if self.mount.leases.lock().queue.changes(inode) {
-            self.write_back.queue_rewrite(inode);
-        }
-        if self
-            .write_back
-            .defer(&operation, &[], Deferral::IfAllowed)
-            .is_some()
+        // An attribute may mark a file as complete, so it must not overtake the writes before it.
+        let is_in_order = self.mount.open.find(inode).is_none_or(|node| {
+            let has_queued_data = node.state.lock().pending.queued().is_some();
+            let has_changes = has_queued_data || self.mount.leases.lock().queue.changes(inode);
+            has_changes && self.write_back.defer_content(&node)
+        });
+        if is_in_order
+            && self
+                .write_back
+                .defer(&operation, &[], Deferral::IfAllowed)
+                .is_some()
         {
             return Ok(());
         }

@@ -123,6 +123,16 @@ async fn setxattr_of_committed_file_is_durable() {
 }
 
 #[tokio::test]
+async fn setxattr_follows_earlier_writes() {
+    let (_cluster, one, _) = two_mounts();
+    let (file, handle) = create(&one, team_directory(&one).await, "file").await;
+    write(&one, handle, b"whole").await;
+    set(&one, file, b"user.done", "1").await;
+    assert_eq!(one.leases().lock().queue.content_bytes(), 5);
+    close(&one, handle).await.unwrap();
+}
+
+#[tokio::test]
 async fn large_value_is_fetched_alone() {
     let (cluster, one, other) = two_mounts();
     let file = save(&one, team_directory(&one).await, "file").await;

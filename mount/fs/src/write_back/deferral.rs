@@ -71,10 +71,13 @@ impl<C: Cluster> WriteBack<C> {
                 Durability::Fsync,
                 Operation::SetXattr { inode, name, .. } | Operation::RemoveXattr { inode, name },
             ) => {
-                let (inode, queue) = (inode.number()?, &self.mount.leases.lock().queue);
+                let inode = inode.number()?;
+                let node = self.mount.open.find(inode);
+                let has_queued_data = node.is_some_and(|node| node.state.lock().pending.queued().is_some());
+                let queue = &self.mount.leases.lock().queue;
                 // Other attributes may control access too, and a late change of them is not compared with the current value.
                 let is_safe_late = AclKind::of(name).is_some() || name.as_bytes().starts_with(b"user.");
-                queue.creates(inode) || (is_safe_late && queue.changes(inode))
+                queue.creates(inode) || (is_safe_late && (has_queued_data || queue.changes(inode)))
             }
             (Durability::Fsync, _) => true,
             (Durability::Close, Operation::SetAttributes { inode, .. }) => {

@@ -3,7 +3,8 @@
 //! Such a directory gets no write lease. A lease there would bounce between the mounts, and a holder that vanishes would block a
 //! path that the others need.
 //!
-//! By default an isolated use counts for half a second, and a repeated one for 10 s.
+//! By default a use counts for half a second. A repeated one adds twice the pause before it, up to 10 s, so that a consumer which polls
+//! keeps the directory, and a single pass over a tree does not.
 //! A new file in such a directory does get a write lease.
 
 use quorumfs_proto::{InodeNumber, SessionId};
@@ -71,11 +72,14 @@ impl LeaseTable {
             .flatten()
             .filter(|used| used.known_until > now);
         let counts_until = match earlier.clone().find(|used| used.session == session) {
-            // The calls of one `ls` are one use.
-            Some(own) if now < own.counts_until && own.counts_until < own.known_until => own.counts_until,
+            Some(own) => {
+                let pause = known_until.saturating_sub(own.known_until);
+                (now + self.options.idle_check + 2 * pause)
+                    .clamp(own.counts_until.min(known_until), known_until)
+            }
             // With two other users, this session's earlier use may have been forgotten.
             None if earlier.count() < 2 => now + self.options.idle_check,
-            _ => known_until,
+            None => known_until,
         };
         if last.is_some_and(|used| used.session != session) {
             *before = *last;

@@ -154,8 +154,8 @@ fn isolated_use_counts_briefly() {
     let mut table = leading();
     table.note_use(B, DIRECTORY, ms(0));
     table.note_use(B, DIRECTORY, ms(100));
-    assert!(!table.may_write_directory(A, DIRECTORY, ms(499)));
-    assert!(table.may_write_directory(A, DIRECTORY, ms(500)));
+    assert!(!table.may_write_directory(A, DIRECTORY, ms(799)));
+    assert!(table.may_write_directory(A, DIRECTORY, ms(800)));
     table.note_use(B, DIRECTORY, ms(5_000));
     assert!(!table.may_write_directory(A, DIRECTORY, ms(14_999)));
     assert!(table.may_write_directory(A, DIRECTORY, ms(15_000)));

@@ -169,8 +169,8 @@ fn a_directory_that_another_session_has_used_gets_no_write_lease_for_a_while() {
     table.note_use(B, DIRECTORY, ms(0));
     table.note_use(B, DIRECTORY, ms(1_000));
     table.note_use(A, DIRECTORY, ms(1_001));
-    assert!(!table.may_write_directory(A, DIRECTORY, ms(10_999)));
-    assert!(table.may_write_directory(A, DIRECTORY, ms(11_000)));
+    assert!(!table.may_write_directory(A, DIRECTORY, ms(3_499)));
+    assert!(table.may_write_directory(A, DIRECTORY, ms(3_500)));
     table.note_use(C, DIRECTORY, ms(11_000));
     table.close(C, ms(11_001));
     assert!(table.may_write_directory(A, DIRECTORY, ms(11_001)));
