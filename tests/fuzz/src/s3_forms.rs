@@ -46,13 +46,13 @@ fn decode(body: &[u8], frame_bytes: usize) -> Option<(String, Vec<u8>)> {
 
 /// Returns valid inputs.
 pub fn seeds() -> Vec<Vec<u8>> {
-    const POLICY: &str = r#"{"expiration":"2000-01-01T00:00:00Z","conditions":[{"bucket":"b"},["starts-with","$key",""],["content-length-range",1,9]]}"#;
+    const POLICY: &str = r#"{"expiration":"2000-01-01T00:00:00Z","conditions":[{"bucket":"b"},["starts-with","$key",""],["content-length-range",1,9],]}"#;
     let form = |fields: &[(&str, &str)]| {
         let field = |(name, value): &(&str, &str)| {
             format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n")
         };
         String::from_iter(fields.iter().map(field))
-            + "--x\r\nContent-Disposition: form-data; name=file; filename=\"a\\b\"\r\n\r\n\r\n-\r\n--\r\n--x--\r\n"
+            + "--x\r\nContent-Disposition: form-data; name=file; filename=\"a\\b\\\"\"\r\n\r\n\r\n-\r\n--\r\n--x--\r\n"
     };
     let (key, policy) = (("key", "k/${filename}"), BASE64_STANDARD.encode(POLICY));
     let seeds = [

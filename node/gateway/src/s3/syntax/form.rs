@@ -82,7 +82,7 @@ impl FieldReader {
                     if name == "file" {
                         let form = Form {
                             fields: std::mem::take(&mut self.fields),
-                            filename: filename.into(),
+                            filename,
                             delimiter: self.delimiter.clone(),
                         };
                         return Ok(Some((form, self.buffer.split().freeze())));
@@ -125,7 +125,7 @@ impl FieldReader {
 }
 
 /// Returns the lowercase name of a part, and the name of its file.
-fn disposition(headers: &str) -> Result<(String, &str), S3Error> {
+fn disposition(headers: &str) -> Result<(String, String), S3Error> {
     let parameters = headers.split("\r\n").skip(1).find_map(|line| {
         let (name, value) = line.split_once(':')?;
         name.eq_ignore_ascii_case("content-disposition")
@@ -133,17 +133,18 @@ fn disposition(headers: &str) -> Result<(String, &str), S3Error> {
     });
     let named = |name| parameter(parameters?, name);
     let name = named("name").ok_or_else(|| malformed("each part needs a Content-Disposition with a name"))?;
-    // Old browsers send the entire local path.
-    let filename = named("filename").unwrap_or_default().rsplit(['/', '\\']).next();
-    Ok((name.to_ascii_lowercase(), filename.unwrap_or_default()))
+    // Old browsers send the entire local path, without escaping its backslashes.
+    let path = named("filename").unwrap_or_default().replace("\\\"", "\"");
+    let filename = path.rsplit(['/', '\\']).next().unwrap_or_default();
+    Ok((name.to_ascii_lowercase(), filename.into()))
 }
 
-/// Finds a parameter in a list such as `a=b; c="d;e"`. As in HTML forms, a quoted value has no escapes.
+/// Finds a parameter in a list such as `a=b; c="d;e"`. The value keeps its escapes.
 fn parameter<'a>(mut list: &'a str, wanted: &str) -> Option<&'a str> {
     loop {
         let (name, rest) = list.split_once('=')?;
         let (value, rest) = match rest.trim_start().strip_prefix('"') {
-            Some(quoted) => quoted.split_once('"')?,
+            Some(quoted) => split_at_closing_quote(quoted)?,
             None => {
                 let (value, rest) = rest.split_once(';').unwrap_or((rest, ""));
                 (value.trim(), rest)
@@ -154,6 +155,17 @@ fn parameter<'a>(mut list: &'a str, wanted: &str) -> Option<&'a str> {
         }
         list = rest;
     }
+}
+
+/// Libraries escape a quote with a backslash. Browsers escape no backslash, so one may also precede the closing quote.
+fn split_at_closing_quote(quoted: &str) -> Option<(&str, &str)> {
+    let mut is_escaped = false;
+    let is_closing = |character: char| {
+        let closes = character == '"' && !is_escaped;
+        is_escaped = character == '\\' && !is_escaped;
+        closes
+    };
+    quoted.split_once(is_closing).or_else(|| quoted.split_once('"'))
 }
 
 /// The fields of a form, as they were sent.

@@ -43,7 +43,7 @@ impl Policy {
     pub fn parse(encoded: &str) -> Result<Policy, S3Error> {
         let json = BASE64_STANDARD.decode(encoded.replace(['\r', '\n'], ""));
         let json = json.map_err(|_| invalid("it must be Base64"))?;
-        let document: Document = serde_json::from_slice(&json).map_err(invalid)?;
+        let document: Document = serde_json::from_slice(&as_strict_json(&json)).map_err(invalid)?;
         let expiration = document.expiration.parse::<jiff::Timestamp>();
         let mut policy = Policy {
             expires_s: expiration
@@ -135,6 +135,29 @@ impl Policy {
             None => Ok(()),
         }
     }
+}
+
+/// Rewrites what AWS accepts beyond JSON: a comma after the last element of a list or an object, and the escapes `\$` and `\v`.
+fn as_strict_json(policy: &[u8]) -> Vec<u8> {
+    let (mut json, mut bytes, mut is_in_string) = (Vec::with_capacity(policy.len()), policy.iter(), false);
+    while let Some(&byte) = bytes.next() {
+        match byte {
+            b'\\' if is_in_string => match bytes.next() {
+                Some(b'$') => json.push(b'$'),
+                Some(b'v') => json.extend(br"\u000b"),
+                escaped => json.extend([byte].iter().chain(escaped)),
+            },
+            // A space keeps the positions in error messages right.
+            b',' if !is_in_string && matches!(bytes.as_slice().trim_ascii_start(), [b']' | b'}', ..]) => {
+                json.push(b' ')
+            }
+            _ => {
+                is_in_string ^= byte == b'"';
+                json.push(byte);
+            }
+        }
+    }
+    json
 }
 
 fn invalid(reason: impl std::fmt::Display) -> S3Error {

@@ -555,12 +555,36 @@ fn form_obeys_its_policy() {
         (r#"{"bucket": "b"},"#, "", Code::AccessDenied),
         ("content-length-range", "unknown", Code::InvalidPolicyDocument),
         ("2,", "-2,", Code::InvalidPolicyDocument),
+        (r#""4"]"#, r#""4"],,"#, Code::InvalidPolicyDocument),
     ] {
         assert_eq!(
             upload_form(&CONDITIONS.replace(old, new), &[key, kind], FILE, 0),
             Err(code),
             "{new}"
         );
+    }
+}
+
+#[test]
+fn policy_may_have_trailing_commas() {
+    let conditions = r#"{"bucket": "b",}, ["eq", "$key", "\"\$,]", ], "#;
+    let stored = upload_form(conditions, &[("key", "\"$,]")], "\r\n--x--", 0);
+    assert_eq!(stored, Ok(("\"$,]".into(), Vec::new())));
+}
+
+#[test]
+fn file_name_may_have_quotes() {
+    for (sent, key) in [
+        (r#"12\" record.txt"#, r#"k12" record.txt"#),
+        (r#"a\"; name=\"b"#, r#"ka"; name="b"#),
+        (r#"C:\\a\\\"b\""#, r#"k"b""#),
+        (r"ends\", "k"),
+    ] {
+        let part = "--x\r\nContent-Disposition: form-data; name=";
+        let body = format!("{part}key\r\n\r\nk${{filename}}\r\n{part}file; filename=\"{sent}\"\r\n\r\n");
+        let mut reader = FieldReader::new("multipart/form-data; boundary=x").unwrap();
+        let (form, _) = reader.read(body.as_bytes()).unwrap().unwrap();
+        assert_eq!(form.into_upload("b", 0).unwrap().key.as_str(), key);
     }
 }
 
