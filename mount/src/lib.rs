@@ -13,6 +13,7 @@
 //! verifies it (P3). For sequential readers, the following chunks are fetched in advance.
 //!
 //! - [`options`] parses the command line, [`contact`] reads the credentials, and [`daemon`] moves the process into the background.
+//! - [`systemd`] takes the process out of a login session, so that it stops after the services that use it.
 //! - [`serve`] runs a mount from connecting to unmounting. If the process is killed, [`guard`] cleans up and [`restart`] may replace it.
 //! - [`mountpoint`] mounts and unmounts. [`unmount`] commits pending changes before an unmount or a remount.
 //! - [`fuse`] and [`errno`] translate the kernel's requests, and [`statistics`] counts them.
@@ -43,4 +44,5 @@ pub mod quota_text;
 pub mod restart;
 pub mod serve;
 pub mod statistics;
+pub mod systemd;
 pub mod unmount;

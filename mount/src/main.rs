@@ -17,6 +17,7 @@ use quorumfs_mount::mountpoint::{MountPoint, MountPointError};
 use quorumfs_mount::options::{MountRequest, Usage};
 use quorumfs_mount::restart::Restarts;
 use quorumfs_mount::serve::serve;
+use quorumfs_mount::systemd;
 use quorumfs_mount::unmount::{UnmountRequest, remount};
 use syslog_tracing::{Facility, Options, Syslog};
 use tracing_subscriber::EnvFilter;
@@ -121,6 +122,12 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
         start_logging(request, log);
         Readiness::unobserved()
     } else {
+        if let Err(error) = systemd::leave_session(&request.source, mount_point.path()) {
+            eprintln!(
+                "quorumfs-mount: the mount stays in this login session, so at shutdown it may stop before the services that use it; \
+                 mount it again when systemd works: {error:#}"
+            );
+        }
         match daemon::into_background(log).context("cannot start the background process")? {
             Side::Parent(waiting) => {
                 let report =

@@ -38,8 +38,10 @@ def build(source: Path, programs: Path, output: Path) -> None:
         )
         (control / "conffiles").write_text("".join(f"{file}\n" for file in table.get("conf-files", [])))
         add_assets(crate, table["assets"], programs, tree)
-        if "maintainer-scripts" in table:
+        if "systemd-units" in table:
             add_service(crate / table["maintainer-scripts"], table["systemd-units"], tree)
+        elif "maintainer-scripts" in table:
+            shutil.copytree(crate / table["maintainer-scripts"], control, dirs_exist_ok=True)
         subprocess.run(["dpkg-deb", "-Znone", "--build", tree, output], check=True, stdout=subprocess.DEVNULL)
         shutil.rmtree(tree)
 

@@ -25,6 +25,14 @@ echo "${{sum%-}}$file" >>/synced
 """
 WITH_TOKEN = "quorumfs get first --node b:8081 --tls-ca /etc/quorumfs/node-tls/ca.pem --token-file /token"
 WITH_CERTIFICATE = "quorumfs token list --node b:8081 --tls-ca /etc/quorumfs/node-tls/ca.pem --tls-cert /anna.pem --tls-key /anna-key.pem"
+# Saves its state only a while after the sessions have been told to end.
+SERVICE = """[Unit]
+RequiresMountsFor={0}
+[Service]
+RemainAfterExit=yes
+ExecStart=true
+ExecStop=sh -c 'sleep 1; echo saved >{0}/state-%N'
+"""
 VOLUME = """curl -sS --fail-with-body --unix-socket /run/docker/plugins/quorumfs.sock -d '{"Name": "data"}' http://plugin/VolumeDriver"""
 
 
@@ -93,7 +101,7 @@ class Lifecycle:
     def use_earlier_credentials(self) -> None:
         self.a.run(f"{WITH_TOKEN}; {WITH_CERTIFICATE}")
         self.desk.run("quorumfs join", self.unused_invitations["node"])
-        self.desk.run("quorumfs get first; quorumfs leave; ! systemctl is-enabled quorumfs-node")
+        self.desk.run("quorumfs get first; quorumfs leave --cluster; ! systemctl is-enabled quorumfs-node")
         self.check_data()
 
     def adopt_and_rotate(self) -> None:
@@ -134,14 +142,32 @@ class Lifecycle:
         self.a.run("quorumfs init a b c; cmp /identity /var/lib/quorumfs/identity.toml")
         self.check_data()
 
+    def purge_client(self) -> None:
+        """The commands that a purge prints remove what it has left of one mount that is in use, and one that is not."""
+        self.c.run("cp /etc/fstab /fstab")
+        invitation = self.invite_mount("c")
+        self.c.run("quorumfs join /mnt/busy", invitation)
+        self.c.run("quorumfs join '/mnt/not busy'; umount '/mnt/not busy'", invitation)
+        self.c.run("dpkg --purge quorumfs-mount 2>&1 | tee /said; test -s /etc/quorumfs/mounts/mnt-busy.token")
+        self.c.run("grep '^    ' /said | sh -e; cmp /fstab /etc/fstab; rmdir /mnt/busy '/mnt/not busy' /etc/quorumfs/mounts")
+
+    def mount_by_hand(self) -> None:
+        """Mounts in a login session, with and without a line in fstab, and starts a service on each mount."""
+        self.desk.run(f"""umount {SHARED}; mkdir /mnt/by-hand; systemd-run --scope --unit session-1 sh -ec '
+            mount {SHARED}; quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/by-hand'""")
+        for name, directory in (("listed", SHARED), ("unlisted", "/mnt/by-hand")):
+            self.desk.run(f"cat >/run/systemd/system/{name}.service; systemctl start {name}", SERVICE.format(directory))
+
     def shut_down_and_boot(self) -> None:
-        """A shutdown commits what was not synced. Afterwards, everything boots before what it needs."""
+        """A shutdown commits what was not synced, also through mounts made by hand. Afterwards, everything boots before what it needs."""
+        self.mount_by_hand()
         self.c.run("sed -i s,^/disk,/late/disk, /etc/fstab; touch /late")
         self.desk.run(f"head -c 4M /dev/urandom >/unsynced; sha256sum /unsynced | sed s,/,{SHARED}/, >>/synced; cp /unsynced {SHARED}")
         # The mount on a has lost its cluster when its turn comes.
         for machine in reversed(self.machines):
             machine.shut_down()
             assert "timed out. " not in machine.journal(), f"systemd had to kill a unit on {machine.name}"
+            assert "ordering cycle" not in machine.journal(), f"systemd could not order the units on {machine.name}"
         self.network.stop_name_server()
         for machine in reversed(self.machines):
             machine.boot()
@@ -154,6 +180,7 @@ class Lifecycle:
         self.c.run('test -z "$(ls /var/lib/quorumfs)"; ln -sf / /late.new; mv -T /late.new /late')
         self.check_data()
         self.desk.wait_for("cat /mnt/old/first")
+        self.desk.run(f"for name in listed unlisted; do grep saved {SHARED}/state-$name; done")
 
     def cut_power(self, number: int) -> None:
         """Kills everything during writes. Of three cuts, the first exchanges the addresses, and the second assigns new ones."""

@@ -112,6 +112,7 @@ def test_lifecycle(options: argparse.Namespace, machines: list[Machine]) -> None
     step("start beside own mounts", life.start_beside_own_mounts)
     step("killed mount", life.kill_mount)
     step("purge", life.purge)
+    step("purge of a client", life.purge_client)
     step("shutdown and boot", life.shut_down_and_boot)
     for number in range(1, options.cuts + 1):
         step(f"power cut {number}", functools.partial(life.cut_power, number))
