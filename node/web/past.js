@@ -62,7 +62,8 @@ export function Restore({ entries: [entry], onChanged, onClose }) {
     const to = form.get('place') === 'beside' ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
     const done = await post(`/restore/${url}`, { snapshot, depth, to });
     const skipped = done.excluded.length ? ` Skipped (excluded from snapshots): /${done.excluded.join(', /')}.` : '';
-    onChanged(`${to ? beside : name} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.${skipped}`);
+    const suspended = (done.public_buckets ?? []).filter(bucket => !bucket.served).map(bucket => ` The public bucket /${bucket.path} is not served; "quorumfs public list" shows why.`).join('');
+    onChanged(`${to ? beside : name} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.${skipped}${suspended}`);
   };
   if (exists === undefined && !problem) return null;
   return html`<${FormDialog} title=${`Restore ${name}?`} verb="Restore" action=${restore} onClose=${onClose}>

@@ -504,6 +504,9 @@ pub enum Operation {
         /// The expected permissions.
         seen: Access,
     },
+    /// Like [`Operation::RebindScopes`], but only for the copies that the restore itself has created. If a deleted original was public,
+    /// and its copy is at that path, the copy becomes public. Returns `Done`.
+    RebindPublicBuckets(Vec<(InodeNumber, InodeNumber)>),
 }
 
 impl Operation {
@@ -513,6 +516,7 @@ impl Operation {
             self,
             Operation::AdministerSnapshots(_)
                 | Operation::RebindScopes(_)
+                | Operation::RebindPublicBuckets(_)
                 | Operation::EndScope(_)
                 | Operation::SetPublic { .. }
                 | Operation::SetObject { .. }

@@ -98,5 +98,11 @@ pub const BACKUP_JOBS: u32 = 29;
 /// API tokens can have an owner (`LogBody::SetTokenWithOwner`). A directory that S3 has made group-writable in a team's directory stays
 /// implicit. A step of a recount reads each ancestor once.
 pub const TEAMS: u32 = 30;
+/// Certificates, thefts and the creators of credentials are recorded (`LogBody::ChangeCredentials`, `LogBody::SetProvenance`, and the
+/// rows `credentials` and `provenance` of `meta`).
+/// A public bucket's row outlives its directory, and a restore moves it (`Operation::RebindPublicBuckets` and the rows `former_public`).
+/// Every node enforces public access blocks.
+/// Administrative requests travel in the RPC `Administer`.
+pub const THEFT: u32 = 31;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = TEAMS;
+pub const NEWEST: u32 = THEFT;

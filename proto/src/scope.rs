@@ -88,6 +88,7 @@ impl Scope {
             Operation::Remove { .. }
             | Operation::SetQuota { .. }
             | Operation::RebindScopes(_)
+            | Operation::RebindPublicBuckets(_)
             | Operation::EndScope(_)
             | Operation::SetPublic { .. }
             | Operation::LockPath { .. }

@@ -161,6 +161,14 @@ def harmless_requests() -> None:
     s3.put_bucket_logging(**BUCKET, BucketLoggingStatus={})
     s3.put_bucket_notification_configuration(**BUCKET, NotificationConfiguration={})
     s3.put_public_access_block(**BUCKET, PublicAccessBlockConfiguration={"BlockPublicAcls": True})
+    block = s3.get_public_access_block(**BUCKET)["PublicAccessBlockConfiguration"]
+    assert len(block) == 4 and [name for name, is_on in block.items() if is_on] == ["BlockPublicAcls"]
+    s3.delete_public_access_block(**BUCKET)
+    fails("NoSuchPublicAccessBlockConfiguration", s3.get_public_access_block)
+    assert s3.get_bucket_ownership_controls(**BUCKET)["OwnershipControls"] == {"Rules": [{"ObjectOwnership": "ObjectWriter"}]}
+    ownership = {"Rules": [{"ObjectOwnership": "BucketOwnerEnforced"}]}
+    s3.put_bucket_ownership_controls(**BUCKET, OwnershipControls=ownership)
+    assert s3.get_bucket_ownership_controls(**BUCKET)["OwnershipControls"] == ownership
     assert not s3.list_bucket_inventory_configurations(**BUCKET)["IsTruncated"]
     for setting in ("cors", "encryption", "lifecycle", "ownership_controls", "policy", "replication", "tagging", "website"):
         getattr(s3, f"delete_bucket_{setting}")(**BUCKET)
@@ -173,12 +181,16 @@ def unsupported_features() -> None:
     assert "Status" not in s3.get_bucket_versioning(**BUCKET)
     fails("NotImplemented", s3.put_bucket_versioning, VersioningConfiguration={"Status": "Enabled"})
     fails("NoSuchBucketPolicy", s3.get_bucket_policy)
+    fails("OwnershipControlsNotFoundError", s3.get_bucket_ownership_controls)
+    fails("InvalidArgument", s3.put_bucket_ownership_controls, OwnershipControls={"Rules": [{"ObjectOwnership": "Other"}]})
+    fails("AccessControlListNotSupported", s3.put_bucket_acl, GrantRead="id=quorumfs")
+    fails("AccessControlListNotSupported", s3.put_bucket_acl, AccessControlPolicy={"Owner": {"ID": "quorumfs"}})
     fails("NoSuchLifecycleConfiguration", s3.get_bucket_lifecycle_configuration)
     fails("NotImplemented", s3.put_object, Key="secret", Body=b"x", ServerSideEncryption="AES256")
     fails("NoSuchKey", s3.get_object, Key="secret")
 
 
-s3.create_bucket(**BUCKET)
+s3.create_bucket(**BUCKET, ObjectOwnership="ObjectWriter")
 assert [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]] == ["bucket"]
 objects()
 multipart()

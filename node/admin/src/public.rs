@@ -1,7 +1,8 @@
 //! `quorumfs public`: lists the S3 buckets that anybody may read, and changes them.
 
 use anyhow::Context as _;
-use quorumfs_api::status::{StatusPublicBucket, StatusReport};
+use quorumfs_api::files::StatusPublicBucket;
+use quorumfs_api::status::StatusReport;
 
 use crate::arguments::PublicAction;
 use crate::node::{Node, decode, encoded, present};
@@ -45,6 +46,8 @@ pub fn run(node: &Node, action: Option<&PublicAction>, json: bool) -> anyhow::Re
 pub fn describe(bucket: &StatusPublicBucket) -> String {
     let note = if bucket.served {
         ""
+    } else if bucket.blocked {
+        " (not served: it has a public access block; delete that with an S3 client, or run `quorumfs public remove`)"
     } else {
         " (not served: it was moved, deleted or replaced; run `quorumfs public add` or `remove`)"
     };

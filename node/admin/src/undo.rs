@@ -252,6 +252,9 @@ fn show_restored(done: Restored) {
     if done.removed > 0 {
         say!("Removed (not in that snapshot): {}.", entries(done.removed));
     }
+    for bucket in done.public_buckets.iter().flatten() {
+        say!("Public bucket: {}", crate::public::describe(bucket));
+    }
     if let Some(SnapshotView { name, .. }) = done.replaced_in {
         say!("To undo this, restore the same path with --at {name}");
     }

@@ -29,6 +29,7 @@ use crate::api::http::authorization::own_token::OwnToken;
 use crate::api::http::authorization::{self, Authorizer};
 use crate::api::http::backup_facts::backup_facts;
 use crate::api::http::metrics::{with_request_metrics, with_s3_metrics};
+use crate::api::http::public_buckets::current_public_buckets;
 use crate::api::http::stopping::until_stopping;
 use crate::api::http::{admin, aliases, pages, status};
 use crate::node::Node;
@@ -179,7 +180,7 @@ pub async fn serve_http(
     let tls = tls.map(Tls::new);
     let limits = Limits::within(port.connections_max);
     let (for_status, for_level, for_purge) = (node.clone(), node.clone(), node.clone());
-    let for_backups = node.clone();
+    let (for_backups, for_restores) = (node.clone(), node.clone());
     let scheme = if tls.is_some() { "https" } else { "http" };
     let urls = admin::Urls {
         http: format!("{scheme}://{}", config.http),
@@ -196,6 +197,10 @@ pub async fn serve_http(
         feature_level: Arc::new(move || for_level.parts().map_or(0, |parts| parts.context.feature_level())),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
         backup_facts: Arc::new(move |top| backup_facts(&for_backups, top)),
+        public_buckets: Arc::new(move || {
+            let node = for_restores.clone();
+            Box::pin(async move { current_public_buckets(&node).await })
+        }),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,
     };

@@ -205,3 +205,16 @@ pub struct UsageReport {
 /// The header with which an administrator gives the `UID:GID` of a directory that MKCOL creates. A node that knows it repeats it in
 /// the response.
 pub const OWNER_HEADER: &str = "x-quorumfs-owner";
+
+/// A directory that an administrator has made public.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct StatusPublicBucket {
+    /// The path at which it was made public, without a leading slash. Its last name is the name of the bucket.
+    pub path: String,
+    /// Whether anybody can read it: the directory is still at that path, and not blocked.
+    pub served: bool,
+    /// Whether the directory at that path, or one above it, has a public access block.
+    #[serde(default)]
+    #[schema(required)]
+    pub blocked: bool,
+}

@@ -234,6 +234,11 @@ pub struct Restored {
     #[serde(default)]
     #[schema(required)]
     pub excluded: Vec<String>,
+    /// The public buckets in and above the destination, and those of the source that are not served. Null if they are unknown, and with
+    /// `dry_run`.
+    #[serde(default)]
+    #[schema(required)]
+    pub public_buckets: Option<Vec<crate::files::StatusPublicBucket>>,
     /// Only with `dry_run`: the first 1000 changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes: Option<Vec<RestoreChange>>,

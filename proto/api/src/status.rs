@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::fields::unread;
+use crate::files::StatusPublicBucket;
 use crate::health::{ClockReport, ClusterHealth};
 
 /// The identity and the addresses of a node.
@@ -80,15 +81,6 @@ pub struct StatusSpace {
     pub available_bytes: u64,
     /// Whether the node accepts data and log entries.
     pub has_space: bool,
-}
-
-/// A directory that an administrator has made public.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct StatusPublicBucket {
-    /// The path at which it was made public, without a leading slash. Its last name is the name of the bucket.
-    pub path: String,
-    /// Whether the directory is still at that path. It is served only there.
-    pub served: bool,
 }
 
 /// The status of a node. A node that is still starting reports null for what it does not know.

@@ -100,6 +100,7 @@ impl Operation {
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
             Operation::RebindScopes(_) | Operation::EndScope(_) => it.since(level::IDENTITIES),
             Operation::SetPublic { .. } => it.since(level::PUBLIC_BUCKETS),
+            Operation::RebindPublicBuckets(_) => it.since(level::THEFT),
             Operation::Require(Condition::Unlocked { .. }) => it.since(level::CONDITIONS),
             Operation::Require(Condition::Restoring { .. }) => it.since(level::SPACE),
             Operation::Require(Condition::Tenure(_)) => it.since(level::FAILOVER),

@@ -7,6 +7,8 @@ use serde_json::json;
 use crate::s3_access::{ask_as, create_token, keys_of, quorumfs};
 use crate::s3_multipart::{create, part};
 
+const BLOCK: &str = "<PublicAccessBlockConfiguration><BlockPublicPolicy>true</BlockPublicPolicy></PublicAccessBlockConfiguration>";
+
 #[test]
 fn public_bucket_serves_only_its_objects() {
     let sandbox = Sandbox::light("s3-public");
@@ -85,6 +87,17 @@ fn public_bucket_serves_only_its_objects() {
         app.ask("PUT", target, &[("x-amz-acl", "private")], "")
             .expect_error(403, "AccessDenied");
     }
+    for (agent, status) in [
+        ("rclone/", 200),
+        ("rclone/v1.60.1", 200),
+        ("rclone/v1.61.0", 403),
+        ("Boto3", 403),
+    ] {
+        let headers = [("x-amz-acl", "private"), ("user-agent", agent)];
+        app.ask("PUT", "/bucket/b", &headers, "").expect(&[status]);
+    }
+    app.put("/bucket?publicAccessBlock", BLOCK)
+        .expect_error(403, "AccessDenied");
     let (acl, policy) = (app.get("/bucket/a?acl"), app.get("/bucket?policy").text());
     assert_eq!(acl.elements("Permission"), ["FULL_CONTROL", "READ"]);
     app.put("/bucket/a?acl", acl.text()).expect(&[200]);
@@ -100,10 +113,45 @@ fn public_bucket_serves_only_its_objects() {
     visitor
         .get(&format!("/apps/bucket/.s3-uploads/{id}/00001"))
         .expect(&[403]);
+
+    // A block holds against an administrator, within a public bucket, and above one.
+    app.put("/payroll", "").expect(&[200]);
+    app.put("/payroll/a", "private").expect(&[200]);
+    visitor.get("/apps/payroll/a").expect(&[200]);
+    app.put("/payroll?publicAccessBlock", BLOCK).expect(&[200]);
+    visitor.get("/apps/payroll/a").expect_error(403, "AccessDenied");
+    http.ask("PUT", "/public-buckets/apps/payroll", "").expect(&[409]);
     quorumfs(&cluster, "public remove apps");
+    other.put("/apps?publicAccessBlock", BLOCK).expect(&[200]);
+    visitor.get("/bucket/a").expect_error(403, "AccessDenied");
+    wait_for("the list shows the block", HANG, || {
+        quorumfs(&cluster, "public").contains("public access block")
+    });
+    other.delete("/apps?publicAccessBlock").expect(&[204]);
     wait_for("the bucket is private", HANG, || {
         visitor.get("/apps/bucket/a").status == 403
     });
+
+    // Only a directory that an administrator's restore has created becomes public again, also from the same snapshot twice.
+    http.ask("POST", "/snapshots", r#"{"name": "public"}"#)
+        .expect(&[201]);
+    let restore = "restore apps/bucket --at public";
+    let delete = || http.ask("DELETE", "/dav/apps/bucket/", "").expect(&[204]);
+    for _ in 0..2 {
+        delete();
+        assert!(quorumfs(&cluster, restore).contains("Public bucket: /apps/bucket\n"));
+        wait_for("the links work again", HANG, || {
+            visitor.get("/bucket/a").status == 200
+        });
+    }
+    delete();
+    ask_as(http, &token, "POST", "/restore/apps/bucket").expect(&[200]);
+    visitor.get("/bucket/a").expect_error(403, "AccessDenied");
+    delete();
+    app.put("/bucket", "").expect(&[200]);
+    assert!(quorumfs(&cluster, restore).contains("Public bucket: /apps/bucket (not served"));
+    visitor.get("/bucket/a").expect_error(403, "AccessDenied");
+    quorumfs(&cluster, "public add apps/bucket");
 
     // Another directory of the same name inherits nothing, and cannot take the name.
     http.ask("PUT", "/upload/bucket/a", "private").expect(&[201]);

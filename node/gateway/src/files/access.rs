@@ -116,6 +116,7 @@ impl Caller {
             has_space_level: feature_level >= level::SPACE,
             has_objects: feature_level >= level::OBJECTS,
             has_identities: feature_level >= level::IDENTITIES,
+            has_public_safeguards: feature_level >= level::THEFT,
             caller: self,
         })
     }
@@ -135,6 +136,8 @@ pub(crate) struct Access {
     pub(crate) has_objects: bool,
     /// Whether all nodes support [`level::IDENTITIES`].
     pub(crate) has_identities: bool,
+    /// Whether all nodes enforce public access blocks and remember deleted public buckets ([`level::THEFT`]).
+    pub(crate) has_public_safeguards: bool,
 }
 
 impl Access {

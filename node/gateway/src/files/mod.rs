@@ -34,6 +34,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::Uri;
+use futures::future::BoxFuture;
+use quorumfs_api::files::StatusPublicBucket;
 use quorumfs_client::Client;
 use quorumfs_fs::{Filesystem, FsOptions};
 use quorumfs_proto::quota::QuotaLimits;
@@ -89,6 +91,10 @@ const COMPLETIONS_MAX: usize = 64;
 /// Returns the status of the node as a JSON object.
 pub type StatusSource = Arc<dyn Fn() -> Value + Send + Sync>;
 
+/// Returns the path and the state of each public bucket after all committed changes, if this node can read them.
+pub type PublicBucketSource =
+    Arc<dyn Fn() -> BoxFuture<'static, Option<Vec<(Vec<Name>, StatusPublicBucket)>>> + Send + Sync>;
+
 /// Returns the options of the filesystem of a node.
 pub fn filesystem_options() -> FsOptions {
     FsOptions {
@@ -138,6 +144,8 @@ pub struct RestState {
     pub purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns the facts for a backup of a directory, if this node can read them. It blocks.
     pub backup_facts: Arc<dyn Fn(InodeNumber) -> Option<BackupFacts> + Send + Sync>,
+    /// Returns the public buckets.
+    pub public_buckets: PublicBucketSource,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
     pub request_timeout: Duration,
     /// The timeouts for inactive clients.

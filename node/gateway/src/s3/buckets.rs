@@ -5,15 +5,17 @@ use std::collections::BTreeMap;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::FileKind;
+use quorumfs_proto::command::Target;
 
-use super::folders;
 use super::folders::{Obstacle, SETTINGS, remove_empty_tree};
 use super::lookup::Resolved;
 use super::request::S3Request;
+use super::syntax::access_settings::Ownership;
 use super::syntax::error::{Code, S3Error};
 use super::syntax::key::{bucket_name, check_new_bucket};
 use super::syntax::listing::{decode_token, encode_token};
 use super::syntax::xml::Xml;
+use super::{folders, stored};
 use crate::files::access::{ATTEMPTS_MAX, changed_each_time, is_outdated};
 use crate::files::conditional::Entry;
 use crate::files::entries::Entries;
@@ -90,13 +92,20 @@ pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> 
         && let Some(other) = configuration
             .children
             .iter()
-            .find(|setting| setting.name != "LocationConstraint" && !setting.children.is_empty())
+            .filter(|setting| setting.name != "LocationConstraint")
+            .find(|setting| !setting.children.is_empty() || !setting.text.trim().is_empty())
     {
         return Err(Code::NotImplemented.because(format!(
             "buckets do not support the setting {}; omit it",
             other.name
         )));
     }
+    let ownership = request
+        .header("x-amz-object-ownership")
+        .filter(|name| !name.is_empty());
+    let ownership = ownership
+        .map(|name| Ownership::named(name.as_bytes()))
+        .transpose()?;
     let (access, path) = (&request.access, &request.bucket_path);
     // The token's directory is created too if it is missing, as by a REST upload. The token's holder has no other way to do that.
     for _ in 0..ATTEMPTS_MAX + access.caller.home.len() {
@@ -118,8 +127,16 @@ pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> 
             }
             None => path.last().map_or(Ok(()), check_new_bucket)?,
         }
-        let created = folders::create(access, &resolved, None).await?;
-        if created.is_some() && resolved.missing_parents().is_empty() {
+        let is_bucket = resolved.missing_parents().is_empty();
+        let setting = match ownership {
+            Some(ownership) if is_bucket => Some(stored::setting(
+                Target::Created(0),
+                Ownership::ATTRIBUTE,
+                ownership.name(),
+            )),
+            _ => None,
+        };
+        if folders::create(access, &resolved, setting).await?.is_some() && is_bucket {
             return Ok([("location", format!("/{}", request.bucket()))].into_response());
         }
     }

@@ -1,41 +1,30 @@
 //! CORS: stores the rules of a bucket, answers preflights, and finds the headers for other responses.
 //!
-//! The rules are an extended attribute of the bucket's directory, so snapshots, restores and backups keep them.
-//!
 //! Invariant: CORS grants no access. It only tells a browser which pages may send a request and read its response.
 
 use axum::http::header::{ORIGIN, VARY};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use quorumfs_proto::command::{Target, XattrMode};
-use quorumfs_proto::{Attributes, FsError, Name, Operation, Query, XattrName};
+use quorumfs_proto::{Attributes, Name};
 
 use super::options::S3Options;
-use super::public;
-use super::request::{S3Request, no_such_bucket};
+use super::request::S3Request;
 use super::syntax::cors::{Cors, CrossOrigin, ROOT};
 use super::syntax::error::{Code, S3Error};
 use super::syntax::head::{Head, text};
-use crate::files::access::{Access, Caller, fs_result};
+use super::{public, stored};
+use crate::files::access::{Access, Caller};
 
-fn attribute() -> XattrName {
-    XattrName::new("user.s3.cors").expect("the constant is a valid name")
-}
+const ATTRIBUTE: &str = "user.s3.cors";
 
 /// Returns the rules of `bucket`, or the reason why it has none.
 async fn read(access: &Access, bucket: &Attributes) -> Result<Result<Cors, String>, S3Error> {
-    let stored = if bucket.xattr_count == 0 {
-        Err(FsError::NoAttribute)
-    } else {
-        fs_result(access.query(Query::xattr(bucket.inode, attribute())).await)?
-    };
-    Ok(match stored {
+    Ok(match stored::read(access, bucket, ATTRIBUTE).await? {
         // A mount can store anything there.
-        Ok(stored) => {
-            Cors::parse(&stored).map_err(|error| format!("the attribute user.s3.cors is ignored: {error}"))
+        Some(stored) => {
+            Cors::parse(&stored).map_err(|error| format!("the attribute {ATTRIBUTE} is ignored: {error}"))
         }
-        Err(FsError::NoAttribute | FsError::Stale) => Err("the bucket has no CORS rules".into()),
-        Err(error) => return Err(error.into()),
+        None => Err("the bucket has no CORS rules".into()),
     })
 }
 
@@ -47,33 +36,13 @@ pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
 
 pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
     let rules = Cors::from_document(&request.required_xml(ROOT).await?)?;
-    let (name, value, mode) = (attribute(), rules.document().finish().into(), XattrMode::Set);
-    change(&request, |inode| Operation::SetXattr {
-        inode,
-        name,
-        value,
-        mode,
-    })
-    .await?;
+    stored::put(&request, ATTRIBUTE, rules.document().finish()).await?;
     Ok(StatusCode::OK.into_response())
 }
 
 pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
-    change(&request, |inode| Operation::RemoveXattr {
-        inode,
-        name: attribute(),
-    })
-    .await?;
+    stored::delete(&request, ATTRIBUTE).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
-}
-
-async fn change(request: &S3Request, operation: impl FnOnce(Target) -> Operation) -> Result<(), S3Error> {
-    let bucket = Target::Inode(request.find_bucket().await?.inode);
-    match fs_result(request.access.apply(vec![operation(bucket)]).await)? {
-        Ok(_) | Err(FsError::NoAttribute) => Ok(()),
-        Err(FsError::NotFound | FsError::Stale) => Err(no_such_bucket()),
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// Describes a request if a browser has named its origin.

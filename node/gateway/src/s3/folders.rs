@@ -46,12 +46,12 @@ pub(super) async fn put(
         resolved.require_kind(FileKind::Directory)?;
         condition.check(resolved.object(true))?;
         if !resolved.missing_parents().is_empty() {
-            create(access, &resolved, Some(ObjectChange::Implicit)).await?;
+            create(access, &resolved, Some(marking(ObjectChange::Implicit))).await?;
             continue;
         }
         let change = ObjectChange::record(record.clone());
         let marked = match &resolved.lookup.found {
-            None => create(access, &resolved, Some(change)).await?,
+            None => create(access, &resolved, Some(marking(change))).await?,
             Some(found) => {
                 let directory = found.attributes.inode;
                 let mut operations = resolved.unlocked(PathUse::Changes);
@@ -78,15 +78,20 @@ pub(super) async fn put(
     Err(changed_each_time().into())
 }
 
-/// Creates the first missing directory of a path. Returns `None` if the path has changed.
+/// Returns the operation that applies `change` to the directory that its command creates.
+fn marking(change: ObjectChange) -> Operation {
+    let inode = Target::Created(0);
+    Operation::SetObject { inode, change }
+}
+
+/// Creates the first missing directory of a path, with a command that ends with `last`. Returns `None` if the path has changed.
 pub(super) async fn create(
     access: &Access,
     resolved: &Resolved<'_>,
-    change: Option<ObjectChange>,
+    last: Option<Operation>,
 ) -> Result<Option<Attributes>, CallError> {
     let mut then = resolved.unlocked(PathUse::Adds);
-    let inode = Target::Created(0);
-    then.extend(change.map(|change| Operation::SetObject { inode, change }));
+    then.extend(last);
     let made = access.create(
         &resolved.directory,
         resolved.entry().name(),

@@ -7,6 +7,7 @@ use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, Part};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
 
+use super::public::blocked_at;
 use super::request::{self, no_such_bucket, no_such_key};
 use super::syntax::error::{Code, S3Error};
 use crate::files::access::{Access, OpenFile, if_exists};
@@ -135,7 +136,8 @@ pub(super) async fn find(
     let path = at.path.names();
     let (mut lookup, mut file) = look_up(access, InodeNumber::ROOT, path, detail).await?;
     let bucket = lookup.directories.get(at.bucket_path.len());
-    if at.bucket_inode.is_some() && at.bucket_inode != bucket.map(|bucket| bucket.attributes.inode) {
+    let is_replaced = at.bucket_inode != bucket.map(|bucket| bucket.attributes.inode);
+    if at.bucket_inode.is_some() && (is_replaced || Box::pin(blocked_at(access, &lookup)).await?.is_some()) {
         return Err(Code::AccessDenied.because("the request must be signed"));
     }
     if absent(path, &lookup).first().is_some_and(Name::is_of_snapshots) {

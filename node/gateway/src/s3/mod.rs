@@ -23,6 +23,7 @@ pub(crate) mod publication;
 mod request;
 mod serve;
 mod settings;
+mod stored;
 pub mod syntax;
 mod tagging;
 mod write;

@@ -31,11 +31,18 @@ pub trait Credentials: Send + Sync {
     /// Returns the public bucket with this name, whichever token's directory it is in.
     fn public_bucket<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Option<PublicBucket>, S3Error>>;
 
+    /// Returns the public buckets at `path` and above it.
+    fn public_buckets_along<'a>(
+        &'a self,
+        path: &'a [Name],
+    ) -> BoxFuture<'a, Result<Vec<PublicBucket>, S3Error>>;
+
     /// Returns the paths of all directories that are a bucket with this name to some token.
     fn buckets_named<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Vec<Vec<Name>>, S3Error>>;
 }
 
-/// A directory that an administrator has made public. It is served only while `path` leads to `directory`.
+/// A directory that an administrator has made public. It is served only while `path` leads to `directory`, and no public
+/// access block applies.
 #[derive(Clone, Debug)]
 pub struct PublicBucket {
     /// The path from the root.

@@ -1,20 +1,28 @@
 //! Public buckets, whose objects anybody may read without credentials.
 //!
-//! Invariant: such a visitor can only get or head an object by its key. It reaches no listing, tag, snapshot or unfinished upload, and
-//! chooses no header of the response.
+//! Invariants:
+//! - Such a visitor can only get or head an object by its key. It reaches no listing, tag, snapshot or unfinished upload, and chooses no
+//!   header of the response.
+//! - A visitor reads nothing below a directory with a public access block. Each read checks that, because a rename, a restore or a mount
+//!   can bring a block into a public bucket.
 
 use axum::http::StatusCode;
 use quorumfs_proto::key_listing::is_in_unfinished_upload;
-use quorumfs_proto::{InodeNumber, Name};
+use quorumfs_proto::object::ObjectLookup;
+use quorumfs_proto::{FileKind, InodeNumber, Name};
 
-use super::options::{Credentials, Identity, Intent};
+use super::options::{Credentials, Identity, Intent, PublicBucket};
 use super::request::S3Request;
+use super::stored;
+use super::syntax::access_settings::{Ownership, PublicAccessBlock};
 use super::syntax::address::Address;
 use super::syntax::error::{Code, S3Error};
+use super::syntax::head;
 use super::syntax::head::Head;
 use super::syntax::object_headers;
 use super::syntax::operation::Operation;
 use super::syntax::settings::Readers;
+use crate::files::access::Access;
 use crate::files::error::ApiError;
 
 /// If `head` is an unsigned read of an object in a public bucket, returns the visitor's identity and the bucket's directory.
@@ -66,22 +74,72 @@ pub(super) fn for_visitor(mut error: S3Error) -> S3Error {
     error
 }
 
-/// Whether anybody may read the objects of the request's bucket.
-pub(super) async fn is_public(request: &S3Request) -> Result<bool, S3Error> {
-    let (directory, path) = (request.find_bucket().await?.inode, &request.bucket_path);
-    let Some(name) = path.last() else { return Ok(false) };
-    let public = request.options.credentials.public_bucket(name).await?;
-    Ok(public.is_some_and(|public| public.directory == directory && public.path == *path))
+/// If a directory on the path of `lookup` has a public access block, returns the number of names that lead to it.
+pub(super) async fn blocked_at(access: &Access, lookup: &ObjectLookup) -> Result<Option<usize>, S3Error> {
+    // The root is no bucket.
+    let inodes = Vec::from_iter(lookup.attributes().enumerate().skip(1));
+    for (depth, inode) in inodes {
+        if inode.kind == FileKind::Directory
+            && let Some(stored) = stored::read(access, inode, PublicAccessBlock::ATTRIBUTE).await?
+            && PublicAccessBlock::parse(&stored).is_some_and(PublicAccessBlock::is_on)
+        {
+            return Ok(Some(depth));
+        }
+    }
+    Ok(None)
 }
 
-/// Removes the ACL `public-read` from a request for an object that is public anyway. Many applications send it with every upload.
-pub(super) async fn accept_public_acl(request: &mut S3Request) -> Result<(), S3Error> {
-    if request.object.is_some()
-        && request.header("x-amz-acl") == Some("public-read")
-        && is_public(request).await?
-    {
+/// Returns the innermost public bucket that serves the request's object, or the objects of its bucket. That need not be the request's
+/// bucket, because the buckets of different tokens can contain each other.
+pub(super) async fn served_by(request: &S3Request) -> Result<Option<PublicBucket>, S3Error> {
+    let path = match &request.object {
+        Some(object) => object.path.names(),
+        None => request.bucket_path.as_slice(),
+    };
+    let mut buckets = request.options.credentials.public_buckets_along(path).await?;
+    if buckets.is_empty() {
+        return Ok(None);
+    }
+    let lookup = request.access.object(InodeNumber::ROOT, path.to_vec()).await?;
+    if blocked_at(&request.access, &lookup).await?.is_some() {
+        return Ok(None);
+    }
+    buckets.retain(|bucket| {
+        let found = lookup.attributes().nth(bucket.path.len());
+        found.is_some_and(|found| found.inode == bucket.directory)
+    });
+    Ok(buckets.into_iter().max_by_key(|bucket| bucket.path.len()))
+}
+
+/// Whether anybody may read the request's object, or the objects of its bucket.
+pub(super) async fn is_public(request: &S3Request) -> Result<bool, S3Error> {
+    Ok(served_by(request).await?.is_some())
+}
+
+/// Whether the request names an object whose ACL lets anybody read it.
+pub(super) async fn has_public_acl(request: &S3Request) -> Result<bool, S3Error> {
+    if request.object.is_none() || !is_public(request).await? {
+        return Ok(false);
+    }
+    let ownership = stored::get(request, Ownership::ATTRIBUTE).await?;
+    Ok(ownership.as_deref() != Some(Ownership::ENFORCED.name().as_bytes()))
+}
+
+/// Compares the ACL in the headers with what the object has anyway. It removes `public-read` if that is true, which many applications
+/// send with every upload, and rejects an upload that asks for privacy and would not get it.
+pub(super) async fn check_acl_headers(request: &mut S3Request) -> Result<(), S3Error> {
+    use Operation::{CopyObject, CreateMultipartUpload, PostObject, PutObject};
+    let is_upload = matches!(
+        request.operation,
+        PutObject | PostObject | CopyObject | CreateMultipartUpload
+    );
+    if request.header("x-amz-acl") == Some("public-read") && has_public_acl(request).await? {
         request.headers.remove("x-amz-acl");
         request.readers = Readers::Anybody;
+    } else if is_upload && head::asks_for_privacy(&request.headers) && is_public(request).await? {
+        return Err(Code::AccessDenied.because(
+            "the object cannot be private, because it would be in a public bucket; upload it without an ACL, or to another bucket",
+        ));
     }
     Ok(())
 }

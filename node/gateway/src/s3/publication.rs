@@ -3,8 +3,9 @@
 use axum::http::{StatusCode, Uri};
 use quorumfs_api::errors;
 use quorumfs_proto::limits::PUBLIC_BUCKETS_MAX;
-use quorumfs_proto::{FsError, Operation};
+use quorumfs_proto::{FsError, InodeNumber, Name, Operation};
 
+use super::public::blocked_at;
 use super::syntax::key::bucket_name;
 use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
 use crate::files::error::ApiError;
@@ -58,7 +59,7 @@ async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<Sta
         (status = 204, description = "The bucket is public"),
         (status = 400, description = "The path cannot be a bucket"),
         errors::NoSuchPath,
-        (status = 409, description = "Another public bucket has the name, or there are too many"),
+        (status = 409, description = "Another public bucket has the name, there are too many, or a public access block applies"),
         errors::Unsupported,
         errors::NoQuorum,
     )
@@ -81,7 +82,24 @@ pub(crate) async fn publish(caller: Caller, uri: Uri) -> Result<StatusCode, ApiE
         .find_directory(path.names())
         .await?
         .ok_or_else(|| no_directory(path.names()))?;
+    if access.has_objects {
+        require_unblocked(&access, path.names()).await?;
+    }
     change(&access, &path, true).await
+}
+
+/// Rejects a publication that would serve nothing.
+async fn require_unblocked(access: &Access, path: &[Name]) -> Result<(), ApiError> {
+    let lookup = access.object(InodeNumber::ROOT, path.to_vec()).await?;
+    let Some(depth) = blocked_at(access, &lookup).await? else {
+        return Ok(());
+    };
+    let message = format!(
+        "the bucket '/{}' has a public access block",
+        display_names(&path[..depth])
+    );
+    Err(ApiError::conflict("public_access_blocked", message)
+        .hint("to publish it anyway, first run `aws s3api delete-public-access-block --bucket BUCKET`"))
 }
 
 /// Makes a public bucket private, also if its directory has been moved.

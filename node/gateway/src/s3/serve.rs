@@ -264,7 +264,7 @@ impl Exchange {
             readers: Readers::Owner,
             payload: Mutex::new(Some(Payload::new(body, head.encoding, head.length, chain))),
         };
-        public::accept_public_acl(&mut request).await?;
+        Box::pin(public::check_acl_headers(&mut request)).await?;
         unsupported::check_headers(&request.headers)?;
         Ok(request)
     }

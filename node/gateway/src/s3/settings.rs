@@ -1,19 +1,22 @@
-//! Reads, sets and deletes the [`Setting`]s of unsupported features. Nothing is stored, but only a bucket or an object that exists has them.
+//! Reads, sets and deletes the [`Setting`]s of buckets and objects.
 //!
-//! A public bucket reports that it is, and no request may claim to change that.
+//! Invariant: a setting is either stored and enforced, or a request for it succeeds only if it asks for what is already so. A public bucket
+//! reports that it is, and no request may claim to change that.
 
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::FileKind;
 
-use super::public::is_public;
+use super::public::{has_public_acl, is_public, served_by};
 use super::request::S3Request;
+use super::stored;
+use super::syntax::access_settings::{Ownership, PublicAccessBlock};
 use super::syntax::error::{Code, S3Error};
 use super::syntax::settings::{Readers, Setting, acl, is_public_policy, public_policy, take_readers};
 use super::syntax::unsupported;
-use super::syntax::xml::{Element, Xml};
-use crate::files::access::if_exists;
+use super::syntax::xml::Xml;
+use crate::files::access::{if_exists, needs_newer_nodes};
 
 /// Returns the setting that the request names.
 async fn find(request: &S3Request) -> Result<Setting, S3Error> {
@@ -42,13 +45,26 @@ pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
             let policy = public_policy(request.bucket());
             ([(CONTENT_TYPE, "application/json")], policy.to_string()).into_response()
         }
-        "acl" if request.object.is_some() && is_public(&request).await? => {
-            acl(Readers::Anybody).into_response()
-        }
+        "acl" if has_public_acl(&request).await? => acl(Readers::Anybody).into_response(),
         "policyStatus" if is_public(&request).await? => {
             let mut xml = Xml::new("PolicyStatus");
             xml.text("IsPublic", true);
             xml.into_response()
+        }
+        "publicAccessBlock" => {
+            let stored = stored::get(&request, PublicAccessBlock::ATTRIBUTE).await?;
+            let block = stored.and_then(|stored| PublicAccessBlock::parse(&stored));
+            let absent = || {
+                Code::NoSuchPublicAccessBlockConfiguration.because("the bucket has no public access block")
+            };
+            block.ok_or_else(absent)?.document().into_response()
+        }
+        "ownershipControls" => {
+            let stored = stored::get(&request, Ownership::ATTRIBUTE).await?;
+            let ownership = stored.and_then(|stored| Ownership::named(&stored).ok());
+            let absent =
+                || Code::OwnershipControlsNotFoundError.because("the bucket has no ownership controls");
+            ownership.ok_or_else(absent)?.document().into_response()
         }
         _ => setting.read(&request.parameters)?.into_response(),
     })
@@ -65,23 +81,38 @@ pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
             }
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
-        _ => {
-            let document = request.required_xml(setting.root).await?;
-            setting.check(&document)?;
-            let blocks = |switch: &Element| !switch.text.trim().eq_ignore_ascii_case("false");
-            if setting.name == "publicAccessBlock" && document.children.iter().any(blocks) {
-                require_private(&request).await?;
+        "publicAccessBlock" => {
+            let block = PublicAccessBlock::from_document(&request.required_xml(setting.root).await?)?;
+            if block.is_on() {
+                require_blockable(&request).await?;
             }
+            stored::put(&request, PublicAccessBlock::ATTRIBUTE, block.document().finish()).await?;
         }
+        "ownershipControls" => {
+            let ownership = Ownership::from_document(&request.required_xml(setting.root).await?)?;
+            stored::put(&request, Ownership::ATTRIBUTE, ownership.name().into()).await?;
+        }
+        _ => setting.check(&request.required_xml(setting.root).await?)?,
     }
     Ok(StatusCode::OK.into_response())
+}
+
+async fn require_blockable(request: &S3Request) -> Result<(), S3Error> {
+    if !request.access.has_public_safeguards {
+        return Err(needs_newer_nodes("public access blocks").into());
+    }
+    // A bucket that is merely inside a public one may shield itself.
+    match served_by(request).await? {
+        Some(public) if public.path == request.bucket_path => Err(public_bucket()),
+        _ => Ok(()),
+    }
 }
 
 async fn check_acl(request: &mut S3Request, setting: Setting) -> Result<(), S3Error> {
     // Headers can stand for the document, and have been checked.
     let mut readers = request.readers;
     if let Some(mut document) = request.xml(setting.root).await? {
-        if request.object.is_some() && is_public(request).await? {
+        if has_public_acl(request).await? {
             readers = take_readers(&mut document);
         }
         setting.check(&document)?;
@@ -93,17 +124,24 @@ async fn check_acl(request: &mut S3Request, setting: Setting) -> Result<(), S3Er
 }
 
 pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
-    if find(&request).await?.name == "policy" {
-        require_private(&request).await?;
+    match find(&request).await?.name {
+        "policy" => require_private(&request).await?,
+        "publicAccessBlock" => stored::delete(&request, PublicAccessBlock::ATTRIBUTE).await?,
+        "ownershipControls" => stored::delete(&request, Ownership::ATTRIBUTE).await?,
+        _ => {}
     }
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 async fn require_private(request: &S3Request) -> Result<(), S3Error> {
     if is_public(request).await? {
-        return Err(Code::AccessDenied.because(
-            "the bucket is public, and only an administrator can change that, with `quorumfs public remove`",
-        ));
+        return Err(public_bucket());
     }
     Ok(())
+}
+
+fn public_bucket() -> S3Error {
+    Code::AccessDenied.because(
+        "the bucket is public, and only an administrator can change that, with `quorumfs public remove`",
+    )
 }

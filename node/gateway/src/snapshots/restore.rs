@@ -7,6 +7,7 @@ mod survey;
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use quorumfs_api::errors;
+use quorumfs_api::files::StatusPublicBucket;
 use quorumfs_api::snapshots::{RestoreRequest, Restored, SnapshotView};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, UnfinishedMount, Version};
@@ -31,7 +32,8 @@ use crate::files::{MountCertificate, Unprivileged};
 /// Restores a file or directory tree from a snapshot.
 ///
 /// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken. `/copies` reports the
-/// progress. An administrator's restore to the original path also revives the mount tokens of deleted directories.
+/// progress. An administrator's restore to the original path also revives the mount tokens and the public access of deleted
+/// directories.
 #[utoipa::path(
     post,
     path = "/restore/{*path}",
@@ -103,6 +105,7 @@ pub(crate) async fn restore(
             removed: preview.removed,
             replaced_in: None,
             excluded,
+            public_buckets: None,
             changes: Some(preview.changes),
         }));
     }
@@ -129,7 +132,7 @@ pub(crate) async fn restore(
     let replaces = top.other.is_some();
     let done = quorumfs_runtime::spawn(async move {
         tokio::select! {
-            done = run(rebuild, version, &to, replaces, excluded) => done,
+            done = run(rebuild, version, &path, &to, replaces, excluded) => done,
             never = commands.keep_source() => match never {},
         }
     })
@@ -232,6 +235,7 @@ async fn require_saved(access: &Access, to: &[Name], unfinished: &[UnfinishedMou
 async fn run(
     mut rebuild: Rebuild,
     version: Version,
+    from: &[Name],
     to: &[Name],
     replaces: bool,
     mut excluded: Vec<String>,
@@ -289,7 +293,7 @@ async fn run(
                 .map_err(stopped)?;
         }
     }
-    rebuild.rebind_scopes().await.map_err(stopped)?;
+    rebuild.rebind().await.map_err(stopped)?;
     let [entries, bytes] = rebuild.listed.done();
     Ok(Restored {
         path: display_names(to),
@@ -299,8 +303,19 @@ async fn run(
         removed: rebuild.removed.into_inner(),
         replaced_in: replaced_in.as_ref().map(SnapshotView::from),
         excluded,
+        public_buckets: public_buckets(&access, from, to).await,
         changes: None,
     })
+}
+
+/// Returns the public buckets that overlap the destination, and those that overlap the source and are not served.
+async fn public_buckets(access: &Access, from: &[Name], to: &[Name]) -> Option<Vec<StatusPublicBucket>> {
+    let all = (access.caller.service.node.public_buckets)().await?;
+    let concerned = all.into_iter().filter(|(path, bucket)| {
+        let overlaps = |other: &[Name]| path.starts_with(other) || other.starts_with(path);
+        overlaps(to) || (overlaps(from) && !bucket.served)
+    });
+    Some(concerned.map(|(_, bucket)| bucket).collect())
 }
 
 /// Returns the directory at `path`. Missing directories along the path are restored from `snapshot`, without their contents.

@@ -96,6 +96,7 @@ async fn without_a_client_the_reason_is_reported() {
         feature_level: Arc::new(|| 0),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| None),
+        public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout: Duration::from_secs(2),
     });
     let ask = async |uri: &str| {

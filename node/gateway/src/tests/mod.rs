@@ -87,6 +87,7 @@ fn rest_state(
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| None),
+        public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout,
     }
 }

@@ -146,6 +146,7 @@ impl OperationKind {
             Operation::SetDurability(_)
             | Operation::SetWriteBack { .. }
             | Operation::RebindScopes(_)
+            | Operation::RebindPublicBuckets(_)
             | Operation::EndScope(_)
             | Operation::SetPublic { .. }
             | Operation::SetDefersRewrites(_) => OperationKind::Setting,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use quorumfs_proto::chunk::ChunkBody;
-use quorumfs_proto::{ChunkId, FileKind, Outcome};
+use quorumfs_proto::{ChunkId, FileKind, Outcome, level};
 
 use crate::apply::transaction::{Loaded, LoadedState, Transaction};
 use crate::command::{Effects, InlineChunk};
@@ -46,7 +46,9 @@ impl Transaction<'_> {
                 LoadedState::Gone => {
                     self.writer.remove::<Inodes>(&inode);
                     self.writer.end_exclusion(inode);
-                    self.writer.end_publication(inode);
+                    if self.writer.summary.feature_level < level::THEFT {
+                        self.writer.end_publication(inode)?;
+                    }
                     continue;
                 }
             }

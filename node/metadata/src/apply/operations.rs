@@ -183,6 +183,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         Operation::Accessed { files } => note_accesses(transaction, files),
         Operation::SetQuota { directory, limits } => set_quota(transaction, *directory, *limits),
         Operation::RebindScopes(copies) => rebind_scopes(transaction, copies),
+        Operation::RebindPublicBuckets(copies) => transaction.writer.rebind_public_buckets(copies),
         Operation::EndScope(root) => end_scope(transaction, *root),
         Operation::SetPublic { path, is_public } if *is_public => transaction.writer.publish(path),
         Operation::SetPublic { path, .. } => transaction.writer.withdraw(path),

@@ -13,4 +13,6 @@ rows_of_meta! {
     UploadBuckets(b"uploads", InodeNumber, ()),
     /// The directories that an administrator has made public, each with the path that it had then.
     PublicBuckets(b"public", InodeNumber, Vec<Name>),
+    /// The deleted directories, newest first, whose place each public bucket has taken through restores.
+    FormerPublicBuckets(b"former_public", InodeNumber, Vec<InodeNumber>),
 }

@@ -326,7 +326,7 @@ fn recursive_changes_keep_directories_implicit() {
 }
 
 #[test]
-fn public_names_are_unique_and_end_with_their_directory() {
+fn public_names_are_unique() {
     let mut node = Node::at_newest_level(1);
     let set_public = |node: &mut Node, path: &[&str], is_public| {
         let path = Vec::from_iter(path.iter().copied().map(name));
@@ -352,8 +352,43 @@ fn public_names_are_unique_and_end_with_their_directory() {
     })
     .unwrap();
     node.free_all();
-    assert!(stored(&node).is_empty());
+    assert_eq!(Vec::from_iter(stored(&node).keys().copied()), [inner]);
     assert_eq!(set_public(&mut node, &["a"], true), None);
+    assert_eq!(Vec::from_iter(stored(&node).keys().copied()), [outer]);
+}
+
+#[test]
+fn public_access_follows_restores() {
+    let mut node = Node::at_newest_level(1);
+    let set_public = |is_public| Operation::SetPublic {
+        path: vec![name("a")],
+        is_public,
+    };
+    let rebind = |node: &mut Node, original, copy| {
+        node.operate(Operation::RebindPublicBuckets(vec![(original, copy)]))
+            .unwrap();
+        Vec::from_iter(node.view().public_buckets().map(|(directory, _)| directory))
+    };
+    let replace = |node: &mut Node| {
+        let (parent, name) = (Target::Inode(ROOT), name("a"));
+        node.operate(Operation::Remove { parent, name }).unwrap();
+        node.free_all();
+        directory(node, ROOT, "a")
+    };
+    let (original, other) = (directory(&mut node, ROOT, "a"), directory(&mut node, ROOT, "b"));
+    node.operate(set_public(true)).unwrap();
+    let mut public = original;
+    // Both restores use the same snapshot.
+    for _ in 0..2 {
+        let copy = replace(&mut node);
+        assert_eq!(rebind(&mut node, original, other), [public]);
+        assert_eq!(rebind(&mut node, other, copy), [public]);
+        assert_eq!(rebind(&mut node, original, copy), [copy]);
+        public = copy;
+    }
+    let copy = replace(&mut node);
+    node.operate(set_public(false)).unwrap();
+    assert!(rebind(&mut node, original, copy).is_empty());
 }
 
 #[test]

@@ -322,6 +322,7 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<crate::tokens::tables::ScopeOrigins>(view, b"scope_origin", &mut rows);
     dump_table::<crate::quotas::tables::ForeignNames>(view, b"foreign_name", &mut rows);
     dump_table::<crate::objects::tables::PublicBuckets>(view, b"public", &mut rows);
+    dump_table::<crate::objects::tables::FormerPublicBuckets>(view, b"former_public", &mut rows);
     dump_table::<SessionTokens>(view, b"", &mut rows);
     dump_table::<Reservations>(view, b"", &mut rows);
     dump_table::<SortedDirectories>(view, b"", &mut rows);

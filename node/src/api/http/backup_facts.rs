@@ -3,6 +3,7 @@
 use quorumfs_node_gateway::files::BackupFacts;
 use quorumfs_proto::InodeNumber;
 
+use super::public_buckets::public_buckets;
 use crate::api::grpc::access::filesystem_id;
 use crate::node::Node;
 
@@ -11,13 +12,12 @@ pub fn backup_facts(node: &Node, top: InodeNumber) -> Option<BackupFacts> {
     let view = node.parts()?.context.view();
     let quotas = view.quotas_below(top, Vec::new()).ok()?.into_iter();
     let quotas = quotas.filter(|(_, quota)| view.has_quota(quota.directory));
-    let served = view.public_buckets().filter(|(directory, path)| {
-        view.resolve(InodeNumber::ROOT, path)
-            .is_ok_and(|found| found.inode == *directory)
-    });
+    let served = public_buckets(&view)
+        .into_iter()
+        .filter(|(_, bucket)| bucket.served);
     Some(BackupFacts {
         filesystem_id: filesystem_id(&view),
         quotas: quotas.map(|(path, quota)| (path, quota.limits)).collect(),
-        public_buckets: served.map(|(_, path)| path.to_vec()).collect(),
+        public_buckets: served.map(|(path, _)| path).collect(),
     })
 }

@@ -1,13 +1,10 @@
 //! Builds the response to `GET /status` from local state only, so that it works without a quorum.
 
-use quorumfs_api::status::{
-    StatusChunks, StatusContent, StatusLog, StatusNode, StatusPublicBucket, StatusReport, StatusSpace,
-};
-use quorumfs_metadata::View;
-use quorumfs_node_gateway::files::path::{display, joined};
+use quorumfs_api::status::{StatusChunks, StatusContent, StatusLog, StatusNode, StatusReport, StatusSpace};
 use quorumfs_node_status::metrics::report::reported_role;
-use quorumfs_proto::{InodeNumber, Member};
+use quorumfs_proto::Member;
 
+use super::public_buckets::public_buckets;
 use crate::node::{Node, OPEN_WARNING};
 use quorumfs_consensus::Role;
 
@@ -73,22 +70,13 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
         sessions: Some(parts.context.view().living_count()),
         clock: Some(parts.health.clock().report()),
         frees_directories: parts.context.view().is_removing_tree().ok(),
-        public_buckets: Some(public_buckets(&parts.context.view())),
+        public_buckets: Some(Vec::from_iter(
+            public_buckets(&parts.context.view())
+                .into_iter()
+                .map(|(_, bucket)| bucket),
+        )),
         ..nothing
     }
-}
-
-fn public_buckets(view: &View) -> Vec<StatusPublicBucket> {
-    let mut buckets = Vec::from_iter(view.public_buckets().map(|(directory, path)| {
-        StatusPublicBucket {
-            path: display(&joined(path)),
-            served: view
-                .resolve(InodeNumber::ROOT, path)
-                .is_ok_and(|found| found.inode == directory),
-        }
-    }));
-    buckets.sort_by(|one, other| one.path.cmp(&other.path));
-    buckets
 }
 
 fn about(member: &Member) -> StatusNode {

@@ -337,6 +337,7 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         Operation::SortNames(tree.root),
         Operation::SetDefersRewrites(false),
         Operation::RebindScopes(Vec::new()),
+        Operation::RebindPublicBuckets(Vec::new()),
         Operation::EndScope(tree.root),
         Operation::SetPublic {
             path: vec![name("b")],

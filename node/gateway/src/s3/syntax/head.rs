@@ -13,6 +13,7 @@ use super::object_headers::{is_upload_header, joined_values};
 use super::operation::Operation;
 use super::signature::{self, CONTENT_SHA256, Signature};
 use super::signature_v2;
+use super::unsupported::FULL_CONTROL;
 use super::uri::Parameters;
 use crate::files::media::drop_transfer_coding;
 
@@ -102,6 +103,23 @@ impl Head {
             encoding,
         })
     }
+}
+
+/// Whether the headers of an upload ask that only the owner may read the object.
+pub fn asks_for_privacy(headers: &HeaderMap) -> bool {
+    // Before version 1.61, rclone sends `private` when its user has chosen no ACL. Debian's build of 1.60 names no version.
+    let minor = |version: &str| {
+        version
+            .strip_prefix("v1.")?
+            .split('.')
+            .next()?
+            .parse::<u32>()
+            .ok()
+    };
+    let rclone = text(headers, "user-agent").and_then(|agent| agent.strip_prefix("rclone/"));
+    let is_default = rclone.is_some_and(|version| minor(version).is_none_or(|minor| minor < 61));
+    let is_private = text(headers, "x-amz-acl").is_some_and(|acl| acl.eq_ignore_ascii_case("private"));
+    (is_private && !is_default) || text(headers, FULL_CONTROL).is_some_and(|grantee| !grantee.is_empty())
 }
 
 /// Returns the value of a header. One that is not UTF-8 counts as empty rather than absent, so that it fails validation.

@@ -3,6 +3,7 @@
 //! This module performs no I/O and does not depend on the filesystem or the HTTP server. The request handlers are in
 //! [`crate::s3`].
 
+pub mod access_settings;
 pub mod address;
 pub mod checksums;
 pub mod chunked;

@@ -15,8 +15,8 @@ use super::{signature_v2, unsupported};
 
 macro_rules! operations {
     ($($name:ident $parameters:literal,)*) => {
-        /// An operation of S3. Those that end in `Setting` stand for all that concern the setting of an unsupported
-        /// feature, and `Unknown` for requests that are rejected before their operation is known.
+        /// An operation of S3. Those that end in `Setting` stand for all that concern a
+        /// [`Setting`], and `Unknown` for requests that are rejected before their operation is known.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[allow(missing_docs, reason = "the protocol defines the names")]
         pub enum Operation { $($name,)* }
@@ -147,7 +147,7 @@ impl Operation {
                 || [signature_v2::ACCESS_KEY, signature_v2::SIGNATURE].contains(&name)
                 || is_upload_header(name)
                 // Web pages defeat caches with URLs such as `logo.png?123`.
-                || (is_download && !matches!(name, "torrent" | "uploads"))
+                || (is_download && !matches!(name, "annotation" | "torrent" | "uploads"))
                 || setting.is_some_and(|setting| setting.name == name)
                 || (method.is_safe() && (!value.is_empty() || name.starts_with("response-")));
             if !is_harmless && !operation.has_parameter(name) {

@@ -2,10 +2,12 @@
 //! of ordinary work.
 //!
 //! Invariant: each setting always has the value that it has in a private bucket without versioning. A request succeeds if it asks for
-//! that value, and fails if it asks for any other. Only a public bucket differs, in its policy and in the ACLs of its objects.
+//! that value, and fails if it asks for any other. Only a public bucket differs, in its policy and in the ACLs of its objects. The
+//! table also names the [stored settings](super::access_settings), which their handlers read and check.
 
 use serde_json::{Value, json};
 
+use super::access_settings::{Ownership, PublicAccessBlock};
 use super::address::Address;
 use super::error::{Code, S3Error};
 use super::unsupported;
@@ -65,7 +67,7 @@ const ACL: Setting = setting(
     "acl",
     "AccessControlPolicy",
     Reading::PrivateAcl,
-    "ID=quorumfs DisplayName=* Permission=* AccessControlList=",
+    "ID=quorumfs DisplayName=* Permission=*",
 );
 
 const OF_BUCKETS: &[Setting] = &[
@@ -95,17 +97,17 @@ const OF_BUCKETS: &[Setting] = &[
     absent("object-lock", Code::ObjectLockConfigurationNotFoundError),
     setting(
         "ownershipControls",
-        "OwnershipControls",
+        Ownership::ROOT,
         Reading::Absent(Code::OwnershipControlsNotFoundError),
-        "ObjectOwnership=*",
+        "",
     ),
     absent("policy", Code::NoSuchBucketPolicy),
     absent("policyStatus", Code::NoSuchBucketPolicy),
     setting(
         "publicAccessBlock",
-        "PublicAccessBlockConfiguration",
+        PublicAccessBlock::ROOT,
         Reading::Absent(Code::NoSuchPublicAccessBlockConfiguration),
-        "BlockPublicAcls=* IgnorePublicAcls=* BlockPublicPolicy=* RestrictPublicBuckets=*",
+        "",
     ),
     absent("replication", Code::ReplicationConfigurationNotFoundError),
     setting(
@@ -166,7 +168,7 @@ impl Setting {
         !self.root.is_empty() || self.name == "policy"
     }
 
-    /// Whether the setting is absent, so that deleting it succeeds.
+    /// Whether a bucket can be without the setting, so that deleting it succeeds.
     pub fn may_be_deleted(self) -> bool {
         matches!(self.reading, Reading::Absent(_))
     }
@@ -196,13 +198,22 @@ impl Setting {
 
     /// Checks that `document` asks for nothing but the present value.
     pub fn check(self, document: &Element) -> Result<(), S3Error> {
-        if document.children.iter().all(|element| self.is_default(element)) {
+        // An ACL replaces the present one, so without this grant it would take permissions from the owner.
+        let mut grants = document
+            .all("AccessControlList")
+            .flat_map(|list| list.all("Grant"));
+        let is_complete = self.name != ACL.name
+            || grants.any(|grant| grant.text_of("Permission").map(str::trim) == Some("FULL_CONTROL"));
+        if is_complete && document.children.iter().all(|element| self.is_default(element)) {
             return Ok(());
         }
         let mut error = unsupported::parameter(self.name);
         if self.name == ACL.name {
             error.code = Code::AccessControlListNotSupported;
-            error.message = format!("an ACL can name only the owner '{OWNER}'; {}", error.message);
+            error.message = format!(
+                "an ACL must give the owner '{OWNER}' FULL_CONTROL, and name nobody else; {}",
+                error.message
+            );
         }
         Err(error)
     }

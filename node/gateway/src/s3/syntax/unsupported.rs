@@ -2,7 +2,7 @@
 //!
 //! Invariant: a request that asks for such a feature fails, instead of succeeding without it.
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::error::{Code, S3Error};
 use super::xml::OWNER;
@@ -12,6 +12,7 @@ const USE_TOKENS: &str =
 const USE_SNAPSHOTS: &str = "use snapshots to keep and protect earlier versions";
 const ENCRYPT: &str = "encrypt in the client, or encrypt the nodes' disks";
 const OMIT: &str = "send the request without it";
+pub(super) const FULL_CONTROL: &str = "x-amz-grant-full-control";
 
 /// Prefixes of header names, each with the values that ask for nothing but the default, and the remedy for all others.
 const HEADERS: &[(&str, &[&str], &str)] = &[
@@ -21,6 +22,7 @@ const HEADERS: &[(&str, &[&str], &str)] = &[
         &["private", "bucket-owner-full-control", "bucket-owner-read"],
         USE_TOKENS,
     ),
+    ("x-amz-bucket-namespace", &["global"], OMIT),
     ("x-amz-bucket-object-lock-enabled", &["false"], USE_SNAPSHOTS),
     ("x-amz-copy-source-server-side-encryption", &[], ENCRYPT),
     ("x-amz-expected-bucket-owner", &[OWNER], OMIT),
@@ -28,6 +30,7 @@ const HEADERS: &[(&str, &[&str], &str)] = &[
     ("x-amz-if-match-initiated-time", &[], OMIT),
     ("x-amz-if-match-", &[], "use If-Match"),
     ("x-amz-mfa", &[], OMIT),
+    ("x-amz-object-if-match", &[], "use If-Match"),
     ("x-amz-object-lock-", &["OFF"], USE_SNAPSHOTS),
     ("x-amz-rename-source", &[], "copy the object, and then delete it"),
     ("x-amz-server-side-encryption", &["false"], ENCRYPT),
@@ -67,6 +70,14 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), S3Error> {
             )));
         }
     }
+    let is_grant = |(name, value): (&HeaderName, &HeaderValue)| {
+        name.as_str().starts_with("x-amz-grant-") && !value.is_empty()
+    };
+    if headers.iter().any(is_grant) && headers.get(FULL_CONTROL).is_none_or(HeaderValue::is_empty) {
+        return Err(Code::AccessControlListNotSupported.because(format!(
+            "the owner always has every permission; add the header {FULL_CONTROL}, or send no grants"
+        )));
+    }
     Ok(())
 }
 
@@ -83,7 +94,7 @@ pub fn check_version(version: Option<&str>) -> Result<(), S3Error> {
 /// Returns the error for a parameter that the operation does not have, or for a setting that cannot be honoured.
 pub fn parameter(name: &str) -> S3Error {
     let remedy = match name {
-        "acl" | "policy" | "publicAccessBlock" | "ownershipControls" => USE_TOKENS,
+        "acl" | "policy" => USE_TOKENS,
         "versioning" | "object-lock" | "retention" | "legal-hold" => USE_SNAPSHOTS,
         "encryption" => ENCRYPT,
         _ => "the S3 page of the manual lists the supported operations",

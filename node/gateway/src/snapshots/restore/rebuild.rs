@@ -64,6 +64,15 @@ struct Batch {
     below: Vec<Directory>,
 }
 
+/// The directories that have another inode than in the snapshot, as (original, copy).
+#[derive(Default)]
+pub(crate) struct Copies {
+    /// An earlier restore that was interrupted may have created some of these.
+    all: Vec<(InodeNumber, InodeNumber)>,
+    /// Those that this restore has created. Any other may be somebody's private bucket with the old name, and must not become public.
+    created: Vec<(InodeNumber, InodeNumber)>,
+}
+
 /// One restore.
 pub(crate) struct Rebuild {
     pub(crate) commands: RestoreCommands,
@@ -75,8 +84,8 @@ pub(crate) struct Rebuild {
     pub(crate) linked: Mutex<HashMap<InodeNumber, InodeNumber>>,
     /// The number of entries removed because they are not in the snapshot.
     pub(crate) removed: AtomicU64,
-    /// The directories that have another inode than in the snapshot, as (original, copy). `None` if mount tokens must not follow.
-    pub(crate) copies: Option<parking_lot::Mutex<Vec<(InodeNumber, InodeNumber)>>>,
+    /// `None` if mount tokens and public access must not follow.
+    pub(crate) copies: Option<parking_lot::Mutex<Copies>>,
 }
 
 impl Rebuild {
@@ -93,20 +102,30 @@ impl Rebuild {
         Box::pin(self.fill_tree(top))
     }
 
-    /// Remembers a directory for [`Rebuild::rebind_scopes`]. An earlier restore that was interrupted may have created it.
+    /// Remembers a directory for [`Rebuild::rebind`].
     pub(crate) fn note_copy(&self, directory: &Directory) {
         let original = directory.wanted.inode.in_present();
         if let Some(copies) = self.copies.as_ref().filter(|_| original != directory.place) {
-            copies.lock().push((original, directory.place));
+            let mut copies = copies.lock();
+            copies.all.push((original, directory.place));
+            // An administrator's token that is restricted to a directory may not publish.
+            let may_publish = self.access().has_public_safeguards && self.access().caller.home.is_empty();
+            if may_publish && directory.other.is_none() {
+                copies.created.push((original, directory.place));
+            }
         }
     }
 
-    /// Moves the mount tokens of deleted directories to their copies. This comes last, so that no client sees half a tree, and
-    /// because the restore itself may delete an original that was renamed.
-    pub(crate) async fn rebind_scopes(&mut self) -> Result<(), CallError> {
+    /// Moves the mount tokens and the public access of deleted directories to their copies. This comes last, so that no client sees half
+    /// a tree, and because the restore itself may delete an original that was renamed.
+    pub(crate) async fn rebind(&mut self) -> Result<(), CallError> {
         let copies = self.copies.take().unwrap_or_default().into_inner();
-        for copies in copies.chunks(REPORTED_COPIES_MAX) {
+        for copies in copies.all.chunks(REPORTED_COPIES_MAX) {
             self.apply(vec![Operation::RebindScopes(copies.to_vec())]).await?;
+        }
+        for copies in copies.created.chunks(REPORTED_COPIES_MAX) {
+            self.apply(vec![Operation::RebindPublicBuckets(copies.to_vec())])
+                .await?;
         }
         Ok(())
     }

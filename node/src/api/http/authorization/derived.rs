@@ -167,6 +167,23 @@ impl Credentials for Authorizer {
         })
     }
 
+    fn public_buckets_along<'a>(
+        &'a self,
+        path: &'a [Name],
+    ) -> BoxFuture<'a, Result<Vec<PublicBucket>, S3Error>> {
+        Box::pin(async move {
+            self.freshness.require(&self.node, Duration::ZERO).await?;
+            let view = self.view()?;
+            let along = view
+                .public_buckets()
+                .filter(|(_, public)| path.starts_with(public));
+            Ok(Vec::from_iter(along.map(|(directory, path)| PublicBucket {
+                path: path.to_vec(),
+                directory,
+            })))
+        })
+    }
+
     fn buckets_named<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Vec<Vec<Name>>, S3Error>> {
         Box::pin(async move {
             self.freshness.require(&self.node, Duration::ZERO).await?;
