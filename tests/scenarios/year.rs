@@ -5,9 +5,20 @@ use tracing_subscriber::filter::Targets;
 
 use quorumfs_sim::{trace, year};
 
-#[test]
-fn p8_for_a_year_writes_succeed_while_they_fit_and_protected_snapshots_stay() {
+fn live(days: u32) {
     trace::begin(Targets::new());
     trace::tell_only_faults();
-    simulate(seed_of_test(), || year::run(365));
+    simulate(seed_of_test(), move || year::run(days));
+}
+
+/// The disks are full after a month.
+#[test]
+fn p8_writes_succeed_while_they_fit_and_protected_snapshots_stay() {
+    live(120);
+}
+
+#[test]
+#[ignore = "takes five minutes"]
+fn whole_year() {
+    live(365);
 }
