@@ -60,12 +60,16 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
         let name = format!("file-{number}");
         Content::new(number, FILE_BYTES).assert_equals(posix::open_uncached(&at(number)), &name);
     }
-    // Every node reports the lack of space, whichever is the leader.
+    // Every node reports the lack of space, whichever is the leader. Nodes that shorten their logs have room for a little more.
+    let mut fillers = 1000..;
     for slot in cluster.slots() {
         wait_for(
             &format!("node {slot} says that nothing can be written"),
             HANG,
             || {
+                let _ = fillers
+                    .next()
+                    .map(|number| write_synced(&at(number), number, 1 << 20));
                 cluster.http(slot).get("/readyz").status == 503
                     && cluster.status(slot).is_ok_and(|status| !status.writable)
             },
