@@ -51,8 +51,8 @@ const LEASED_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 const HURRIED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client of a cluster: one session, its calls and its chunks. Clones share it. It ends with [`Client::close`], or
-/// when the last clone is dropped; the session then expires in the cluster. Once it is fenced, or its mount token is revoked or has
-/// expired, all calls fail with [`FsError::AccessDenied`].
+/// when the last clone is dropped; the session then expires in the cluster. Once it is fenced, its certificate or mount token is
+/// revoked, or that token has expired, all calls fail with [`FsError::AccessDenied`].
 #[derive(Clone, quorumfs_macros::ThreadSafe)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -106,6 +106,9 @@ impl Client {
         let closing = CancellationToken::new();
         let guard = closing.clone().drop_guard();
         let cluster = Cluster::new(options.addresses, connector, closing.clone());
+        cluster
+            .is_in_node
+            .store(options.own_node.is_some(), std::sync::atomic::Ordering::Relaxed);
         if let Some(id) = options.cluster {
             cluster.nodes(|nodes| nodes.pin(id));
         }
@@ -316,10 +319,16 @@ impl Client {
             None => open.await,
             Some(limit) => progress.timeout(limit, open).await.ok_or(FsError::TimedOut)?,
         };
-        done.unwrap_or_else(|| match self.inner.cluster.denial() {
-            Some(_) => Err(FsError::AccessDenied),
-            None => Err(FsError::Io),
-        })
+        done.unwrap_or(Err(FsError::Io))
+            .map_err(|error| self.explain(error))
+    }
+
+    /// A denial closes the client, which the calls in flight may notice first.
+    fn explain(&self, error: FsError) -> FsError {
+        match (error, self.inner.cluster.denial()) {
+            (FsError::Io, Some(_)) => FsError::AccessDenied,
+            (error, _) => error,
+        }
     }
 
     fn count_request(&self, kind: fn(&mut RequestStatistics) -> &mut u64) {
@@ -354,7 +363,8 @@ impl crate::interface::Cluster for Client {
         self.count_request(|requests| &mut requests.commands);
         let decided = Box::pin(
             self.bounded_by_silence(&self.inner.cluster.space_progress, async {
-                Ok(self.inner.mutator.mutate(command, stored).await)
+                let decided = self.inner.mutator.mutate(command, stored).await;
+                Ok(decided.map(|outcome| outcome.map_err(|error| self.explain(error))))
             }),
         );
         covered(decided.await)

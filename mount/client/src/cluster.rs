@@ -10,7 +10,7 @@
 //! This module does not know calls, sessions or chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -44,6 +44,8 @@ const ROUND_GRACE_MS: u64 = 150;
 const SEARCH_NOTICE_AFTER: Duration = Duration::from_secs(5);
 /// Time after a search for which its connections stay open. Each of them costs a ping per second.
 const SEARCH_CONNECTIONS_IDLE_MAX: Duration = Duration::from_secs(5);
+/// Time for which a running client retries with a revoked certificate. Its files are reread every two seconds, and may have a new key.
+const NEW_CERTIFICATE_WAIT: Duration = Duration::from_secs(5);
 
 /// The leader as currently known.
 #[derive(Clone, Debug, Default)]
@@ -80,6 +82,8 @@ pub(crate) struct Cluster {
     pub(crate) checks_allocations: AtomicBool,
     /// Whether the leader has announced that it answers guesses.
     pub(crate) serves_prefetches: AtomicBool,
+    /// Whether the client runs in a node, which must serve again once the revocation of its key is undone.
+    pub(crate) is_in_node: AtomicBool,
     /// With a mount token, this is set before the first leader is known.
     grant: OnceLock<Grant>,
     pub(crate) tickets: Tickets,
@@ -107,6 +111,8 @@ struct State {
     suspicion: Option<String>,
     /// The problem of each node by address, as of the last round.
     problems: BTreeMap<String, String>,
+    /// When the cluster first refused this client's certificate since a leader last responded to a call.
+    refused_since: Option<Instant>,
     /// See [`Cluster::take_former_leaders`].
     former_leaders: BTreeSet<String>,
 }
@@ -178,10 +184,19 @@ impl Cluster {
                     || (self.connector.has_token() && self.has_member_at(address))
             }
         };
-        if status.code() == Code::Unauthenticated && is_own {
+        if status.code() == Code::Unauthenticated && is_own && !self.awaits_certificate() {
             self.deny(status.message());
         }
         describe(status)
+    }
+
+    /// Notes a final refusal, and returns whether the client retries nevertheless, because it may yet get a valid certificate.
+    fn awaits_certificate(&self) -> bool {
+        if self.connector.has_token() || self.hello().is_none() {
+            return false;
+        }
+        let since = *self.state.lock().refused_since.get_or_insert_with(Instant::now);
+        self.is_in_node.load(Ordering::Relaxed) || since.elapsed() < NEW_CERTIFICATE_WAIT
     }
 
     pub(crate) fn lease(&self) -> &Lease {
@@ -330,6 +345,7 @@ impl Cluster {
         };
         state.search = None;
         state.failures = 0;
+        state.refused_since = None;
         state.suspicion = None;
         let pause = state.pause_began.take();
         if std::mem::take(&mut state.is_unlogged) {

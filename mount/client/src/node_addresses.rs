@@ -72,7 +72,12 @@ impl NodeAddresses {
 
     /// Whether a refusal comes from the cluster of this client.
     pub(crate) fn is_own(&self, refuser: &Refuser) -> bool {
-        match &self.filesystem {
+        let first = self.first_heard.as_ref().map(|(_, filesystem)| filesystem);
+        match self
+            .filesystem
+            .as_ref()
+            .or(first.filter(|first| !first.is_empty()))
+        {
             Some(own) => *own == refuser.filesystem,
             None => !self.is_too_small(refuser.members),
         }
@@ -451,6 +456,8 @@ mod tests {
         };
         let mut nodes = NodeAddresses::new(["a:1", "b:1", "c:1"].map(String::from).to_vec());
         assert!(nodes.is_own(&refuser("x", 3)) && !nodes.is_own(&refuser("x", 1)));
+        nodes.first_heard = Some((ClusterId([1; 16]), "first".into()));
+        assert!(nodes.is_own(&refuser("first", 1)) && !nodes.is_own(&refuser("x", 3)));
         nodes.recall(Some("own".into()), Vec::new());
         assert!(nodes.is_own(&refuser("own", 1)) && !nodes.is_own(&refuser("x", 3)));
     }

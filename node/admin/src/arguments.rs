@@ -151,6 +151,11 @@ pub enum Command {
     /// To renew a certificate, repeat the command that issued it with --renew, then copy the new NAME.pem over the old one. The
     /// private key does not change. Nodes and mounts reload the certificate within seconds, without a restart.
     Tls(TlsArgs),
+    /// Shut out a stolen node or client, and show what is left to check.
+    ///
+    /// This revokes the machine's certificates, tokens and backup job. A node is also removed, and the CA, all S3 keys and all share
+    /// links are replaced. The command shows its plan and asks first. It can be interrupted and repeated.
+    Stolen(StolenArgs),
     /// Verify a file's replicas on every node, and repair corrupt ones.
     Verify {
         /// Path from the root of the filesystem.
@@ -287,7 +292,7 @@ pub struct TlsArgs {
     /// Validity period of the certificate, in days.
     #[arg(long, default_value_t = quorumfs_runtime::tls::issue::CERTIFICATE_DAYS, global = true, value_parser = value_parser!(u32).range(1..=36_500))]
     pub days: u32,
-    /// Renew an existing certificate, keeping its key and host names.
+    /// Renew an existing certificate, keeping its host names, and its key unless that is revoked.
     #[arg(long, global = true)]
     pub renew: bool,
     #[command(subcommand)]
@@ -295,9 +300,22 @@ pub struct TlsArgs {
 }
 
 #[derive(Debug, Args)]
+pub struct StolenArgs {
+    /// The host name or ID of a node, or the name of a client.
+    pub machine: String,
+    /// When it was stolen, such as `yesterday 18:00`. Without this, the theft of a node suspends all client certificates until they
+    /// are renewed.
+    #[arg(long, value_name = "TIME")]
+    pub at: Option<String>,
+    /// Do not ask.
+    #[arg(long)]
+    pub yes: bool,
+}
+
+#[derive(Debug, Args)]
 pub struct RotateArgs {
     /// When a node was stolen, such as `yesterday 18:00`. Also replaces all S3 keys, ends all share links, and lists the credentials
-    /// created since. Remove the node first.
+    /// to check. `quorumfs stolen` does all this, and first shuts the node out.
     #[arg(long, value_name = "TIME")]
     pub stolen_at: Option<String>,
     /// Do not ask, even if clients lose access.
@@ -582,6 +600,8 @@ pub enum TlsAction {
     },
     /// Show the cluster's CA, its rotation and the revoked keys.
     Status,
+    /// List the certificates, and the credential through which each was issued.
+    List,
     /// Copy the CA's key to every node, so that each can invite nodes and renews its own certificate.
     Adopt,
     /// Replace the CA and the nodes' keys, or continue doing so. Every node holds the new CA's key.
@@ -589,8 +609,11 @@ pub enum TlsAction {
     /// Nodes and connected mounts first save the new CA. The command then lists who would lose access, and asks before it switches.
     Rotate(RotateArgs),
     /// Make the nodes reject a certificate, and all others with its key.
+    ///
+    /// A member is shut out at once, unless the quorum needs it.
     Revoke {
-        /// The certificate.
+        /// The certificate's file, or its name, key or node as `tls list` shows them.
+        #[arg(value_name = "FILE|NAME")]
         file: PathBuf,
         /// Accept the key again.
         #[arg(long)]
@@ -978,9 +1001,12 @@ pub fn host(text: &str) -> Result<String, &'static str> {
 
 #[derive(Debug, Args)]
 pub struct LeaveArgs {
-    /// The mount to remove. Defaults to this machine's node, or else its only mount.
+    /// The mount to remove. Not needed if this machine has only one, and no node.
     pub directory: Option<PathBuf>,
-    /// Do not ask for confirmation if only two nodes remain, which cannot tolerate a failure.
+    /// Take this machine's node out of the cluster. Not needed if the machine has no mount.
+    #[arg(long, conflicts_with = "directory")]
+    pub cluster: bool,
+    /// Remove the node without asking, even if only two remain, which cannot tolerate a failure.
     #[arg(long, short)]
     pub yes: bool,
 }

@@ -48,6 +48,9 @@ struct Finding {
     verdict: CheckResult,
     subject: String,
     text: String,
+    /// Whether the node may solve this problem by itself once it runs.
+    #[serde(skip)]
+    may_pass: bool,
 }
 
 /// The findings so far.
@@ -60,6 +63,7 @@ impl Examination {
             verdict,
             subject: subject.to_string(),
             text: text.into(),
+            may_pass: false,
         });
     }
 }
@@ -71,9 +75,11 @@ pub fn before_start(file: &Path) -> anyhow::Result<()> {
         verdict,
         subject,
         text,
+        may_pass,
     } in examine(file).0
     {
         match (verdict, subject.as_str()) {
+            (Problem, _) if may_pass => complain!("{subject}: {text}, unless the node does so now"),
             (Problem, _) => problems += &format!("\n  {subject}: {text}"),
             // The node is not running, so another process has its port.
             (Notice, "gRPC" | "HTTP" | "S3") => {
@@ -294,8 +300,16 @@ fn node(found: &mut Examination, settings: &Settings) {
     match (&settings.tls_ca, &settings.tls_cert, &settings.tls_key) {
         (Some(authority), Some(certificate), Some(key)) => {
             let host = own.and_then(|own| own.rsplit_once(':')).map(|(host, _)| host);
-            let (verdict, text) = certificate::check(authority, certificate, key, host);
-            found.note(verdict, "TLS", text);
+            match certificate::check(authority, certificate, key, host) {
+                // A node that holds the CA's key renews a certificate that has expired while it was off.
+                Ok((verdict, text)) => found.0.push(Finding {
+                    verdict,
+                    subject: "TLS".into(),
+                    text,
+                    may_pass: true,
+                }),
+                Err(error) => found.note(Problem, "TLS", format!("{error:#}")),
+            }
         }
         (None, None, None) => found.note(
             Notice,

@@ -22,7 +22,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Nodes, disks and mounts",
         &["members", "layout", "disk", "mounts", "durability"],
     ),
-    ("Access", &["token", "public", "tls"]),
+    ("Access", &["token", "public", "tls", "stolen"]),
     (
         "Integration",
         &["volume-plugin", "kubernetes", "completions", "man"],
@@ -30,7 +30,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 35] = [
+const EXAMPLES: [&str; 36] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
@@ -64,6 +64,7 @@ const EXAMPLES: [&str; 35] = [
     "token create desk --mount --directory projects",
     "token create backups --s3",
     "public add apps/media",
+    "stolen laptop --at 14:30",
     "verify projects/plan.odt",
     "kubernetes manifest --snapshots",
 ];

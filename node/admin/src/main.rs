@@ -12,6 +12,7 @@ mod backup;
 mod bench;
 mod bundle;
 mod client;
+mod credentials;
 mod disk;
 mod doctor;
 mod durability;
@@ -38,6 +39,7 @@ mod setup;
 mod share;
 mod snapshot;
 mod status;
+mod stolen;
 mod tar_members;
 mod temporary_mount;
 mod tls;
@@ -137,6 +139,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Mounts { selection, action } => mounts::run(&node()?, selection.all, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,
         Command::Tls(options) => tls::run(arguments, options)?,
+        Command::Stolen(wanted) => return stolen::run(arguments, wanted),
         Command::Verify { path } => return verify::run(&node()?, path, json),
         Command::Ls(wanted) => listing::list(&node()?, wanted, json)?,
         Command::Du { directory, fresh } => listing::usage(&node()?, directory, *fresh, json)?,

@@ -16,7 +16,7 @@ use crate::output::Column::Left;
 use crate::output::{complain, confirm, print, say, table};
 
 const REVOCATION: &str = "a node's certificate is revoked with its removal, unless some nodes run an earlier release. A stolen node also \
-    knows the cluster's keys: after its removal, run `quorumfs tls rotate --stolen-at TIME`";
+    knows the cluster's keys: run `quorumfs stolen HOST`";
 
 /// Returns the slot that `name` stands for. A number is always a slot, because the node need not be a member any more.
 fn slot_of(node: &Node, name: &str) -> anyhow::Result<u16> {
@@ -25,7 +25,7 @@ fn slot_of(node: &Node, name: &str) -> anyhow::Result<u16> {
 }
 
 /// Finds a member by its address, its host, or its host without the domain.
-fn slot_among(members: &[MemberView], name: &str) -> anyhow::Result<u16> {
+pub fn slot_among(members: &[MemberView], name: &str) -> anyhow::Result<u16> {
     let is_named = |address: &str| {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let short = host.split('.').next().unwrap_or(host);

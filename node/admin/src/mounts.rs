@@ -6,11 +6,11 @@ use quorumfs_api::access::{MountState, MountView};
 use reqwest::Method;
 
 use crate::arguments::MountsAction;
+use crate::credentials;
 use crate::node::{Node, encoded};
 use crate::output::Column::Fit;
 use crate::output::{print, printable, say, table};
 use crate::status::size;
-use crate::token;
 
 /// A mount that has been silent for this long has missed a keep-alive.
 const SILENT_S_MIN: u64 = 10;
@@ -67,7 +67,7 @@ fn listing(mounts: &[MountView]) -> String {
             mount
                 .token
                 .as_ref()
-                .map_or_else(|| "all files".to_string(), token::access),
+                .map_or_else(|| "all files".to_string(), credentials::access),
             known(mount.read_bytes.map(size)),
             known(mount.written_bytes.map(size)),
             mount.locked_files.to_string(),

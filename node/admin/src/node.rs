@@ -70,6 +70,11 @@ pub fn has_error_code(error: &anyhow::Error, code: &str) -> bool {
         .is_some_and(|response| response.0.code == code)
 }
 
+/// Whether `error` means that a node or the cluster's feature level predates the request.
+pub fn is_too_old(error: &anyhow::Error) -> bool {
+    has_error_code(error, "no_such_endpoint") || has_error_code(error, "not_supported")
+}
+
 /// A request was sent but got no response, so it may or may not have taken effect.
 #[derive(Debug, derive_more::Display)]
 pub struct NoResponse(String);

@@ -20,4 +20,4 @@ mod redeem;
 mod service;
 mod settings_file;
 pub mod system;
-mod worker;
+pub mod worker;

@@ -2,26 +2,27 @@
 //!
 //! Invariant: on a node, a CA that a rotation has replaced signs only if the user chose it, and with a warning.
 
-mod rotation;
+mod revocation;
+pub mod rotation;
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quorumfs_api::identities::{
-    AdoptRequest, AuthorityView, CertificateRequest, NewCertificate, RevokeRequest,
-};
+use quorumfs_api::identities::{AdoptRequest, AuthorityView, CertificateRequest, NewCertificate};
+use quorumfs_proto::Sha256;
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use quorumfs_runtime::tls::certificates_in;
 use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject, new_authority, new_key};
 
 use crate::arguments::{Arguments, TlsAction, TlsArgs};
 use crate::file_errors::{FileContext as _, if_exists};
-use crate::node::{Node, decode, json_of, present};
+use crate::node::{Node, decode, has_error_code, is_too_old, json_of, present};
 use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, Settings};
 
@@ -35,6 +36,8 @@ pub const CA_KEY: &str = "ca-key.pem";
 pub const SLOTS_FILE: &str = "slots.toml";
 /// The host list of certificates that do not identify a server.
 const NO_HOSTS: &[String] = &[];
+/// A CA on this machine does not wait longer for the cluster, because it must also work while that is down.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a subcommand.
 pub fn run(arguments: &Arguments, options: &TlsArgs) -> anyhow::Result<()> {
@@ -52,6 +55,13 @@ pub fn run(arguments: &Arguments, options: &TlsArgs) -> anyhow::Result<()> {
         TlsAction::Admin { name } => return issue(subject(name, "admin", NO_HOSTS)?),
         TlsAction::Rotate(wanted) => return rotation::run(arguments, wanted),
         TlsAction::Status => Node::of(arguments)?.json("/authority")?,
+        TlsAction::List => {
+            return present(
+                &Node::of(arguments)?.json("/certificates")?,
+                arguments.json,
+                revocation::list,
+            );
+        }
         TlsAction::Adopt => {
             let node = Node::of(arguments)?;
             ensure!(
@@ -64,17 +74,7 @@ pub fn run(arguments: &Arguments, options: &TlsArgs) -> anyhow::Result<()> {
             let reserved_slots = reserved_slots(dir)?.into_values().collect();
             json_of(node.put("/authority", &AdoptRequest { key, reserved_slots })?)?
         }
-        TlsAction::Revoke { file, undo } => {
-            let certificate = read(file)?;
-            Subject::of(&certificate).or_cannot("use", file)?;
-            Node::of(arguments)?.post(
-                "/certificates/revoke",
-                &RevokeRequest {
-                    certificate,
-                    undo: *undo,
-                },
-            )?
-        }
+        TlsAction::Revoke { file, undo } => revocation::revoke(&Node::of(arguments)?, file, *undo)?,
     };
     present(&state, arguments.json, show)
 }
@@ -114,56 +114,80 @@ fn subject(name: &str, role: &str, hosts: &[String]) -> anyhow::Result<Subject> 
 
 /// Who signs certificates.
 enum Signer<'a> {
-    Directory(&'a Path),
+    /// The CA in this directory. If the cluster holds the same one, it signs instead where it can, so that it lists the certificate.
+    Directory(&'a Path, Option<Node>),
     Cluster(Node),
 }
 
 impl<'a> Signer<'a> {
     /// Prefers the CA in `dir`, which also works while the cluster is down. With `may_substitute`, the cluster's replaces an outdated one.
+    /// Also returns the state of the cluster's CA, if that responds.
     fn find(
         arguments: &Arguments,
         dir: &'a Path,
         may_substitute: bool,
         settings: &Settings,
-    ) -> anyhow::Result<Signer<'a>> {
+    ) -> anyhow::Result<(Signer<'a>, Option<AuthorityView>)> {
         let listed = |file: &Path| certificates_in(&read(file).unwrap_or_default());
         let (own, trusted) = (listed(&dir.join(CA_CERT)), settings.tls_ca.as_deref().map(listed));
         let is_trusted = trusted
             .as_ref()
             .is_none_or(|trusted| own.iter().any(|own| trusted.contains(own)));
-        let cluster = || {
+        let cluster = |timeout| {
             let node = Node::of(arguments)?;
-            anyhow::Ok((node.get::<AuthorityView>("/authority")?.rotation, node))
+            anyhow::Ok((
+                node.with_timeout(timeout).get::<AuthorityView>("/authority")?,
+                node,
+            ))
         };
         let (has_cluster, has_key) = (
             trusted.is_some() || !arguments.node.is_empty(),
             dir.join(CA_KEY).exists(),
         );
         if has_cluster && (!has_key || (!is_trusted && may_substitute)) {
-            let (_, node) = cluster().with_context(|| {
+            let (state, node) = cluster(None).with_context(|| {
                 format!(
                     "{} has no current CA, and the cluster's is not available",
                     dir.display()
                 )
             })?;
-            return Ok(Signer::Cluster(node));
+            return Ok((Signer::Cluster(node), Some(state)));
         }
         if !is_trusted {
             complain!(
                 "the node on this machine does not trust the CA in {}; to use the cluster's, move {CA_KEY} away",
                 dir.display()
             );
-        } else if trusted.is_some_and(|trusted| trusted.len() > 1)
-            && let Ok((Some(_), node)) = cluster()
-        {
-            return Ok(Signer::Cluster(node));
+        } else if has_cluster {
+            match cluster(Some(CLUSTER_TIMEOUT)) {
+                Ok((state, node))
+                    if state.rotation.is_some() && trusted.is_some_and(|trusted| trusted.len() > 1) =>
+                {
+                    return Ok((Signer::Cluster(node), Some(state)));
+                }
+                Ok((state, node)) => {
+                    let is_held = own
+                        .first()
+                        .is_some_and(|own| state.fingerprint == Some(Sha256::of(own).to_string()));
+                    let cluster = (is_held && state.rotation.is_none()).then_some(node);
+                    return Ok((Signer::Directory(dir, cluster), Some(state)));
+                }
+                Err(error) if is_too_old(&error) || has_error_code(&error, "no_authority") => {}
+                Err(_) => complain!("cannot ask the cluster, so a revoked key would not be noticed here"),
+            }
         }
-        Ok(Signer::Directory(dir))
+        Ok((Signer::Directory(dir, None), None))
     }
 
     fn certify(&self, subject: Subject, days: u32) -> anyhow::Result<String> {
         match self {
-            Signer::Directory(dir) => {
+            Signer::Directory(dir, cluster) => {
+                let signed = cluster
+                    .clone()
+                    .map(|node| Signer::Cluster(node).certify(subject.clone(), days));
+                if let Some(Ok(certificate)) = signed {
+                    return Ok(certificate);
+                }
                 let file = dir.join(CA_KEY);
                 let key = std::fs::read_to_string(&file).with_context(|| {
                     format!(
@@ -197,12 +221,12 @@ impl<'a> Signer<'a> {
 }
 
 /// Issues or renews a certificate, and says what to do with it.
-fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, subject: Subject) -> anyhow::Result<()> {
+fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, mut subject: Subject) -> anyhow::Result<()> {
     let settings = Settings::read(&arguments.config)
         .ok()
         .flatten()
         .unwrap_or_default();
-    let signer = Signer::find(
+    let (signer, state) = Signer::find(
         arguments,
         dir,
         options.dir.is_none() && dir == Path::new(CA_DIRECTORY),
@@ -210,20 +234,27 @@ fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, subject: Subject)
     )?;
     let (name, is_node) = (subject.name.clone(), subject.role == "node");
     let file = dir.join(format!("{name}.pem"));
-    if options.renew {
-        let is_of_cluster =
-            is_node && (dir == Path::new(CA_DIRECTORY) || matches!(signer, Signer::Cluster(_)));
-        let is_named = |file: &&Path| {
-            read(file)
-                .and_then(|pem| Subject::of(&pem))
-                .is_ok_and(|own| own.hosts.contains(&name))
-        };
-        if let Some(installed) = settings
-            .tls_cert
-            .as_deref()
-            .filter(|_| is_of_cluster)
-            .filter(is_named)
-        {
+    let revoked = state.as_ref().and_then(|state| revoked_subject(&file, state));
+    let is_of_cluster = is_node && (dir == Path::new(CA_DIRECTORY) || matches!(signer, Signer::Cluster(_)));
+    let is_named = |file: &&Path| {
+        read(file)
+            .and_then(|pem| Subject::of(&pem))
+            .is_ok_and(|own| is_of_cluster && options.renew && own.hosts.contains(&name))
+    };
+    let installed = settings.tls_cert.as_deref().filter(is_named);
+    if let Some(old) = revoked.filter(|old| old.role == subject.role && installed.is_none()) {
+        complain!(
+            "the key in {} was revoked, so the new certificate has a new key",
+            file.display()
+        );
+        let hosts = old
+            .hosts
+            .into_iter()
+            .filter(|host| options.renew && !subject.hosts.contains(host));
+        subject.hosts.extend(Vec::from_iter(hosts));
+        set_aside(dir, &name)?;
+    } else if options.renew {
+        if let Some(installed) = installed {
             let renewed = renew(installed, subject, options.days, &signer).or_cannot("renew", installed)?;
             // Scripts copy this file over the installed one. After a rotation, it belongs to an older key.
             let key_in = |pem: &str| Subject::of(pem).ok().map(|subject| subject.public_key);
@@ -234,7 +265,7 @@ fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, subject: Subject)
         } else {
             // Such a node has made its own key, when it joined or in a rotation.
             ensure!(
-                !is_of_cluster || (file.exists() && matches!(signer, Signer::Directory(_))),
+                !is_of_cluster || (file.exists() && matches!(signer, Signer::Directory(..))),
                 "run this command on {name}, which has its current certificate; if that fails, remove the node and invite it again"
             );
             renew(&file, subject, options.days, &signer).or_cannot("renew", &file)?;
@@ -268,13 +299,32 @@ fn issue(arguments: &Arguments, options: &TlsArgs, dir: &Path, subject: Subject)
     Ok(())
 }
 
+/// Returns the holder of the certificate in `file` if its key is revoked.
+pub fn revoked_subject(file: &Path, state: &AuthorityView) -> Option<Subject> {
+    let subject = Subject::of(&read(file).ok()?).ok()?;
+    let key = Sha256::of(&subject.public_key).to_string();
+    state
+        .revoked
+        .iter()
+        .any(|revoked| revoked.key == key)
+        .then_some(subject)
+}
+
+/// Moves the revoked key and certificate of `name` out of the way. The certificate moves last, so that an interruption is noticed.
+pub fn set_aside(dir: &Path, name: &str) -> anyhow::Result<()> {
+    for file in [format!("{name}-key.pem"), format!("{name}.pem")].map(|file| dir.join(file)) {
+        if_exists(std::fs::rename(&file, file.with_added_extension("revoked"))).or_cannot("rename", &file)?;
+    }
+    Ok(())
+}
+
 /// Issues a certificate and a key for the node on `host`, in the CA's directory.
 pub fn issue_for_node(dir: &Path, host: &str) -> anyhow::Result<()> {
     create(
         dir,
         subject(host, "node", &[host.to_string()])?,
         CERTIFICATE_DAYS,
-        &Signer::Directory(dir),
+        &Signer::Directory(dir, None),
     )
 }
 

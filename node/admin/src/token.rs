@@ -8,6 +8,7 @@ use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use serde_json::{Value, json};
 
 use crate::arguments::{ScopeArg, TokenAction};
+use crate::credentials::{self, access, owner_suffix};
 use crate::local_time::shown;
 use crate::node::{Node, decode, encoded, present};
 use crate::output::Column::Left;
@@ -16,19 +17,6 @@ use crate::progress::poll;
 use crate::s3_keys;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Describes what the token permits, such as `write /projects as 1000:1000`.
-pub fn access(token: &TokenView) -> String {
-    format!("{} /{}{}", token.scope, token.directory, owner_suffix(token))
-}
-
-fn owner_suffix(token: &TokenView) -> String {
-    token
-        .owner
-        .as_ref()
-        .map(|owner| format!(" as {owner}"))
-        .unwrap_or_default()
-}
 
 /// Returns the last column of the list. Mount tokens add no column, because scripts may rely on the positions.
 fn label(token: &TokenView) -> String {
@@ -108,9 +96,10 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
         TokenAction::Revoke { ids } => {
             // A mistake in one name revokes nothing.
             let urls: Vec<String> = ids.iter().map(|name| url_of(node, name)).try_collect()?;
-            for url in urls.iter().unique() {
-                node.delete(url)?;
-            }
+            let ids = Vec::from_iter(urls.iter().map(|url| url.trim_start_matches("/tokens/")));
+            credentials::revoke_and_report(node, &ids, || {
+                urls.iter().unique().try_for_each(|url| node.delete(url))
+            })?;
         }
     }
     Ok(())

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::vote::RaftLeaderId as _;
-use quorumfs_proto::Member;
 use quorumfs_runtime::Leader;
 
 use super::Consensus;
@@ -29,13 +28,6 @@ impl Consensus {
     /// Like [`Consensus::until`], but returns false after `timeout`.
     pub async fn within(&self, timeout: Duration, holds: impl FnMut() -> bool) -> bool {
         tokio::time::timeout(timeout, self.until(holds)).await.is_ok()
-    }
-
-    /// Waits until the leader that this node knows is no longer `known`.
-    pub async fn leader_replaced(&self, known: Option<Member>) {
-        let known = known.map(|leader| leader.id);
-        self.until(|| self.leader().map(|leader| leader.id) != known)
-            .await;
     }
 
     /// Resolves once this node has applied an entry or a snapshot after the call. Heartbeats do not wake it.

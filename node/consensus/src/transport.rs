@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use quorumfs_flow::{Activity, Watched, connect};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId, Sha256};
-use quorumfs_runtime::tls::Certificates;
+use quorumfs_runtime::tls::{Certificates, Guarded};
 use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::peer_client::PeerClient;
 use subtle::ConstantTimeEq as _;
@@ -200,7 +200,7 @@ impl Transport {
                 let address = stream.peer_addr()?.ip();
                 let stream = Watched::new(stream, silence_max, arrivals).for_host(host, address);
                 std::io::Result::Ok(TokioIo::new(match tls {
-                    Some(tls) => Either::Left(tls.connect(host, stream).await?),
+                    Some(tls) => Either::Left(Guarded::new(tls.connect(host, stream).await?, tls)),
                     None => Either::Right(stream),
                 }))
             }

@@ -96,8 +96,8 @@ pub struct Connection {
     ended: Arc<AtomicBool>,
     arrivals: Activity,
     slot: Arc<Slot>,
-    /// Whether the client has connected with a revoked certificate. It is then anonymous, so that it can be told why.
-    is_revoked: bool,
+    /// The client's certificate, if that was revoked when it connected. The client is then anonymous, so that it can be told why.
+    revoked: Option<Arc<ClientCertificate>>,
 }
 
 impl Connection {
@@ -114,6 +114,11 @@ impl Connection {
     /// Records that the client has presented a valid mount token.
     pub fn note_token(&self) {
         self.slot.note_user(User::Client);
+    }
+
+    /// Whether the client's certificate was revoked when it connected, and that has not been undone since.
+    pub fn is_still_revoked(&self) -> bool {
+        self.revoked.as_ref().is_some_and(|shown| shown.is_revoked())
     }
 
     /// Whether both are the same connection.
@@ -135,7 +140,7 @@ impl Connection {
     pub fn for_tests(ended: Arc<AtomicBool>) -> Connection {
         Connection {
             peer: None,
-            is_revoked: false,
+            revoked: None,
             ended,
             slot: Slots::new(1).admit(Activity::default()),
             arrivals: Activity::default(),
@@ -168,14 +173,14 @@ pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
         return Some(Role::Node);
     };
     tls.peer_certs()
-        .filter(|_| !tls.get_ref().is_revoked)?
+        .filter(|_| tls.get_ref().revoked.is_none())?
         .first()
         .map(role_of)
 }
 
 /// Whether the client of a request has presented a revoked certificate.
 pub fn is_revoked(extensions: &Extensions) -> bool {
-    connection_of(extensions).is_some_and(|connection| connection.is_revoked)
+    connection_of(extensions).is_some_and(|connection| connection.revoked.is_some())
 }
 
 /// Rejects a TLS request unless the client has a node certificate.
@@ -217,7 +222,7 @@ pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<It
             let connection = Connection {
                 peer: stream.peer_addr().ok(),
                 ended: Arc::default(),
-                is_revoked: false,
+                revoked: None,
                 arrivals: arrivals.clone(),
                 slot: slots.admit(arrivals.clone()),
             };
@@ -272,8 +277,18 @@ pub fn protected(
             Ok(Ok(mut stream)) => {
                 let (incoming, tls) = stream.get_mut();
                 incoming.certificate = server.of_client(tls);
-                incoming.connection.is_revoked =
-                    incoming.certificate.take_if(|shown| shown.is_revoked()).is_some();
+                incoming.connection.revoked = incoming
+                    .certificate
+                    .take_if(|shown| shown.is_revoked())
+                    .map(Arc::new);
+                // The handshake may have buffered a request, which would be served before the first read fails.
+                if incoming
+                    .certificate
+                    .as_ref()
+                    .is_some_and(|shown| !shown.is_accepted())
+                {
+                    return std::future::ready(None);
+                }
                 if incoming.certificate.is_none() {
                     incoming.token_due = Some(Instant::now() + ANONYMOUS_TIME_MAX);
                 }

@@ -25,7 +25,7 @@ use tracing::{info, warn};
 
 use self::distance::Distances;
 use self::policy::{Candidate, Fitness, Policy};
-use quorumfs_consensus::transport::Purpose;
+use quorumfs_node_cluster::administration::{self, AdminError, AdminRequest, TAKEOVER_TIMEOUT};
 use quorumfs_node_cluster::config::LEADER_PRIORITY_DEFAULT;
 use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::membership::changes::{ChangeError, MembershipChanges};
@@ -38,8 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_DISK_PENALTY: Duration = Duration::from_mins(5);
 /// Maximum number of log entries by which a candidate may lag. Even a healthy follower lags a little under load.
 const LAG_ENTRIES_MAX: u64 = 4_096;
-/// Maximum time for the chosen node to become the leader.
-const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Traffic through one node above which probes may wait in queues. The byte rate is a quarter of a 2 Mbit/s link.
 const BUSY_BYTES_PER_S: f64 = 64.0 * 1024.0;
 const BUSY_OPERATIONS_PER_S: f64 = 100.0;
@@ -281,14 +279,15 @@ impl Leadership {
     }
 
     async fn pin_on(&self, leader: &Member) -> Result<(), String> {
-        let mut peer = self.changes.peer_of(leader, Purpose::Control)?;
-        let slot = Some(leader.id.slot.into());
-        let call = peer.move_leadership(wire::MoveLeadershipRequest { slot });
+        let to = Some(leader.id.slot);
+        let request = AdminRequest::TransferLeadership { to };
+        // Only this node may get the request, because any other leader would begin another transfer.
+        let call = administration::send(&self.context, leader, &request);
         match tokio::time::timeout(TAKEOVER_TIMEOUT, call).await {
-            Ok(Ok(response)) if response.get_ref().not_leader => Err("it no longer leads".to_string()),
-            Ok(Ok(_)) => Ok(()),
-            // An older release has no automatic rule.
-            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Ok(()),
+            // Only an older release refuses, and that has no automatic rule.
+            Ok(Ok(Ok(_) | Err(AdminError::Refused(_)))) => Ok(()),
+            Ok(Ok(Err(AdminError::NotLeader(_)))) => Err("it no longer leads".to_string()),
+            Ok(Ok(Err(error))) => Err(error.to_string()),
             Ok(Err(status)) => Err(status.message().to_string()),
             Err(_) => Err("it does not respond".to_string()),
         }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::tokens::{ClusterKey, MountToken, Token, TokenId};
 use crate::backups::JobChange;
-use crate::identities::Identities;
+use crate::identities::{Credentials, Identities, Provenance};
 use crate::snapshots::retention::{ClockReading, ScheduleState};
 
 /// The payload of one log entry.
@@ -69,6 +69,8 @@ impl LogCommand {
             | LogBody::OpenScopedSession { .. }
             | LogBody::SetClusterKey(_)
             | LogBody::ChangeIdentities(_)
+            | LogBody::ChangeCredentials { .. }
+            | LogBody::SetProvenance { .. }
             | LogBody::ChangeBackupJob { .. }
             | LogBody::SetTokenWithOwner { .. }
             | LogBody::SetToken { .. } => false,
@@ -353,6 +355,23 @@ pub enum LogBody {
         token: Token,
         /// The owner of the entries that its requests create.
         owner: Owner,
+    },
+    /// Like [`LogBody::ChangeIdentities`], and also replaces the credentials. From [`level::THEFT`](crate::level::THEFT) on.
+    #[display("change the credentials")]
+    ChangeCredentials {
+        /// The new identities.
+        identities: Box<Identities>,
+        /// The new credentials.
+        credentials: Box<Credentials>,
+    },
+    /// Records who has created a token, an invitation or a backup job, unless that is gone. From
+    /// [`level::THEFT`](crate::level::THEFT) on.
+    #[display("set the provenance of {:016x}", id.0)]
+    SetProvenance {
+        /// ID of the token, invitation or job.
+        id: TokenId,
+        /// Its creators.
+        provenance: Provenance,
     },
 }
 

@@ -22,7 +22,8 @@ use super::tables::{
     Sessions, Symlinks, Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
-use crate::identities::Identities;
+use crate::identities::tables::Provenances;
+use crate::identities::{Credentials, Identities, Provenance};
 use crate::store::overlay::{KeyRange, Layers};
 use crate::store::summary::{NamedChange, Summary};
 use crate::tokens::ClusterKey;
@@ -47,6 +48,16 @@ impl View {
     /// Returns the CA, the nodes' keys and the invitations.
     pub fn identities(&self) -> std::sync::Arc<Identities> {
         self.summary.identities.clone()
+    }
+
+    /// Returns the record of certificates and thefts.
+    pub fn credentials(&self) -> std::sync::Arc<Credentials> {
+        self.summary.credentials.clone()
+    }
+
+    /// Returns who has created the token, invitation or backup job `id`. The chain is empty if that is not known.
+    pub fn provenance(&self, id: TokenId) -> Result<Provenance, Failure> {
+        Ok(self.get::<Provenances>(&id)?.unwrap_or_default())
     }
 
     /// Returns the key from which S3 keys and share links are derived.

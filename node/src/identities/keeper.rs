@@ -1,5 +1,6 @@
-//! The background work on identities. Each node enforces revocations, renews its certificate, reports its key and follows rotations.
-//! The leader also revokes the keys of former members, advances rotations and drops old invitations.
+//! The background work on identities. Each node enforces revocations, renews its certificate, reports its key and those of its clients,
+//! and follows rotations. The leader also revokes the keys of former members, replaces stolen secrets, advances rotations and drops old
+//! invitations.
 //!
 //! Invariants:
 //! - A node follows a rotation only after catching up. One that replays the log would otherwise install a retired CA.
@@ -8,26 +9,29 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-use quorumfs_metadata::identities::Identities;
+use quorumfs_metadata::identities::{Credentials, Identities, Provenance};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_leader::calls::LeaderCalls;
 use quorumfs_node_leader::mounts;
 use quorumfs_proto::{NodeId, Timestamp, level};
 use quorumfs_runtime::tls::Certificates;
+use quorumfs_runtime::tls::issue::SERVER_DAYS_MAX;
 use quorumfs_runtime::{Step, StepResult, blocking};
 
-use super::{own_files, rules, store};
+use super::{certificates, own_files, rules, store, theft};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay with which a revocation takes effect after it is applied.
 const GATHER_TIME: Duration = Duration::from_millis(100);
 /// How long a removal waits for the revocation, which normally takes two polls.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// A certificate is renewed this long before it expires.
-const RENEW_BEFORE: Duration = Duration::from_hours(365 * 24);
+/// A certificate is renewed this long before it expires, because a peer's clock may be a year ahead.
+const RENEW_BEFORE: Duration = Duration::from_hours(390 * 24);
+/// The delay after a failure to replace a certificate that is only too long or lacks an extension. The files may be read-only for good.
+const REPLACE_RETRY: Duration = Duration::from_hours(1);
 
 type Parts = (Arc<LeaderCalls>, Arc<Certificates>);
 
@@ -43,7 +47,7 @@ pub(crate) fn start(calls: &Arc<LeaderCalls>) {
             .now_and_every(POLL_INTERVAL)
             .on(|(calls, _)| calls.context.consensus.next_applied())
             .gathering(GATHER_TIME)
-            .start(work_alone);
+            .start_with_state(work_alone);
         context
             .tasks
             .worker("identities", &parts)
@@ -52,9 +56,12 @@ pub(crate) fn start(calls: &Arc<LeaderCalls>) {
     }
 }
 
-/// Makes the TLS layer reject the keys that this node knows to be revoked.
+/// Makes the TLS layer reject the certificates that this node knows to be revoked, or cannot trust after a theft.
 pub(crate) fn enforce_revocations(context: &Context, tls: &Certificates) {
-    tls.set_revoked(context.view().identities().revoked.keys().copied().collect());
+    tls.set_rejections(|| {
+        let view = context.view();
+        theft::rejections(&view.identities(), &view.credentials())
+    });
 }
 
 /// Waits until the removed members in `slots` have lost their keys, unless this node is among them and would never hear of it.
@@ -75,30 +82,51 @@ pub(crate) async fn await_revocations(context: &Context, slots: &BTreeSet<u16>) 
     }
 }
 
-async fn work_alone((calls, tls): Parts) -> StepResult {
+async fn work_alone((calls, tls): Parts, failed_at: &mut Option<Instant>) -> StepResult {
     enforce_revocations(&calls.context, &tls);
-    let due = Timestamp::from(SystemTime::now() + RENEW_BEFORE).seconds;
-    let ca = tls.own().filter(|own| own.ends_unix_s < due).and_then(|own| {
-        calls
-            .context
-            .view()
-            .identities()
-            .authority
-            .clone()
-            .filter(|ca| own.issuer == Some(ca.fingerprint))
-    });
-    if let Some(ca) = ca {
+    let now = SystemTime::now();
+    let [now_s, due_s] = [now, now + RENEW_BEFORE].map(|time| Timestamp::from(time).seconds);
+    // A certificate from the future was issued while this node's clock was wrong.
+    let is_urgent = tls
+        .own()
+        .is_some_and(|own| own.ends_unix_s < due_s || own.begins_unix_s > now_s);
+    if is_urgent || (is_unfit(&tls) && failed_at.is_none_or(|time| time.elapsed() > REPLACE_RETRY)) {
+        let renewed = renew(&calls.context, tls).await;
+        *failed_at = renewed.is_err().then(Instant::now);
+        renewed?;
+    }
+    Ok(Step::Idle)
+}
+
+/// Whether some clients would reject this node's certificate.
+pub(crate) fn is_unfit(tls: &Certificates) -> bool {
+    let seconds_max = i64::from(SERVER_DAYS_MAX) * 86_400;
+    tls.own()
+        .is_some_and(|own| !own.names_issuer_key || own.ends_unix_s - own.begins_unix_s > seconds_max)
+}
+
+/// Renews this node's certificate, if the cluster holds the key of its CA.
+pub(crate) async fn renew(context: &Context, tls: Arc<Certificates>) -> anyhow::Result<()> {
+    let authority = context.view().identities().authority.clone();
+    if let Some(ca) = authority.filter(|ca| tls.issuer() == Some(ca.fingerprint)) {
         blocking(move || own_files::renew(&tls, &ca))
             .await?
             .context("cannot renew this node's certificate")?;
         tracing::info!("this node has renewed its certificate");
     }
-    Ok(Step::Idle)
+    Ok(())
 }
 
 async fn work_with_leader((calls, tls): Parts, departed: &mut BTreeSet<NodeId>) -> StepResult {
     let (context, earlier) = (&*calls.context, std::mem::take(departed));
     if context.feature_level() >= level::IDENTITIES && context.consensus.why_not_participating().is_none() {
+        if rules::is_shut_out(&context.view().identities(), context.consensus.id()) {
+            // This node may lead until the others have elected another, and must not choose their new secrets.
+            return Ok(Step::Idle);
+        }
+        if context.consensus.is_leader() {
+            replace_stolen_secrets(context, &tls).await?;
+        }
         report(context, &tls).await?;
         if context.consensus.is_leader() {
             *departed = tidy(&calls, &earlier).await?;
@@ -107,7 +135,27 @@ async fn work_with_leader((calls, tls): Parts, departed: &mut BTreeSet<NodeId>) 
     Ok(Step::Idle)
 }
 
-/// Follows a rotation, and reports the result and this node's key.
+/// See [`theft::replace_secrets`].
+async fn replace_stolen_secrets(context: &Context, tls: &Certificates) -> anyhow::Result<()> {
+    if !theft::has_exposed_secrets(&context.view().credentials()) {
+        return Ok(());
+    }
+    let next = rules::next_authority()?;
+    update_if_due(context, &|identities, credentials| {
+        let consensus = &context.consensus;
+        // Only the leader knows that its own connections to the stolen node are closed.
+        if theft::has_exposed_secrets(credentials)
+            && consensus.is_leader()
+            && !rules::is_shut_out(identities, consensus.id())
+        {
+            enforce_revocations(context, tls);
+            theft::replace_secrets(identities, credentials, &next, context.stamps.now());
+        }
+    })
+    .await
+}
+
+/// Follows a rotation, and reports the result, this node's key and the certificates of its clients.
 async fn report(context: &Context, tls: &Arc<Certificates>) -> anyhow::Result<()> {
     let id = context.consensus.id();
     let due = || {
@@ -128,15 +176,27 @@ async fn report(context: &Context, tls: &Arc<Certificates>) -> anyhow::Result<()
         followed = Some((step, result.map_err(|error| format!("{error:#}"))));
     }
     let own = tls.own().context("cannot parse this node's certificate")?;
-    update_if_due(context, &|identities| {
+    let is_recording = context.feature_level() >= level::THEFT;
+    let (presented, now) = (
+        if is_recording { tls.presented() } else { Vec::new() },
+        context.stamps.now(),
+    );
+    let describe = |shown: &[u8]| certificates::describe(tls, shown, Provenance::default(), now);
+    let clients = Vec::from_iter(presented.iter().filter_map(|shown| describe(shown)));
+    update_if_due(context, &|identities, credentials| {
         rules::note_key(identities, id, own.key);
+        for client in &clients {
+            certificates::record(identities, credentials, client.clone());
+        }
         if let (Some(rotation), Some((step, result))) = (&mut identities.rotation, &followed)
             && *step == (rotation.stage, rotation.next.fingerprint)
         {
             rotation.reports.insert(id, result.clone());
         }
     })
-    .await
+    .await?;
+    tls.forget_presented(&presented);
+    Ok(())
 }
 
 /// Does the leader's work, and returns the former members. Only those that the `earlier` step has also found lose their keys, so that
@@ -164,28 +224,28 @@ async fn tidy(calls: &LeaderCalls, earlier: &BTreeSet<NodeId>) -> anyhow::Result
         // A later step repeats this after a failure.
         let _ = mounts::revoke_token(calls, *id).await;
     }
-    update_if_due(context, &|identities| {
+    update_if_due(context, &|identities, credentials| {
         rules::note_members(identities, &context.consensus.members());
         for node in &departed(identities) & &confirmed {
             rules::retire(identities, node);
         }
-        rules::advance(identities, &store::participants(context));
+        let participants = store::participants(context, identities);
+        theft::advance(identities, credentials, &participants);
         rules::drop_obsolete(identities, now);
     })
     .await?;
     Ok(found)
 }
 
-async fn update_if_due(context: &Context, change: &(dyn Fn(&mut Identities) + Sync)) -> anyhow::Result<()> {
-    let mut wanted = store::read(context, &context.view());
-    change(&mut wanted);
-    if wanted != *context.view().identities() {
-        store::update(context, &|identities| {
-            change(identities);
-            Ok(())
-        })
+async fn update_if_due(
+    context: &Context,
+    change: &(dyn Fn(&mut Identities, &mut Credentials) + Sync),
+) -> anyhow::Result<()> {
+    let change = |identities: &mut Identities, credentials: &mut Credentials| {
+        change(identities, credentials);
+        Ok(())
+    };
+    store::update_if_due(context, &change)
         .await
-        .context("cannot update the cluster's identities yet")?;
-    }
-    Ok(())
+        .context("cannot update the cluster's identities yet")
 }

@@ -59,16 +59,18 @@ fn replace_key(own: &IdentityFiles, ca: &Authority) -> anyhow::Result<()> {
         role: "node".into(),
         ..Subject::of(&read(&own.certificate)?)?
     };
-    let certificate = subject.certify(CERTIFICATE_DAYS, &ca.certificate, &ca.key)?;
     if own.certificate == own.key {
+        // The node cannot renew a certificate in the file of its key.
+        let certificate = subject.certify(CERTIFICATE_DAYS, &ca.certificate, &ca.key)?;
         return write(&own.key, &(certificate + &key));
     }
+    let certificate = subject.certify_short(&ca.certificate, &ca.key)?;
     write(&own.key, &format!("{}\n{key}", read(&own.key)?.trim_end()))?;
     write(&own.certificate, &certificate)?;
     write(&own.key, &key)
 }
 
-/// Extends the certificate, and keeps its key.
+/// Replaces the certificate with a short one, and keeps its key.
 pub(super) fn renew(tls: &Certificates, ca: &Authority) -> anyhow::Result<()> {
     edit(tls, |bundle, own| {
         ensure!(
@@ -86,7 +88,7 @@ pub(super) fn renew(tls: &Certificates, ca: &Authority) -> anyhow::Result<()> {
         };
         write(
             &own.certificate,
-            &subject.certify(CERTIFICATE_DAYS, &ca.certificate, &ca.key)?,
+            &subject.certify_short(&ca.certificate, &ca.key)?,
         )
     })
 }

@@ -1,17 +1,18 @@
 //! The rules by which the identities change. They are idempotent, and do no I/O.
 //!
 //! Invariants:
-//! - A key that a member uses is never revoked, so nodes may share a certificate, and keep it when they lose a disk.
+//! - Only an administrator revokes a key that a member uses, so nodes may share a certificate, and keep it when they lose a disk.
 //! - A rotation enters a stage only after every member has completed the previous one, so any two members accept each other.
 //! - An invitation is bound to the first key that redeems it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorumfs_metadata::identities::{Authority, Identities, InvitationRecord, Rotation, Stage};
+use quorumfs_metadata::identities::{Authority, Identities, InvitationRecord, NodeKeys, Rotation, Stage};
 use quorumfs_metadata::{ClusterKey, TokenId};
 use quorumfs_proto::{Member, NodeId, Sha256, Timestamp};
-use quorumfs_runtime::tls::{Fingerprint, OwnCertificate};
+use quorumfs_runtime::tls::issue::new_authority;
+use quorumfs_runtime::tls::{CertificateFacts, Fingerprint, fingerprints_in};
 
 /// These limits keep the identities, which each change sends whole, below about 200 KiB.
 const INVITATIONS_MAX: usize = 256;
@@ -32,7 +33,7 @@ pub(crate) enum IdentityError {
     Unavailable(String),
 }
 
-fn refuse<T>(code: &'static str, reason: impl Into<String>) -> Result<T, IdentityError> {
+pub(crate) fn refuse<T>(code: &'static str, reason: impl Into<String>) -> Result<T, IdentityError> {
     Err(IdentityError::Refused(code, reason.into()))
 }
 
@@ -43,10 +44,24 @@ pub(crate) fn require_no_theft(identities: &Identities) -> Result<(), IdentityEr
         .or_else(|reason| refuse("rotation_refused", reason))
 }
 
+/// Describes the CA with this certificate and key, which are in PEM format.
+pub(crate) fn authority_of(certificate: String, key: String) -> Authority {
+    Authority {
+        fingerprint: fingerprints_in(&certificate).first().copied().unwrap_or_default(),
+        certificate,
+        key,
+    }
+}
+
+/// Creates a CA for a rotation.
+pub(crate) fn next_authority() -> anyhow::Result<Authority> {
+    new_authority().map(|(certificate, key)| authority_of(certificate, key))
+}
+
 /// Returns the CA that certifies new nodes. An administrator may have replaced the stored one by editing the nodes' files.
 pub(crate) fn issuer(
     identities: &Identities,
-    own: Option<OwnCertificate>,
+    own: Option<CertificateFacts>,
 ) -> Result<&Authority, IdentityError> {
     let has_switched = identities
         .rotation
@@ -73,7 +88,7 @@ pub(super) fn after_recovery(identities: &mut Identities, awaited: &BTreeSet<u16
     }
 }
 
-fn void_invitations(identities: &mut Identities) {
+pub(super) fn void_invitations(identities: &mut Identities) {
     for invitation in identities
         .invitations
         .values_mut()
@@ -192,8 +207,8 @@ pub(crate) fn redeem(
     )
 }
 
-/// Revokes `key` at an administrator's request.
-pub(crate) fn revoke(
+/// Like [`revoke`], unless a member uses the key.
+pub(crate) fn revoke_unused(
     identities: &mut Identities,
     members: &[Member],
     key: Fingerprint,
@@ -206,6 +221,15 @@ pub(crate) fn revoke(
             format!("node {slot} uses this key; `quorumfs members remove {slot}` revokes it"),
         );
     }
+    revoke(identities, key, holder)
+}
+
+/// Revokes `key` at an administrator's request. The caller must check that the quorum survives.
+pub(crate) fn revoke(
+    identities: &mut Identities,
+    key: Fingerprint,
+    holder: &str,
+) -> Result<(), IdentityError> {
     if identities.revoked.len() >= REVOKED_MAX && !identities.revoked.contains_key(&key) {
         return refuse(
             "too_many_keys",
@@ -219,14 +243,23 @@ pub(crate) fn revoke(
     Ok(())
 }
 
-fn user_of(identities: &Identities, key: Fingerprint) -> Option<NodeId> {
+/// Returns the key that a node uses, or the keys that it may use if it has not reported yet.
+pub(crate) fn keys_in_use(node: &NodeKeys) -> impl Iterator<Item = Fingerprint> {
+    let is_used = |key: &Fingerprint| node.current.is_none_or(|current| current == *key);
+    node.keys.iter().copied().filter(is_used)
+}
+
+/// Returns a node that uses `key`.
+pub(crate) fn user_of(identities: &Identities, key: Fingerprint) -> Option<NodeId> {
     let mut nodes = identities.nodes.iter();
-    let (node, _) = nodes.find(|(_, known)| {
-        known
-            .current
-            .map_or_else(|| known.keys.contains(&key), |current| current == key)
-    })?;
+    let (node, _) = nodes.find(|(_, known)| keys_in_use(known).any(|used| used == key))?;
     Some(*node)
+}
+
+/// Whether the key of `node` is revoked, so that the other nodes do not talk to it.
+pub(crate) fn is_shut_out(identities: &Identities, node: NodeId) -> bool {
+    let known = identities.nodes.get(&node);
+    known.is_some_and(|known| keys_in_use(known).all(|key| identities.revoked.contains_key(&key)))
 }
 
 /// Records the key that `node` uses.
@@ -237,7 +270,7 @@ pub(super) fn note_key(identities: &mut Identities, node: NodeId, key: Fingerpri
 }
 
 /// Takes the keys of new members from their invitations, because a node may be removed before it has caught up and reported.
-pub(super) fn note_members(identities: &mut Identities, members: &[Member]) {
+pub(crate) fn note_members(identities: &mut Identities, members: &[Member]) {
     for invitation in identities.invitations.values() {
         if let (Some(seat), Some(key)) = (&invitation.node, invitation.redeemed_by) {
             for member in members
@@ -289,6 +322,10 @@ pub(crate) fn begin_rotation(
     next: &Authority,
     stolen_at: Option<Timestamp>,
 ) -> Result<(), IdentityError> {
+    // The new rotation ends with only its own CA, which also completes a cancellation.
+    identities
+        .rotation
+        .take_if(|earlier| earlier.stage == Stage::Withdraw);
     let rotation = identities.rotation.get_or_insert_with(|| Rotation {
         next: next.clone(),
         stage: Stage::Trust,
@@ -296,12 +333,6 @@ pub(crate) fn begin_rotation(
         may_have_switched: false,
         stolen_at,
     });
-    if rotation.stage == Stage::Withdraw {
-        return refuse(
-            "rotation_refused",
-            "a rotation is being cancelled; `quorumfs tls rotate --cancel` waits for that",
-        );
-    }
     if stolen_at.is_some() && rotation.stolen_at.is_none() {
         return refuse(
             "rotation_refused",
@@ -378,8 +409,8 @@ pub(crate) fn cancel_rotation(identities: &mut Identities) -> Result<(), Identit
     Ok(())
 }
 
-/// Takes the steps of a rotation that need no administrator.
-pub(super) fn advance(identities: &mut Identities, members: &BTreeSet<NodeId>) {
+/// Takes the steps of a rotation that need no administrator. `is_contained` says that the thief was shut out before it began.
+pub(super) fn advance(identities: &mut Identities, members: &BTreeSet<NodeId>, is_contained: bool) {
     let Some(rotation) = identities
         .rotation
         .as_mut()
@@ -393,7 +424,7 @@ pub(super) fn advance(identities: &mut Identities, members: &BTreeSet<NodeId>) {
         Stage::Withdraw => identities.rotation = None,
         Stage::Retire => {
             // Until now, a thief could have used the old CA to learn the key or to get an invitation.
-            if rotation.stolen_at.is_some() {
+            if rotation.stolen_at.is_some() && !is_contained {
                 identities.signing_key = Some(ClusterKey(rand::random()));
                 void_invitations(identities);
             }

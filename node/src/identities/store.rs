@@ -5,14 +5,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorumfs_consensus::transport::Purpose;
 use quorumfs_metadata::View;
-use quorumfs_metadata::identities::Identities;
+use quorumfs_metadata::identities::{Credentials, Identities, Stage};
+use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_proto::{NodeId, codec, level};
+use quorumfs_proto::{NodeId, level};
 use quorumfs_runtime::Retry;
-use quorumfs_wire::AdministerMountsRequest;
-use quorumfs_wire::administer_mounts_request::Action;
 
 use super::rules::{self, IdentityError};
 
@@ -34,36 +32,45 @@ pub(crate) fn read(context: &Context, view: &View) -> Identities {
 }
 
 /// Returns the nodes that a rotation waits for. Those that have not returned since a recovery need the old CA to rejoin, and may have
-/// the only replica of some data.
-pub(crate) fn participants(context: &Context) -> BTreeSet<NodeId> {
-    let awaited = context.placement.quorum().awaited().into_iter();
-    awaited
-        .map(|slot| NodeId { slot, incarnation: 0 })
-        .chain(context.member_ids())
-        .collect()
+/// the only replica of some data. A node whose key is revoked is left out, and so is a silent one from a cancellation: it would only
+/// keep a CA that has signed no node, until the next rotation.
+pub(crate) fn participants(context: &Context, identities: &Identities) -> BTreeSet<NodeId> {
+    let is_shut_out = |node: &NodeId| rules::is_shut_out(identities, *node);
+    let mut members = context.member_ids();
+    members.retain(|member| !is_shut_out(member));
+    if (identities.rotation.as_ref()).is_some_and(|rotation| rotation.stage == Stage::Withdraw) {
+        members.retain(|member| context.placement.view.silence_of(*member).is_none());
+        return members;
+    }
+    let mut awaited = context.placement.quorum().awaited();
+    awaited.retain(|slot| {
+        !identities
+            .nodes
+            .keys()
+            .any(|node| node.slot == *slot && is_shut_out(node))
+    });
+    members.extend(awaited.into_iter().map(|slot| NodeId { slot, incarnation: 0 }));
+    members
 }
 
-/// Commits `change`, and returns the new state. `change` must be idempotent, because it is repeated if a response is lost.
-pub(crate) async fn update(
-    context: &Context,
-    change: &(dyn Fn(&mut Identities) -> Result<(), IdentityError> + Sync),
-) -> Result<Identities, IdentityError> {
+/// A change of the identities and the credentials.
+pub(crate) type Change<'a> =
+    dyn Fn(&mut Identities, &mut Credentials) -> Result<(), IdentityError> + Sync + 'a;
+
+/// Commits `change`, and returns the new identities. `change` must be idempotent, because it is repeated if a response is lost. Its
+/// effect on the credentials is dropped until all nodes know them.
+pub(crate) async fn update(context: &Context, change: &Change<'_>) -> Result<Identities, IdentityError> {
     let retry = Retry::every(RETRY_INTERVAL).within(TIMEOUT);
     loop {
         let error = match context.catch_up().await {
             Err(reason) => IdentityError::Unavailable(reason),
             Ok(()) if context.feature_level() < level::IDENTITIES => IdentityError::Unsupported,
             Ok(()) => {
-                let (before, mut next) = {
-                    let view = context.view();
-                    (view.identities(), read(context, &view))
+                let (next, credentials) = match decide(context, change)? {
+                    Decision::Unchanged(identities) => return Ok(identities),
+                    Decision::Changed(next, credentials) => (next, credentials),
                 };
-                change(&mut next)?;
-                if next == *before {
-                    return Ok(next);
-                }
-                next.epoch += 1;
-                match propose(context, &next).await {
+                match propose(context, &next, credentials.as_ref()).await {
                     Ok(()) => {
                         context
                             .consensus
@@ -71,7 +78,7 @@ pub(crate) async fn update(
                             .await;
                         return Ok(next);
                     }
-                    Err(error) => IdentityError::Unavailable(format!("{error:#}")),
+                    Err(reason) => IdentityError::Unavailable(reason),
                 }
             }
         };
@@ -81,23 +88,45 @@ pub(crate) async fn update(
     }
 }
 
-async fn propose(context: &Context, next: &Identities) -> anyhow::Result<()> {
-    let leader = context
-        .consensus
-        .leader()
-        .ok_or_else(|| anyhow::anyhow!("no leader is known"))?;
-    let request = AdministerMountsRequest {
-        action: Some(Action::ChangeIdentities(codec::encode(next))),
-    };
-    let mut peer = context.transport.member(&leader, Purpose::Control)?;
-    let response = tokio::select! {
-        response = peer.administer_mounts(request) => response.map_err(|status| anyhow::anyhow!("{}", status.message()))?.into_inner(),
-        () = context.consensus.leader_replaced(Some(leader)) => anyhow::bail!("leadership is changing"),
-    };
-    anyhow::ensure!(!response.not_leader, "leadership is changing");
-    anyhow::ensure!(
-        response.rejection.is_empty(),
-        "other changes of the identities keep coming first"
-    );
+/// Like [`update`], but sends no message if `change` has no effect on this node's own state.
+pub(super) async fn update_if_due(context: &Context, change: &Change<'_>) -> Result<(), IdentityError> {
+    if matches!(decide(context, change)?, Decision::Changed(..)) {
+        update(context, change).await?;
+    }
     Ok(())
+}
+
+enum Decision {
+    Unchanged(Identities),
+    /// The next identities, and the credentials if they differ.
+    Changed(Identities, Option<Credentials>),
+}
+
+fn decide(context: &Context, change: &Change<'_>) -> Result<Decision, IdentityError> {
+    let view = context.view();
+    let (mut next, mut credentials) = (read(context, &view), Credentials::clone(&view.credentials()));
+    change(&mut next, &mut credentials)?;
+    let is_recorded = view.feature_level() >= level::THEFT && credentials != *view.credentials();
+    if next == *view.identities() && !is_recorded {
+        return Ok(Decision::Unchanged(next));
+    }
+    next.epoch += 1;
+    Ok(Decision::Changed(next, is_recorded.then_some(credentials)))
+}
+
+/// Has the leader commit `next`, together with `credentials` if they have changed too. Fails if another change came first.
+async fn propose(
+    context: &Context,
+    next: &Identities,
+    credentials: Option<&Credentials>,
+) -> Result<(), String> {
+    let request = match credentials {
+        None => AdminRequest::ChangeIdentities(next.clone()),
+        Some(credentials) => AdminRequest::ChangeCredentials(next.clone(), credentials.clone()),
+    };
+    match ask_leader(context, request, TIMEOUT).await {
+        Ok(_) => Ok(()),
+        Err(AdminError::Rejected(_)) => Err("other changes of the identities keep coming first".to_string()),
+        Err(error) => Err(error.to_string()),
+    }
 }

@@ -1,13 +1,16 @@
-//! Tests of the rules for invitations, revocations and rotations.
+//! Tests of the rules for invitations, revocations, rotations and thefts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorumfs_metadata::TokenId;
-use quorumfs_metadata::identities::{Authority, Identities, InvitationRecord, Seat, Stage};
+use quorumfs_metadata::identities::{
+    Authority, CertificateRecord, Credential, Credentials, Identities, InvitationRecord, Provenance, Seat,
+    Stage,
+};
 use quorumfs_proto::{NodeId, Sha256, Timestamp};
 
-use super::rules;
+use super::{certificates, rules, theft};
 
 fn at(days: u64) -> Timestamp {
     Timestamp::default().plus(Duration::from_hours(24 * days))
@@ -15,6 +18,26 @@ fn at(days: u64) -> Timestamp {
 
 fn node(slot: u16, incarnation: u64) -> NodeId {
     NodeId { slot, incarnation }
+}
+
+fn authority(number: u8) -> Authority {
+    Authority {
+        fingerprint: [number; 32],
+        certificate: String::new(),
+        key: String::new(),
+    }
+}
+
+fn certificate(key: u8, day: u64, creators: Vec<Credential>) -> CertificateRecord {
+    CertificateRecord {
+        key: [key; 32],
+        name: "desk".into(),
+        role: "mount".into(),
+        authority: Some([1; 32]),
+        recorded: at(day),
+        ends_unix_s: at(day + 100).seconds,
+        provenance: Provenance(creators),
+    }
 }
 
 /// Invites a node from day 1 to day 2, and returns its slot.
@@ -87,7 +110,7 @@ fn only_unused_keys_of_former_members_are_revoked() {
     rules::note_key(identities, node(4, 2), [4; 32]);
     rules::note_key(identities, node(5, 2), [9; 32]);
     assert_eq!(revoked(identities), [3, 5]);
-    assert!(rules::revoke(identities, &[], [4; 32], "d").is_err());
+    assert!(rules::revoke_unused(identities, &[], [4; 32], "d").is_err());
 }
 
 #[test]
@@ -96,11 +119,7 @@ fn rotation_waits_for_every_member() {
         &mut Identities::default(),
         BTreeSet::from([node(1, 1), node(2, 1)]),
     );
-    let next = Authority {
-        fingerprint: [1; 32],
-        certificate: String::new(),
-        key: String::new(),
-    };
+    let next = authority(1);
     rules::begin_rotation(identities, &next, Some(at(1))).expect("begin");
     assert!(rules::cancel_rotation(&mut identities.clone()).is_ok());
     rules::after_recovery(identities, &BTreeSet::new());
@@ -111,9 +130,71 @@ fn rotation_waits_for_every_member() {
             assert_eq!((rotation.stage, identities.signing_key), (stage, None));
             rotation.reports.insert(node(slot, 1), report);
             let _ = rules::switch(identities, &members);
-            rules::advance(identities, &members);
+            theft::advance(identities, &mut Credentials::default(), &members);
         }
     }
     assert!(identities.rotation.is_none() && identities.signing_key.is_some());
     assert_eq!(identities.authority, Some(next));
+}
+
+#[test]
+fn renewal_keeps_provenance() {
+    let (identities, credentials) = (&Identities::default(), &mut Credentials::default());
+    let guest = vec![Credential::Token(TokenId(1), "guest".into())];
+    for (day, creators) in [
+        (1, guest.clone()),
+        (2, Vec::new()),
+        (3, vec![Credential::Anonymous]),
+    ] {
+        assert!(certificates::record(
+            identities,
+            credentials,
+            certificate(7, day, creators)
+        ));
+    }
+    let [first, _] = &credentials.certificates[..] else {
+        panic!("{credentials:?}");
+    };
+    assert_eq!(
+        (&first.provenance.0, first.ends_unix_s),
+        (&guest, at(102).seconds)
+    );
+}
+
+#[test]
+fn stolen_ca_counts_only_for_known_keys() {
+    let (identities, credentials) = (&mut Identities::default(), &mut Credentials::default());
+    identities.authority = Some(authority(1));
+    rules::note_key(identities, node(1, 1), [1; 32]);
+    credentials.certificates = vec![certificate(5, 1, Vec::new()), certificate(6, 3, Vec::new())];
+    let allowed = |identities: &Identities, credentials: &Credentials| {
+        let allowlist = theft::rejections(identities, credentials).allowlist?;
+        Some((
+            Vec::from_iter(allowlist.keys.iter().map(|key| key[0])),
+            allowlist.authority,
+        ))
+    };
+    theft::expose(credentials, Some(at(2)));
+    assert_eq!(allowed(identities, credentials), Some((vec![1, 5], None)));
+    theft::replace_secrets(identities, credentials, &authority(2), at(4));
+    let first_key = identities.signing_key.expect("replaced at once");
+
+    // A second node, stolen at an unknown time, knows the new secrets too.
+    theft::expose(credentials, None);
+    assert_eq!(allowed(identities, credentials), Some((vec![1], None)));
+    theft::replace_secrets(identities, credentials, &authority(3), at(5));
+    assert_eq!(allowed(identities, credentials), Some((vec![1], Some([3; 32]))));
+    let second_key = identities.signing_key;
+    assert_ne!(second_key, Some(first_key));
+
+    let members = BTreeSet::from([node(1, 1)]);
+    while let Some(rotation) = &mut identities.rotation {
+        rotation.reports.insert(node(1, 1), Ok(()));
+        rules::switch(identities, &members).expect("switch");
+        theft::advance(identities, credentials, &members);
+    }
+    assert_eq!(
+        (&*credentials, identities.signing_key),
+        (&Credentials::default(), second_key)
+    );
 }

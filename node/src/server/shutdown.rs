@@ -4,20 +4,17 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::node::{Components, Node};
-use quorumfs_consensus::transport::Purpose;
+use crate::node::Node;
+use quorumfs_node_cluster::administration::{AdminRequest, ask_leader};
 use quorumfs_node_leader::mounts::STOP_GRACE;
 use quorumfs_node_leader::sessions::living_mounts;
 use quorumfs_proto::level;
-use quorumfs_wire::AdministerMountsRequest;
-use quorumfs_wire::administer_mounts_request::Action;
 
 /// Maximum time to wait for Raft to shut down, after the services have been told to stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time to look for a leader. That covers a transfer of leadership, and delays the last node of a cluster only a little.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Asks the leader to have the mounts commit, because this node's stop may end the quorum. Waits for at most 8 s.
 pub(super) async fn let_mounts_commit(node: &Node) {
@@ -29,35 +26,10 @@ pub(super) async fn let_mounts_commit(node: &Node) {
     if !is_needed {
         return;
     }
-    let asking = async {
-        // Only the pauses count, because a leader may be replaced after it has waited for the mounts.
-        let mut searched = Duration::ZERO;
-        while !request_commits(parts).await && searched < LEADER_TIMEOUT {
-            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-            searched += LEADER_POLL_INTERVAL;
-        }
-    };
+    let asking = ask_leader(&parts.context, AdminRequest::PrepareForStop, LEADER_TIMEOUT);
     let limit = STOP_GRACE.iter().sum::<Duration>() + Duration::from_secs(1);
     if tokio::time::timeout(limit, asking).await.is_err() {
         tracing::warn!("stopping without the leader's confirmation that the mounts have committed");
-    }
-}
-
-/// Returns whether the current leader has carried out the request. Gives up on a node that stops leading.
-async fn request_commits(parts: &Components) -> bool {
-    let Some(leader) = parts.context.consensus.leader() else {
-        return false;
-    };
-    let Ok(mut peer) = parts.membership_changes.peer_of(&leader, Purpose::Control) else {
-        return false;
-    };
-    let action = Some(Action::NodeStops(true));
-    let replaced = parts.context.consensus.leader_replaced(Some(leader));
-    tokio::select! {
-        response = peer.administer_mounts(AdministerMountsRequest { action }) => {
-            response.is_ok_and(|response| !response.get_ref().not_leader)
-        }
-        () = replaced => false,
     }
 }
 

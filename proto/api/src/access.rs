@@ -44,7 +44,7 @@ pub struct TokenRequest {
 }
 
 /// A token, without its secret.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TokenView {
     /// The token ID, in hexadecimal.
     pub id: String,
@@ -77,6 +77,21 @@ pub struct TokenView {
     #[serde(default)]
     #[schema(required)]
     pub invited: bool,
+    /// The credential that has created it, preceded by that one's creators. Empty if they are not known.
+    #[serde(default)]
+    #[schema(required)]
+    pub created_by: Vec<CredentialView>,
+}
+
+/// A credential with which a request was made. It may have been revoked since.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CredentialView {
+    /// `token`, `certificate`, `node` for a node's `admin-token`, or `anonymous`.
+    pub kind: String,
+    /// The token's ID, the SHA-256 of the certificate's key, or the node's slot.
+    pub id: String,
+    /// The name of the token or of the certificate's holder, or the node's host.
+    pub name: String,
 }
 
 /// A new token.

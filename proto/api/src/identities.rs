@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::access::{TokenRequest, TokenView};
+use crate::access::{CredentialView, TokenRequest, TokenView};
 
 /// A request to invite a machine. It has either `node` or `mount`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -51,6 +51,10 @@ pub struct InvitationView {
     pub created: String,
     /// The expiry time (RFC 3339).
     pub expires: String,
+    /// The credential that has created it, preceded by that one's creators. Empty if they are not known.
+    #[serde(default)]
+    #[schema(required)]
+    pub created_by: Vec<CredentialView>,
 }
 
 /// A new invitation.
@@ -160,13 +164,68 @@ pub struct NewCertificate {
     pub certificate: String,
 }
 
-/// A request to reject all certificates with a key.
+/// A certificate that the cluster has issued or accepted, the key of a member, or a revoked key.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CertificateView {
+    /// The SHA-256 of the public key, in hexadecimal.
+    pub key: String,
+    /// The holder's name.
+    pub name: String,
+    /// `node`, `admin` or `mount`; null if only the key is known.
+    pub role: Option<String>,
+    /// The member that uses the key.
+    pub slot: Option<u16>,
+    /// When the cluster issued or first saw it (RFC 3339).
+    pub created: Option<String>,
+    /// The expiry time (RFC 3339). It is null for a member, which may have renewed its certificate since.
+    pub expires: Option<String>,
+    /// Whether the key is revoked.
+    pub revoked: bool,
+    /// The credential that has created it, preceded by that one's creators. Empty if they are not known.
+    #[serde(default)]
+    #[schema(required)]
+    pub created_by: Vec<CredentialView>,
+}
+
+/// A request to reject all certificates with a key. It has either `certificate` or `key`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeRequest {
     /// A certificate with that key, in PEM format.
-    pub certificate: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
+    /// The SHA-256 of a key that `GET /certificates` lists, in hexadecimal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
     /// Accept the key again.
     #[serde(default)]
     pub undo: bool,
+}
+
+/// A request to shut out a stolen machine. It may be repeated. The machine's tokens must be revoked separately.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TheftRequest {
+    /// The machine's name, under which the theft is listed.
+    pub name: String,
+    /// Its slot if it is a member, under which the theft is listed too.
+    pub slot: Option<u16>,
+    /// The keys to revoke, as `GET /certificates` lists them.
+    #[serde(default)]
+    pub keys: Vec<String>,
+    /// Whether the machine is or was a node. All S3 keys and share links then change, and a rotation of the CA begins. Until that ends,
+    /// the old CA is trusted only for the members and for the certificates that were known at `stolen_unix_s`.
+    #[serde(default)]
+    pub node: bool,
+    /// When it was stolen, in seconds since 1970.
+    pub stolen_unix_s: Option<u32>,
+}
+
+/// The reported thefts.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct TheftsView {
+    /// When each machine was shut out (RFC 3339), by its name and by its slot.
+    pub machines: std::collections::BTreeMap<String, String>,
+    /// Whether a thief has the key of a CA that the nodes still trust for some certificates.
+    pub exposed: bool,
 }

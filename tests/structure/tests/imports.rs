@@ -31,7 +31,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "node/cluster/src",
-        "integrity membership health clock replication config command_clock logging rate",
+        "integrity administration membership health clock replication config command_clock logging rate",
     ),
     ("mount/src", "serve fuse mountpoint"),
     (

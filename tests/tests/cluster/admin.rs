@@ -1,8 +1,11 @@
 //! Tests the `quorumfs` command against a real cluster.
 
+use std::time::{Duration, Instant};
+
 use nix::sys::signal::Signal;
-use quorumfs_tests::environment::binary;
+use quorumfs_tests::environment::{HANG, binary, wait_until};
 use quorumfs_tests::{Cluster, Sandbox, shell};
+use serde_json::{Value, json};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")
@@ -22,6 +25,37 @@ fn an_audit_accounts_for_every_node() {
         partial.contains(&format!("not compared: {}.", followers[0])),
         "{partial}"
     );
+}
+
+#[test]
+fn commands_bypass_frozen_leader() {
+    // The connection to the frozen node fails after 6 s at the earliest, which would hide a command that waits for it.
+    const DELAY_MAX: Duration = Duration::from_secs(2);
+    let sandbox = Sandbox::light("admin-frozen");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    cluster.wait_at_rest();
+    let (frozen, followers) = cluster.roles();
+    let http = cluster.http(followers[0]);
+    let leads = |slot: &usize| {
+        let status = cluster.status(*slot);
+        status.is_ok_and(|status| status.role == "leader" && status.writable)
+    };
+    cluster.signal(frozen, Signal::SIGSTOP);
+    std::thread::scope(|scope| {
+        let setting = scope.spawn(|| http.post("/membership/replicas", r#"{"replicas": 2}"#));
+        let transfer = scope.spawn(|| http.post("/membership/transfer-leader", ""));
+        let successor = wait_until("a follower leads", HANG, || followers.iter().copied().find(leads));
+        let elected = Instant::now();
+        let (setting, transfer) = (setting.join().expect("set"), transfer.join().expect("transfer"));
+        let delay = elected.elapsed();
+        println!("the commands completed {delay:?} after the election");
+        assert!(delay < DELAY_MAX, "{delay:?}");
+        assert_eq!(setting.expect(&[200]).json::<Value>()["replicas"], 2);
+        // The repeated request must not move leadership a second time.
+        let moved = json!({"leader": successor, "previous_leader": frozen});
+        assert_eq!(transfer.expect(&[200]).json::<Value>(), moved);
+    });
+    cluster.signal(frozen, Signal::SIGCONT);
 }
 
 #[test]

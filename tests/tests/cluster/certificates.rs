@@ -25,7 +25,10 @@ mkdir /mnt/old; quorumfs-mount a:3030 /mnt/old -o tls-ca=old/ca.pem,tls-cert=old
 
     // The revocation reaches open connections, and survives a restart.
     run(a, "quorumfs put hosts later");
-    run(b, "if timeout 5 cat /mnt/old/later; then exit 1; fi");
+    run(
+        b,
+        "fails 'Permission denied' cat /mnt/old/later; grep -q ' /mnt/old ' /proc/mounts",
+    );
     a.kill("quorumfs-node");
     run(a, "quorumfs init a");
     run(
@@ -51,6 +54,36 @@ fn certificates_renew_themselves() {
     );
     run(a, "chmod 755 /etc/quorumfs/node-tls");
     eventually(a, "quorumfs status");
+
+    // A certificate without key identifiers, as earlier releases issued, is replaced. So is one that has expired while the node was off.
+    const IS_FIT: &str = "openssl s_client -connect a:8081 </dev/null | openssl x509 >shown.pem
+        openssl verify -x509_strict -purpose sslserver -CAfile /etc/quorumfs/ca/ca.pem shown.pem
+        date_of() { date +%s -d \"$(openssl x509 -in shown.pem -noout -$1 | cut -d= -f2)\"; }
+        test $(($(date_of enddate) - $(date_of startdate))) -le $((825 * 86400))";
+    for (clock, extension) in [
+        ("now", "-addext authorityKeyIdentifier=none"),
+        ("5 years ago", ""),
+    ] {
+        a.kill("quorumfs-node");
+        run(
+            a,
+            &format!(
+                "cd /etc/quorumfs; faketime '{clock}' openssl req -x509 -key node-tls/node-key.pem -CA ca/ca.pem -CAkey ca/ca-key.pem -days 700 \
+                -subj /CN=a -config /dev/null -addext subjectAltName=DNS:a,URI:quorumfs:node {extension} >node-tls/node.pem
+                quorumfs init a"
+            ),
+        );
+        eventually(a, IS_FIT);
+    }
+
+    // A mount outlives the revocation of its old key, even if it has not reread its files yet.
+    run(
+        a,
+        "quorumfs tls mount old; quorumfs tls mount new; mkdir /run/desk; cd /etc/quorumfs/ca
+        use() { cp $1-key.pem desk-key.pem; cp $1.pem desk.pem; }
+        use old; quorumfs-mount a:3030 /run/desk -o tls-ca=ca.pem,tls-cert=desk.pem,tls-key=desk-key.pem
+        use new; quorumfs tls revoke old.pem; echo kept >/run/desk/file; sync /run/desk/file; umount /run/desk",
+    );
 }
 
 #[test]
@@ -114,5 +147,24 @@ fn rotation_resumes_and_shuts_a_thief_out() {
     run(
         b,
         "cat /mnt/shared/kept; umount /mnt/shared; mount /mnt/shared; cat /mnt/shared/kept",
+    );
+
+    // A missing node holds up neither a cancellation, nor a rotation once its key is revoked.
+    b.kill("quorumfs-node");
+    a.start(
+        &sandbox,
+        "rotate",
+        "quorumfs tls rotate --yes --stolen-at '1 hour ago'",
+    );
+    eventually(a, "quorumfs tls status | grep 'node 2: has not reported'");
+    a.kill("quorumfs");
+    run(
+        a,
+        "quorumfs tls rotate --cancel; quorumfs invite 10.99.0.9; quorumfs tls revoke b",
+    );
+    a.start(&sandbox, "rotate", "quorumfs tls rotate --yes");
+    eventually(
+        a,
+        "quorumfs tls status >state; grep -q 'stage `trust`' state && ! grep Waiting state",
     );
 }

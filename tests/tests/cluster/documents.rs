@@ -139,6 +139,11 @@ pub fn laptop_example() -> String {
     block(SECURITY, "quorumfs invite laptop")
 }
 
+/// Returns the command that shuts out a stolen laptop.
+pub fn theft_example() -> String {
+    block(SECURITY, "quorumfs stolen laptop")
+}
+
 /// Returns the example that mounts with a token.
 pub fn token_mount_example() -> String {
     block(SECURITY, "--token-file desk.token")

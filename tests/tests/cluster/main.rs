@@ -86,6 +86,7 @@ mod snapshot_management;
 mod snapshots;
 mod sync_options;
 mod team;
+mod theft;
 mod tls;
 mod undo;
 mod unequal_disks;

@@ -203,7 +203,8 @@ fn a_client_inspects_its_mount_and_leaves() {
     });
     run(
         desk,
-        "fails revoked quorumfs doctor; quorumfs leave; quorumfs leave /mnt/work
+        "quorumfs leave --cluster | grep 'has no node'
+        fails revoked quorumfs doctor; quorumfs leave; quorumfs leave /mnt/work
         cmp before /etc/fstab; rmdir /mnt/work /etc/quorumfs/mounts",
     );
     assert_eq!(run(a, "quorumfs get work/plan"), "y\n");
@@ -243,8 +244,18 @@ fn nodes_leave_except_the_last() {
     );
     run(a, has_left);
 
-    run(b, "quorumfs members remove c 2>&1 | grep stolen-at");
-    run(c, "quorumfs leave");
+    // Beside a mount, the bare command needs a choice.
+    run(
+        b,
+        "quorumfs invite b --mount | quorumfs join /mnt/shared
+        fails 'leave --cluster' quorumfs leave </dev/null
+        answer() { echo $1 | script -qec 'quorumfs leave' /dev/null; }
+        fails 'not one of the choices' answer yes
+        answer /mnt/shared; rmdir /mnt/shared; quorumfs members | grep b:3030",
+    );
+
+    run(b, "quorumfs members remove c 2>&1 | grep 'quorumfs stolen'");
+    run(c, "quorumfs leave --cluster");
     run(c, has_left);
     run(
         b,

@@ -15,8 +15,13 @@ use crate::file_errors::FileContext as _;
 /// The subject alternative name (a URI) that grants the node role.
 const ROLE: &str = "quorumfs:node";
 
-/// Checks the files; `host` is the name or address by which others reach the node.
-pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str>) -> (CheckResult, String) {
+/// Judges the expiry, and fails if the files are unusable; `host` is the name or address by which others reach the node.
+pub fn check(
+    authority: &Path,
+    certificate: &Path,
+    key: &Path,
+    host: Option<&str>,
+) -> anyhow::Result<(CheckResult, String)> {
     let identity = Some(IdentityFiles {
         certificate: certificate.into(),
         key: key.into(),
@@ -24,13 +29,11 @@ pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str
     let read = Certificates::read(&TlsFiles {
         authority: authority.into(),
         identity,
-    });
-    let ends = match read.and_then(|read| check_names(certificate, host).map(|()| read.ends_unix_s())) {
-        Ok(ends) => ends,
-        Err(error) => return (Problem, format!("{error:#}")),
-    };
+    })?;
+    check_names(certificate, host)?;
+    let ends = read.ends_unix_s();
     let left_s = ends - OffsetDateTime::now_utc().unix_timestamp();
-    match ending(ends) {
+    Ok(match ending(ends) {
         Some(ends) => (
             if left_s > 0 { Notice } else { Problem },
             format!("{}, or its CA certificate, {ends}", certificate.display()),
@@ -39,7 +42,7 @@ pub fn check(authority: &Path, certificate: &Path, key: &Path, host: Option<&str
             Good,
             format!("the certificate is valid for {} days", left_s / 86_400),
         ),
-    }
+    })
 }
 
 fn check_names(file: &Path, host: Option<&str>) -> anyhow::Result<()> {

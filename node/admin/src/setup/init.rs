@@ -19,6 +19,7 @@ use super::invite::{self, Form, Guest};
 use super::local_node::{self, LocalNode, POLL_INTERVAL, TLS_DIRECTORY, query};
 use super::{hosts, system};
 use crate::arguments::{Arguments, InitArgs, NodeOptions};
+use crate::node::is_too_old;
 use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, DEFAULT_FILE};
 use crate::{doctor, tls};
@@ -175,7 +176,7 @@ fn hand_over_ca() -> anyhow::Result<()> {
         };
         while let Err(error) = node.put("/authority", &request) {
             if !retry.again_blocking() {
-                ensure!(invite::is_too_old(&error), error);
+                ensure!(is_too_old(&error), error);
                 complain!(
                     "only this machine can invite nodes, until you upgrade its node and run `quorumfs tls adopt`"
                 );

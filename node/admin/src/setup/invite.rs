@@ -16,9 +16,7 @@ use quorumfs_api::identities::{
     AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
 };
 use quorumfs_api::status::StatusReport;
-use quorumfs_proto::Sha256;
 use quorumfs_runtime::invitation::Invitation;
-use quorumfs_runtime::tls::issue::Subject;
 use rcgen::KeyPair;
 use reqwest::Method;
 use serde_json::json;
@@ -29,11 +27,10 @@ use super::service::Service;
 use super::settings_file::SettingsFile;
 use super::{hosts, redeem, system, worker};
 use crate::arguments::{Arguments, InviteArgs, host};
-use crate::file_errors::{FileContext as _, if_exists};
-use crate::node::{Node, decode, encoded, has_error_code, present};
+use crate::node::{Node, decode, encoded, has_error_code, is_too_old, present};
 use crate::output::Column::Left;
 use crate::output::{complain, print, printable, say, table};
-use crate::{files, tls, token};
+use crate::{credentials, files, tls, token};
 
 const SLOT_MAX: u16 = 255;
 /// Maximum length of each list of addresses in an invitation. A terminal accepts lines of only 4,095 bytes.
@@ -134,7 +131,10 @@ fn list(invitations: Vec<InvitationView>, workers: Vec<(TokenView, String)>) {
     let rows = invitations.into_iter().map(|view| {
         // Truncate the RFC 3339 timestamp to minutes.
         let expires = view.expires.chars().take(16).collect();
-        let access = view.token.as_ref().map_or_else(|| "-".into(), token::access);
+        let access = view
+            .token
+            .as_ref()
+            .map_or_else(|| "-".into(), credentials::access);
         [
             view.id,
             view.kind,
@@ -192,11 +192,6 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
         ),
         _ => bail!("several invitations have the name {which}; give an ID from `quorumfs invite --list`"),
     }
-}
-
-/// Whether `error` means that a node or the cluster's feature level predates invitations.
-pub fn is_too_old(error: &anyhow::Error) -> bool {
-    has_error_code(error, "no_such_endpoint") || has_error_code(error, "not_supported")
 }
 
 /// Returns the state of the CA, unless the cluster is too old for that or has no TLS.
@@ -392,7 +387,7 @@ pub fn nodes(ca: &Path, guests: &[Guest], mut form: Form) -> anyhow::Result<Vec<
     Ok(invitations)
 }
 
-/// Like [`credentials`], and checks that this machine's `node` accepts them.
+/// Like [`credentials()`], and checks that this machine's `node` accepts them.
 fn accepted_credentials(
     node: &Node,
     status: &StatusReport,
@@ -404,18 +399,10 @@ fn accepted_credentials(
         "the CA's key is not in {}; invite nodes on the machine that ran `quorumfs init`, or use --ca-dir",
         ca.display()
     );
-    // A host that was removed needs a new key. The certificate moves last, so that an interruption is noticed.
-    let earlier = [ca.join(format!("{host}-key.pem")), ca.join(format!("{host}.pem"))];
-    if let (Ok(subject), Some(authority)) = (Subject::of(&system::read(&earlier[1])?), authority(node)?)
-        && authority
-            .revoked
-            .iter()
-            .any(|revoked| revoked.key == Sha256::of(&subject.public_key).to_string())
-    {
-        for file in earlier {
-            if_exists(std::fs::rename(&file, file.with_added_extension("revoked")))
-                .or_cannot("rename", &file)?;
-        }
+    // A host that was removed needs a new key.
+    let earlier = ca.join(format!("{host}.pem"));
+    if authority(node)?.is_some_and(|state| tls::revoked_subject(&earlier, &state).is_some()) {
+        tls::set_aside(ca, host)?;
     }
     let credentials = credentials(ca, host)?;
     // The directory may hold another CA, or a certificate that has expired or is for a mount.

@@ -4,7 +4,8 @@
 //! cluster has confirmed its removal; the leader decides when its vote and its replicas can be spared. Silence is no such
 //! confirmation. What a repetition needs is removed last.
 
-use std::path::Path;
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -33,9 +34,10 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub fn run(arguments: &Arguments, wanted: &LeaveArgs) -> anyhow::Result<()> {
     system::require_local_root(arguments)?;
+    let directory = chosen_directory(wanted)?;
     let _lock = system::lock()?;
-    let message = match (&wanted.directory, &JoinedMount::all()[..]) {
-        (Some(directory), _) => leave_mount(directory)?,
+    let message = match (directory, &JoinedMount::all()[..]) {
+        (Some(directory), _) => leave_mount(&directory)?,
         // The data directory counts too, so that a repetition does not go on to a former node's mount.
         _ if settings()?.http.is_some() || DataDirectory::configured()?.identity()?.cluster.is_some() => {
             ensure!(
@@ -44,6 +46,7 @@ pub fn run(arguments: &Arguments, wanted: &LeaveArgs) -> anyhow::Result<()> {
             );
             leave_cluster(wanted)?
         }
+        _ if wanted.cluster => "This machine has no node; nothing was changed.".into(),
         (None, []) if super::worker::has_joined() => bail!(
             "this machine is a worker, whose containers may need their volumes; to remove it, run `systemctl disable --now quorumfs-volumes`, \
              and revoke its tokens, which `quorumfs token list` on a node shows"
@@ -63,6 +66,37 @@ pub fn run(arguments: &Arguments, wanted: &LeaveArgs) -> anyhow::Result<()> {
         say!("{message}");
     }
     Ok(())
+}
+
+/// Returns the mount that the user has named. If the command could mean either the node or a mount, the user must choose.
+fn chosen_directory(wanted: &LeaveArgs) -> anyhow::Result<Option<PathBuf>> {
+    let mounts = JoinedMount::all();
+    // `--yes` concerns only nodes, and a repetition finishes the removal that the cluster has confirmed.
+    let means_node = wanted.cluster || wanted.yes || Path::new(REMOVED_FILE).exists();
+    if wanted.directory.is_some() || means_node || mounts.is_empty() || settings()?.http.is_none() {
+        return Ok(wanted.directory.clone());
+    }
+    let directories = Vec::from_iter(mounts.iter().map(|mount| mount.directory.to_string_lossy()));
+    ensure!(
+        std::io::stdin().is_terminal(),
+        "this machine has both a node and a mount, so nothing was changed; run `quorumfs leave {}` to remove that mount, or \
+         `quorumfs leave --cluster` to take the node out of the cluster",
+        directories[0]
+    );
+    complain!(
+        "This machine has both a node and a mount. Type {} to remove that mount, or cluster to take the node out of the cluster.",
+        directories.join(" or ")
+    );
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer)?;
+    if answer.trim() == "cluster" {
+        return Ok(None);
+    }
+    let chosen = mounts
+        .iter()
+        .find(|mount| mount.directory == Path::new(answer.trim()));
+    let chosen = chosen.context("that is not one of the choices; nothing was changed")?;
+    Ok(Some(chosen.directory.clone()))
 }
 
 fn settings() -> anyhow::Result<Settings> {

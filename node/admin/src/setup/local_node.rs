@@ -274,9 +274,10 @@ impl LocalNode {
 
 /// Waits until the local node serves reads and writes, for as long as it makes progress.
 pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
-    let node = client()?;
     let (mut applied, mut since, mut has_explained) = (None, Instant::now(), false);
     poll(POLL_INTERVAL, || {
+        // The node may have renewed its certificate, which this client presents too.
+        let node = client()?;
         let Err(reason) = query::<Ready>(&node, "/readyz") else {
             return Ok(Some(()));
         };

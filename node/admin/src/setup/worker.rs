@@ -20,7 +20,9 @@ const SETTINGS: &str = "/etc/quorumfs/volumes.env";
 const TOKEN: &str = "/etc/quorumfs/volumes.token";
 const AUTHORITY: &str = "/etc/quorumfs/volumes-ca.pem";
 /// Begins the name of an invitation's token.
-const INVITED: &str = "invitation for volumes of ";
+pub const INVITED: &str = "invitation for volumes of ";
+/// Begins the name of a worker's own token.
+pub const JOINED: &str = "volumes of ";
 const UNIT: &str = "quorumfs-volumes";
 /// The lines of the settings that say how to reach the cluster.
 const REPLACED: [&str; 4] = ["QUORUMFS_NODE=", "QUORUMFS_TOKEN", "QUORUMFS_TLS_", MARK];
@@ -100,7 +102,7 @@ pub fn join(invitation: &WorkerString) -> anyhow::Result<String> {
     let mut replaced = None;
     if !old.lines().any(|line| line == mark) {
         let created = connect(&invitation.token)
-            .and_then(|node| create_token(&node, format!("volumes of {}", invitation.name), None));
+            .and_then(|node| create_token(&node, format!("{JOINED}{}", invitation.name), None));
         let token = match created {
             Err(error) if has_error_code(&error, "token_refused") => {
                 anyhow::bail!(

@@ -7,10 +7,9 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use jiff::{Timestamp, ZonedDateTime};
+use jiff::ZonedDateTime;
 use quorumfs_api::access::{MountView, TokenView};
 use quorumfs_api::identities::{AuthorityView, RotationAction, RotationRequest, RotationView};
-use quorumfs_api::membership::MembershipView;
 use quorumfs_runtime::Retry;
 use quorumfs_runtime::tls::certificates_in;
 
@@ -18,7 +17,7 @@ use crate::arguments::{Arguments, RotateArgs};
 use crate::local_time;
 use crate::node::{Node, decode};
 use crate::output::{complain, confirm, printable, say};
-use crate::volumes;
+use crate::{credentials, volumes};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The time without progress after which the command explains it, and after which it gives up.
@@ -53,11 +52,11 @@ pub fn run(arguments: &Arguments, wanted: &RotateArgs) -> anyhow::Result<()> {
         complain!("no rotation is in progress now");
         return Ok(());
     }
-    ensure!(
-        arguments.identity.tls_cert.is_none(),
-        "the rotation would end this command's certificate; use a token, or run it as root on a node"
-    );
-    let stolen_unix_s = wanted.stolen_at.as_deref().map(parse_theft).transpose()?;
+    require_token(arguments)?;
+    let stolen_at = wanted.stolen_at.as_deref();
+    let stolen_unix_s = stolen_at
+        .map(|text| parse_theft("--stolen-at", text))
+        .transpose()?;
 
     if before.rotation.is_none() && before.fingerprint.is_none() {
         ask(
@@ -70,20 +69,17 @@ pub fn run(arguments: &Arguments, wanted: &RotateArgs) -> anyhow::Result<()> {
         .context("the rotation has not begun")?;
     let mut missed = Vec::new();
     if rotation.stage == "trust" {
-        missed = prepare(arguments, &rotation)?;
+        missed = prepare(arguments, &rotation)?.all();
+        if rotation.stolen_at.is_some() {
+            warn_of_theft(&node)?;
+        }
         ask(wanted, "Both CAs are trusted now. The switch cannot be undone")?;
-        step(&Node::of(arguments)?, RotationAction::Switch, None)?;
     }
-    complain!("step 3 of 3: the nodes replace their keys and drop the old CA, also without this command");
-    let after = wait(arguments, Option::is_none)?;
-    ensure!(
-        after.fingerprint.as_ref() == Some(&rotation.fingerprint),
-        "the rotation was cancelled"
-    );
+    finish(arguments, &rotation)?;
     let suspects = rotation
         .stolen_at
         .as_deref()
-        .map(|since| suspects(&Node::of(arguments)?, since))
+        .map(|since| credentials::to_check(&Node::of(arguments)?, since.parse().ok()))
         .transpose()?;
     if arguments.json {
         say!(
@@ -103,14 +99,36 @@ pub fn run(arguments: &Arguments, wanted: &RotateArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn parse_theft(text: &str) -> anyhow::Result<u32> {
+/// Fails if this command would lose its own access.
+pub fn require_token(arguments: &Arguments) -> anyhow::Result<()> {
+    ensure!(
+        arguments.identity.tls_cert.is_none(),
+        "the rotation would end this command's certificate; use a token, or run it as root on a node"
+    );
+    Ok(())
+}
+
+/// Switches to the new CA, unless that has happened, and waits for the end of the rotation.
+pub fn finish(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<()> {
+    if rotation.stage == "trust" {
+        step(&Node::of(arguments)?, RotationAction::Switch, None)?;
+    }
+    complain!("step 3 of 3: the nodes replace their keys and drop the old CA, also without this command");
+    let after = wait(arguments, Option::is_none)?;
+    ensure!(
+        after.fingerprint.as_ref() == Some(&rotation.fingerprint),
+        "the rotation was cancelled"
+    );
+    Ok(())
+}
+
+/// Parses the value of `option`, and returns seconds since 1970.
+pub fn parse_theft(option: &str, text: &str) -> anyhow::Result<u32> {
     let now = ZonedDateTime::now();
     let time = local_time::parse(text, &now).filter(|time| *time <= now);
     time.and_then(|time| time.timestamp().as_second().try_into().ok())
         .with_context(|| {
-            format!(
-                "--stolen-at: {text:?} is not a time in the past, such as `yesterday 18:00` or `2026-12-24`"
-            )
+            format!("{option}: {text:?} is not a time in the past, such as `yesterday 18:00` or `2026-12-24`")
         })
 }
 
@@ -164,8 +182,22 @@ fn wait(
     }
 }
 
-/// Waits until nodes and mounts have the new CA, and says what the switch will end. Returns the clients that have missed it.
-fn prepare(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<Vec<String>> {
+/// The clients that lose access with the switch, each with the remedy.
+pub struct Missed {
+    /// The mounts that are in use.
+    pub mounted: Vec<String>,
+    /// The tokens that no mount uses now.
+    pub absent: Vec<String>,
+}
+
+impl Missed {
+    pub fn all(&self) -> Vec<String> {
+        [&self.mounted[..], &self.absent[..]].concat()
+    }
+}
+
+/// Waits until nodes and mounts have the new CA, and says what the switch will end.
+pub fn prepare(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<Missed> {
     complain!("step 1 of 3: the nodes save the new CA");
     let state = wait(arguments, |now| {
         now.as_ref().is_none_or(|now| now.waiting_for.is_empty())
@@ -191,7 +223,7 @@ fn prepare(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<Vec
     while mounts.iter().any(|mount| !mount.authorities.contains(next)) && retry.again_blocking() {
         mounts = node.get("/mounts")?;
     }
-    let mut missed = Vec::from_iter(mounts.iter().filter_map(|mount| {
+    let mounted = Vec::from_iter(mounts.iter().filter_map(|mount| {
         let remedy = match (&mount.token, mount.authorities.contains(next)) {
             _ if mount.authorities.is_empty() => "it is unreachable or needs an upgrade",
             (None, false) => "copy the ca.pem of a node to it, and renew its certificate with `quorumfs tls mount NAME --renew`",
@@ -219,57 +251,42 @@ fn prepare(arguments: &Arguments, rotation: &RotationView) -> anyhow::Result<Vec
         complain!("waiting for any volume plugins; one that is not running will need the new ca.pem");
         Retry::every(volumes::LEARNING_TIME).again_blocking();
     }
-    missed.extend(absent.into_iter().map(|token| {
+    let absent = Vec::from_iter(absent.into_iter().map(|token| {
         format!(
             "{}: not mounted; mount it now, or invite it again later",
             describe(token)
         )
     }));
-    if !missed.is_empty() {
+    let missed = Missed { mounted, absent };
+    if !missed.all().is_empty() {
         complain!(
             "these clients have not confirmed the new CA, and lose access without it:\n  {}",
-            missed.join("\n  ")
+            missed.all().join("\n  ")
         );
     }
     complain!(
         "the switch ends all open invitations and all certificates of the old CA; HTTP and S3 clients need the new ca.pem"
     );
-    if rotation.stolen_at.is_some() {
-        complain!("after a theft, the certificates of clients can be renewed only after the switch");
+    Ok(missed)
+}
+
+/// Says what else the switch ends after a theft, unless `quorumfs stolen` has done that at the start.
+fn warn_of_theft(node: &Node) -> anyhow::Result<()> {
+    if credentials::thefts(node)?.is_some_and(|thefts| thefts.exposed) {
+        return Ok(());
     }
+    complain!("after a theft, the certificates of clients can be renewed only after the switch");
+    let tokens: Vec<TokenView> = node.get("/tokens")?;
     let keys = Vec::from_iter(tokens.iter().filter(|token| !token.mount).map(describe));
-    if rotation.stolen_at.is_some() && !keys.is_empty() {
+    if !keys.is_empty() {
         complain!(
             "it also ends the S3 keys and share links of these; `quorumfs token s3 ID` then prints new keys:\n  {}",
             keys.join("\n  ")
         );
     }
-    Ok(missed)
+    Ok(())
 }
 
 fn describe(token: &TokenView) -> String {
     format!("the token {:?} ({})", token.name, token.id)
-}
-
-/// Lists what a thief may have added: the tokens created `since` the theft, and the members.
-fn suspects(node: &Node, since: &str) -> anyhow::Result<Vec<String>> {
-    let since: Timestamp = since.parse()?;
-    let mut tokens: Vec<TokenView> = node.get("/tokens")?;
-    tokens.retain(|token| {
-        !token
-            .created
-            .parse()
-            .is_ok_and(|created: Timestamp| created < since)
-    });
-    let tokens = tokens.iter().map(|token| {
-        format!(
-            "{}, created {}",
-            describe(token),
-            local_time::shown(&token.created)
-        )
-    });
-    let members = node.get::<MembershipView>("/membership")?.members.into_iter();
-    Ok(tokens
-        .chain(members.map(|member| format!("node {} at {}", member.slot, member.grpc_address)))
-        .collect())
 }

@@ -29,6 +29,7 @@ use tokio::sync::SetOnce;
 use tracing::{debug, error, warn};
 
 use self::schedule::{Action, AuditState, Schedule};
+use crate::administration::{AdminRequest, ask_leader};
 use crate::replication::Context;
 use crate::replication::rpc;
 use quorumfs_consensus::ProposeError;
@@ -145,18 +146,20 @@ impl Auditor {
         let begun = match schedule.next(state, Instant::now()) {
             None => Ok(()),
             Some(Action::Begin) => self.begin().await.map_err(|error| error.to_string()),
-            Some(Action::AskLeader) => self.ask_leader().await,
+            Some(Action::AskLeader) => self.request_audit().await,
         };
         begun.map_err(|error| anyhow::anyhow!("cannot start an audit: {error}"))?;
         Ok(Step::Idle)
     }
 
     /// Requests an audit from the leader.
-    async fn ask_leader(&self) -> Result<(), String> {
-        let leader = self.context.consensus.leader().ok_or("no leader is known")?;
-        let peer = self.context.transport.peer(&leader, Purpose::Control);
-        let send = async |mut peer: Peer| peer.begin_audit(wire::BeginAuditRequest {}).await;
-        rpc::call(peer, REPLY_TIMEOUT, send).await.map(drop)
+    async fn request_audit(&self) -> Result<(), String> {
+        // The schedule repeats the request, and must not wait for it.
+        let asking = ask_leader(&self.context, AdminRequest::BeginAudit, Duration::ZERO);
+        match tokio::time::timeout(REPLY_TIMEOUT, asking).await {
+            Ok(result) => result.map(drop).map_err(|error| error.to_string()),
+            Err(_) => Err("the leader does not respond".to_string()),
+        }
     }
 
     async fn take_part(self: Arc<Self>) -> StepResult {

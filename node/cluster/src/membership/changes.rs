@@ -35,7 +35,7 @@ use crate::health::HealthMonitor;
 use crate::replication::Context;
 use crate::replication::rpc;
 use crate::replication::survey::Surveyor;
-use quorumfs_consensus::transport::{Peer, Purpose};
+use quorumfs_consensus::transport::Purpose;
 use quorumfs_consensus::{FormerVoters, ProposeError};
 use quorumfs_metadata::{ApplyResult, LogBody};
 
@@ -349,14 +349,6 @@ impl MembershipChanges {
         )
         .await?;
         Ok((member, hello.feature_level))
-    }
-
-    /// Returns a connection to `member`.
-    pub fn peer_of(&self, member: &Member, purpose: Purpose) -> Result<Peer, String> {
-        self.context
-            .transport
-            .member(member, purpose)
-            .map_err(|error| error.to_string())
     }
 }
 

@@ -108,13 +108,21 @@ impl Context {
     pub async fn catch_up(&self) -> Result<(), String> {
         let consensus = &self.consensus;
         let reach = async {
-            if consensus.is_leader() {
-                return consensus.barrier().await.map_err(|error| error.to_string());
-            }
-            let leader = consensus.leader().ok_or("no leader is known")?;
-            let peer = self.transport.peer(&leader, Purpose::Control);
-            let mut peer = peer.map_err(|error| error.to_string())?;
-            let response = peer.read_index(quorumfs_wire::ReadIndexRequest {}).await;
+            let response = loop {
+                if consensus.is_leader() {
+                    return consensus.barrier().await.map_err(|error| error.to_string());
+                }
+                let leader = consensus.leader().ok_or("no leader is known")?;
+                let peer = self.transport.peer(&leader, Purpose::Control);
+                let mut peer = peer.map_err(|error| error.to_string())?;
+                // A leader that hangs would use up the time, although its successor could respond.
+                let is_replaced = || consensus.leader().is_some_and(|known| known.id != leader.id);
+                tokio::select! {
+                    biased;
+                    response = peer.read_index(quorumfs_wire::ReadIndexRequest {}) => break response,
+                    () = consensus.until(is_replaced) => {}
+                }
+            };
             let goal = response.map_err(|status| status.to_string())?.into_inner().index;
             consensus.until(|| self.metadata.position().index >= goal).await;
             Ok(())

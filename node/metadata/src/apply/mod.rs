@@ -172,6 +172,11 @@ impl RowWriter {
             LogBody::RemoveMountToken { id } => self.remove_mount_token(*id)?,
             LogBody::ChangeLayout { based_on, change } => self.change_layout(*based_on, change)?,
             LogBody::ChangeIdentities(next) => self.change_identities(next)?,
+            LogBody::ChangeCredentials {
+                identities,
+                credentials,
+            } => self.change_credentials(identities, credentials)?,
+            LogBody::SetProvenance { id, provenance } => self.set_provenance(*id, provenance)?,
             LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {

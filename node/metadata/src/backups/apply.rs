@@ -29,6 +29,7 @@ impl RowWriter {
                 self.release_snapshot(job.run.map(|run| run.snapshot))?;
                 self.remove::<BackupJobs>(&id);
                 self.summary.backup_jobs.remove(&id);
+                self.drop_unused_provenance(id)?;
                 return Ok(self.remove_mount_token(id)?);
             }
             (JobChange::Begin { run, .. }, Some(job)) if job.run.is_some_and(|known| known.id == *run) => {

@@ -1,4 +1,4 @@
-//! Replaces the identities.
+//! Replaces the identities and the credentials, and records who has created a token.
 //!
 //! Invariant: the token of a redeemed invitation has the secret of the mount that redeemed it.
 
@@ -6,17 +6,20 @@ use std::sync::Arc;
 
 use quorumfs_proto::{FsError, Sha256, level};
 
-use super::Identities;
-use super::tables::IdentitiesRow;
+use super::tables::{CredentialsRow, IdentitiesRow, Provenances};
+use super::{Credentials, Identities, Provenance};
 use crate::apply::writer::RowWriter;
+use crate::fault::{Failure, StorageFault};
+use crate::tables::Tokens;
+use crate::tokens::TokenId;
 use crate::tokens::tables::MountTokens;
 
 impl RowWriter {
     /// Applies [`crate::LogBody::ChangeIdentities`].
-    pub(crate) fn change_identities(&mut self, next: &Identities) -> Result<(), FsError> {
+    pub(crate) fn change_identities(&mut self, next: &Identities) -> Result<(), Failure> {
         self.require_level(level::IDENTITIES)?;
         if next.epoch != self.summary.identities.epoch + 1 {
-            return Err(FsError::Stale);
+            return Err(FsError::Stale.into());
         }
         for (id, invitation) in &next.invitations {
             if let (None, Some(secret)) = (&invitation.node, invitation.redeemed_by.map(Sha256))
@@ -34,7 +37,47 @@ impl RowWriter {
             }
         }
         self.put::<IdentitiesRow>(&(), next);
-        self.summary.identities = Arc::new(next.clone());
+        let before = std::mem::replace(&mut self.summary.identities, Arc::new(next.clone()));
+        for id in before.invitations.keys() {
+            self.drop_unused_provenance(*id)?;
+        }
         Ok(())
+    }
+
+    /// Applies [`crate::LogBody::ChangeCredentials`].
+    pub(crate) fn change_credentials(
+        &mut self,
+        identities: &Identities,
+        credentials: &Credentials,
+    ) -> Result<(), Failure> {
+        self.require_level(level::THEFT)?;
+        self.change_identities(identities)?;
+        self.put::<CredentialsRow>(&(), credentials);
+        self.summary.credentials = Arc::new(credentials.clone());
+        Ok(())
+    }
+
+    /// Applies [`crate::LogBody::SetProvenance`].
+    pub(crate) fn set_provenance(&mut self, id: TokenId, provenance: &Provenance) -> Result<(), Failure> {
+        self.require_level(level::THEFT)?;
+        if self.is_credential(id)? {
+            self.put::<Provenances>(&id, provenance);
+        }
+        Ok(())
+    }
+
+    /// Removes the provenance of `id` if that names nothing any more. A mount token shares its ID with an invitation or a job.
+    pub(crate) fn drop_unused_provenance(&mut self, id: TokenId) -> Result<(), StorageFault> {
+        if !self.is_credential(id)? {
+            self.remove_existing::<Provenances>(&id)?;
+        }
+        Ok(())
+    }
+
+    fn is_credential(&self, id: TokenId) -> Result<bool, StorageFault> {
+        Ok(self.summary.identities.invitations.contains_key(&id)
+            || self.summary.scopes.tokens.contains_key(&id)
+            || self.summary.backup_jobs.contains_key(&id)
+            || self.get::<Tokens>(&id)?.is_some())
     }
 }

@@ -4,6 +4,7 @@
 //! with the proposers, and can therefore change without a feature level. The order of fields and variants is part of the encoding.
 
 pub(crate) mod apply;
+mod credentials;
 pub(crate) mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorumfs_proto::{ClusterId, NodeId, Sha256, Timestamp};
 use serde::{Deserialize, Serialize};
 
+pub use self::credentials::{CertificateRecord, Credential, Credentials, Exposure, Provenance};
 use crate::tokens::{ClusterKey, TokenId};
 
 /// The SHA-256 of a certificate or of a SubjectPublicKeyInfo.
@@ -42,10 +44,14 @@ pub struct Identities {
 impl Identities {
     /// Fails while the CA is replaced after a theft. The thief still counts as an administrator, and must get nothing of the new CA.
     pub fn require_no_theft(&self) -> Result<(), String> {
+        const REFUSAL: &str =
+            "after a theft, nodes and certificates can be added only once `quorumfs tls rotate` has finished";
         match &self.rotation {
- Some(Rotation { stolen_at: Some(_), .. }) => Err("after a theft, nodes and certificates can be added only once `quorumfs tls rotate` has finished".into()),
- _ => Ok(()),
- }
+            Some(rotation) if rotation.stolen_at.is_some() && rotation.stage != Stage::Withdraw => {
+                Err(REFUSAL.into())
+            }
+            _ => Ok(()),
+        }
     }
 }
 

@@ -12,8 +12,8 @@ use super::overlay::{KeyRange, Layers};
 use crate::backups::Job;
 use crate::backups::tables::BackupJobs;
 use crate::fault::StorageFault;
-use crate::identities::Identities;
-use crate::identities::tables::IdentitiesRow;
+use crate::identities::tables::{CredentialsRow, IdentitiesRow};
+use crate::identities::{Credentials, Identities};
 use crate::limits::check_feature_level;
 use crate::objects::tables::PublicBuckets;
 use crate::omissions::index::OmissionIndex;
@@ -51,6 +51,7 @@ pub(crate) struct Summary {
     pub(crate) replicas: Replicas,
     pub(crate) layout: Option<Arc<LayoutTable>>,
     pub(crate) identities: Arc<Identities>,
+    pub(crate) credentials: Arc<Credentials>,
     pub(crate) backup_jobs: OrdMap<TokenId, Job>,
     pub(crate) next_inode: u64,
     pub(crate) inode_count: u64,
@@ -105,6 +106,7 @@ impl Summary {
             replicas: meta.replicas,
             layout: layers.get::<LayoutRow>(&())?.map(Arc::new),
             identities: Arc::new(layers.get::<IdentitiesRow>(&())?.unwrap_or_default()),
+            credentials: Arc::new(layers.get::<CredentialsRow>(&())?.unwrap_or_default()),
             backup_jobs: layers
                 .scan::<BackupJobs>(KeyRange::prefix(BackupJobs::PREFIX))?
                 .collect::<Result<_, _>>()?,

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use crate::node::{Components, NodeHandle};
 use futures::{Stream, StreamExt as _, stream};
 use quorumfs_metadata::{MountToken, TokenId, View};
-use quorumfs_node_leader::connection_info::{Role, connection_of, is_revoked, role_of_client};
+use quorumfs_node_leader::connection_info::{Connection, Role, connection_of, is_revoked, role_of_client};
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
 use quorumfs_runtime::tls::REVOKED;
@@ -29,6 +29,7 @@ use ring::hmac;
 use tonic::{Request, Status};
 
 use crate::api::token_text::TokenText;
+use crate::identities::keeper::enforce_revocations;
 
 const REMEDY: &str = "get a new one with `quorumfs token create NAME --mount`";
 
@@ -54,15 +55,18 @@ pub(super) fn admit<T>(
 ) -> impl Future<Output = Result<Arc<Caller>, Status>> + use<T> {
     let header = request.metadata().get(mount_token::HEADER).cloned();
     let role = role_of_client(request.extensions());
-    let refusal = if is_revoked(request.extensions()) {
-        REVOKED
-    } else {
-        "this node requires a client certificate (tls-cert and tls-key) or a mount token (token-file)"
-    };
+    let is_revoked = is_revoked(request.extensions());
     let connection = connection_of(request.extensions());
     async move {
         let Some(header) = header else {
-            let role = role.ok_or_else(|| Status::unauthenticated(refusal))?;
+            if let Some(connection) = connection.filter(|_| is_revoked) {
+                return Err(refuse_revoked(&node, &connection).await);
+            }
+            let role = role.ok_or_else(|| {
+                Status::unauthenticated(
+                    "this node requires a client certificate (tls-cert and tls-key) or a mount token (token-file)",
+                )
+            })?;
             return Ok(Arc::new(Caller {
                 node,
                 role,
@@ -85,6 +89,29 @@ pub(super) fn admit<T>(
             confinement: Some(confinement),
         }))
     }
+}
+
+/// Returns the refusal of a revoked certificate. Only a leader that is up to date makes it final, because a revocation can be undone.
+async fn refuse_revoked(node: &NodeHandle, connection: &Connection) -> Status {
+    if let Some(parts) = node.parts()
+        && let Some(tls) = parts.context.transport.certificates()
+        && parts.read_path.barrier().await.is_ok()
+    {
+        enforce_revocations(&parts.context, &tls);
+        if connection.is_still_revoked() {
+            return final_refusal(parts, REVOKED);
+        }
+    }
+    Status::unavailable(format!("unless this node is behind, {REVOKED}"))
+}
+
+/// Returns a refusal that ends the mounts of this cluster, but not those of another one whose address this node has taken.
+fn final_refusal(parts: &Components, reason: &str) -> Status {
+    mount_token::Refuser::attach(
+        Status::unauthenticated(reason),
+        filesystem_id(&parts.context.view()).as_deref().unwrap_or("none"),
+        parts.context.consensus.members().len(),
+    )
 }
 
 /// Derives a public ID from the cluster key, which never changes and survives a recovery.
@@ -116,14 +143,10 @@ impl Confinement {
             .mount_token(id)
             .filter(|token| text.has_digest(&token.secret))
         else {
-            let status = Status::unauthenticated(format!(
+            let reason = format!(
                 "the token was revoked, is not a mount token, or belongs to another cluster; {REMEDY}"
-            ));
-            return Err(mount_token::Refuser::attach(
-                status,
-                filesystem_id(&view).as_deref().unwrap_or("none"),
-                parts.context.consensus.members().len(),
-            ));
+            );
+            return Err(final_refusal(parts, &reason));
         };
         if !view.is_mount_token_ready(id) {
             return Err(Status::unavailable(

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_metadata::identities::Identities;
+use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::connections::ClientAddress;
 use quorumfs_node_leader::connection_info::connection_of;
@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 
 use super::Rpc;
 use crate::identities::rules::{self, IdentityError};
-use crate::identities::store;
+use crate::identities::{certificates, store};
 use crate::node::{Node, NodeHandle};
 
 /// In each period, a node serves this many attempts from each of this many addresses.
@@ -104,8 +104,8 @@ impl Enrollment for EnrollmentService {
         }
         let (context, tls) = self.ready()?;
         let reply = Mutex::new(RedeemReply::default());
-        let change = |identities: &mut Identities| {
-            redeem(context, &tls, identities, request.get_ref()).map(|next| *reply.lock() = next)
+        let change = |identities: &mut Identities, credentials: &mut Credentials| {
+            redeem(context, &tls, identities, credentials, request.get_ref()).map(|next| *reply.lock() = next)
         };
         store::update(context, &change)
             .await
@@ -127,6 +127,7 @@ fn redeem(
     context: &Context,
     tls: &Certificates,
     identities: &mut Identities,
+    credentials: &mut Credentials,
     request: &RedeemRequest,
 ) -> Result<RedeemReply, IdentityError> {
     let invalid = |reason: String| IdentityError::Refused("invalid_parameter", reason);
@@ -168,9 +169,19 @@ fn redeem(
             public_key: key.to_vec(),
             since_unix_s: None,
         };
+        // A long invitation may be used years later. A node that runs replaces this certificate with a short one.
         reply.certificate = subject
             .certify(CERTIFICATE_DAYS, &ca.certificate, &ca.key)
             .map_err(|error| invalid(format!("{error:#}")))?;
+        let provenance = context.view().provenance(id);
+        let provenance = provenance.map_err(|failure| IdentityError::Unavailable(failure.to_string()))?;
+        certificates::record_issued(
+            (identities, credentials),
+            tls,
+            &reply.certificate,
+            provenance,
+            now,
+        )?;
         let open = identities
             .invitations
             .values()

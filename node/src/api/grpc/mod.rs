@@ -1,6 +1,7 @@
 //! The gRPC services for mounts and for other nodes.
 
 pub(in crate::api) mod access;
+mod administration;
 mod calls;
 mod chunks;
 mod cluster_view;

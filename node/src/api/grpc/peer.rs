@@ -1,40 +1,37 @@
-//! The service for other nodes: consensus messages and chunks.
+//! The service for other nodes: consensus messages, chunks and administrative requests.
 //!
 //! Every request except `Hello`, `Join`, `Invite` and `MayRenounce` must name this cluster, so that data of two
 //! clusters never mixes. A request that names another cluster, another node, or an earlier incarnation of this node is
 //! refused.
 
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use quorumfs_flow::Activity;
+use quorumfs_node_cluster::administration::older_rpcs::OlderRequest;
+use quorumfs_node_cluster::administration::{AdminError, AdminRequest, AdminResult};
 use quorumfs_node_cluster::replication::ReplicaCheck;
 use quorumfs_node_cluster::replication::messages::{get_error, get_response, put_status, requested_range};
 use quorumfs_node_cluster::replication::peers::VERIFY_IDS_MAX;
 use quorumfs_node_cluster::replication::report::encode_disk;
 use quorumfs_node_leader::connection_info::reports_for;
-use quorumfs_node_leader::mounts;
-use quorumfs_node_leader::rebalance::{MemberChange, Rebalancer};
 use quorumfs_node_status::metrics::report::throughput;
-use quorumfs_proto::{Chunk, ChunkId, ClientResponse, ClusterId, FsError, Member, Refusal, SessionId, codec};
+use quorumfs_proto::{Chunk, ChunkId, ClusterId, Member, codec};
 use quorumfs_wire as wire;
-use quorumfs_wire::administer_mounts_request::Action;
+use quorumfs_wire::administer_response::Outcome;
 use quorumfs_wire::calls::{ReplyStream, answer_calls};
-use quorumfs_wire::change_layout_request::Change;
 use quorumfs_wire::peer_server::Peer;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Rpc;
+use super::{Rpc, administration};
 use crate::node::{Components, Node, NodeHandle};
+use quorumfs_consensus::Consensus;
 use quorumfs_consensus::transport::{CLUSTER_KEY, NODE_KEY};
-use quorumfs_consensus::{Consensus, ProposeError};
-use quorumfs_metadata::{Token, TokenId, level};
-use quorumfs_node_cluster::membership::changes::{ChangeError, Gone, IfSilent, TheirData};
+use quorumfs_metadata::level;
+use quorumfs_node_cluster::membership::changes::{ChangeError, IfSilent};
 use quorumfs_node_cluster::membership::identity::Membership;
 use quorumfs_node_cluster::replication::lost::LostChunks;
-use quorumfs_node_leader::leadership::Transfer;
 use quorumfs_node_status::metrics::links::{self, slow_links};
 
 /// The error that peers get while this node starts. It omits the reason, which might quote an error from those same peers.
@@ -108,6 +105,19 @@ impl PeerService {
             _ => Ok(consensus),
         }
     }
+
+    /// The future is boxed, so that it is compiled once for all RPCs.
+    fn execute<'a>(&'a self, parts: &'a Components, request: AdminRequest) -> BoxFuture<'a, AdminResult> {
+        Box::pin(administration::execute(&self.node, parts, request))
+    }
+
+    async fn serve_older<R: OlderRequest>(&self, request: Request<R>) -> Rpc<R::Response> {
+        let parts = self.admit(&request)?;
+        let older = request.into_inner();
+        let request = older.translate()?;
+        let result = self.execute(parts, request).await;
+        older.respond(result).map(Response::new)
+    }
 }
 
 fn other_cluster(own: ClusterId) -> Status {
@@ -119,22 +129,8 @@ fn member_of(member: Option<wire::Member>) -> Result<Member, Status> {
     Member::try_from(member).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-/// Returns whether the command must go to another leader, and that leader's address (empty if unknown).
-fn other_leader(response: ClientResponse) -> Result<(bool, String), Status> {
-    match response {
-        ClientResponse::Refused(Refusal::NotLeader { leader }) => Ok((true, leader.unwrap_or_default())),
-        ClientResponse::Refused(Refusal::Unavailable { reason }) => Err(Status::unavailable(reason)),
-        ClientResponse::Refused(_) => Err(Status::internal("the command was refused")),
-        ClientResponse::Outcome(Err(FsError::NoSpace)) => Err(Status::failed_precondition(
-            "the cluster has the maximum number of tokens; revoke one first",
-        )),
-        ClientResponse::Outcome(_) | ClientResponse::Session(_) | ClientResponse::Reply(_) => {
-            Ok((false, String::new()))
-        }
-    }
-}
-
-/// Like [`other_leader`], for a change of the cluster. The third value is its result, if this node has made it.
+/// Returns whether the request must go to another leader, that leader's address (empty if unknown), and the result if this node has
+/// made the change.
 fn changed_here<T>(result: Result<T, ChangeError>) -> Result<(bool, String, Option<T>), Status> {
     match result {
         Ok(value) => Ok((false, String::new(), Some(value))),
@@ -143,9 +139,7 @@ fn changed_here<T>(result: Result<T, ChangeError>) -> Result<(bool, String, Opti
             leader.map(|member| member.addresses.grpc).unwrap_or_default(),
             None,
         )),
-        Err(ChangeError::Refused(reason)) => Err(Status::failed_precondition(reason)),
-        Err(ChangeError::Unavailable(reason)) => Err(Status::unavailable(reason)),
-        Err(ChangeError::NobodyThere(reason)) => Err(Status::not_found(reason)),
+        Err(error) => Err(AdminError::from(error).into()),
     }
 }
 
@@ -281,132 +275,64 @@ impl Peer for PeerService {
         Ok(Response::new(wire::InviteResponse {}))
     }
 
-    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> Rpc<wire::AddMemberResponse> {
+    async fn administer(&self, request: Request<wire::AdministerRequest>) -> Rpc<wire::AdministerResponse> {
         let parts = self.admit(&request)?;
-        let added = parts
-            .membership_changes
-            .invite(&request.get_ref().grpc_address)
-            .await;
-        let (not_leader, leader, member) = changed_here(added)?;
-        Ok(Response::new(wire::AddMemberResponse {
-            not_leader,
-            leader,
-            node: member.map(Into::into),
+        let request = codec::decode(&request.get_ref().request)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let outcome = match self.execute(parts, request).await {
+            Ok(reply) => Outcome::Reply(reply),
+            Err(error) => Outcome::Error(codec::encode(&error)),
+        };
+        Ok(Response::new(wire::AdministerResponse {
+            outcome: Some(outcome),
         }))
+    }
+
+    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> Rpc<wire::AddMemberResponse> {
+        self.serve_older(request).await
     }
 
     async fn remove_members(
         &self,
         request: Request<wire::RemoveMembersRequest>,
     ) -> Rpc<wire::RemoveMembersResponse> {
-        let parts = self.admit(&request)?;
-        let request = request.into_inner();
-        let slots = request
-            .slots
-            .iter()
-            .chain(&request.cancel_slots)
-            .map(|slot| u16::try_from(*slot));
-        let slots = slots
-            .collect::<Result<_, _>>()
-            .map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
-        let gone = if request.repeated_request {
-            Gone::PassOver
-        } else {
-            Gone::Refuse
-        };
-
-        let changes = &parts.membership_changes;
-        let (cancelled, mut warning) = (!request.cancel_slots.is_empty(), String::new());
-        let removal = if cancelled {
-            changes.cancel_removal(&slots).await.map(|()| None)
-        } else {
-            warning = changes.removal_warning(&slots).unwrap_or_default();
-            let data = if request.accept_loss {
-                TheirData::Lost
-            } else {
-                TheirData::Needed
-            };
-            changes.remove(&slots, gone, data).await
-        };
-        let (not_leader, leader, pending) = changed_here(removal)?;
-        Ok(Response::new(wire::RemoveMembersResponse {
-            not_leader,
-            leader,
-            cancelled,
-            warning,
-            pending: pending.flatten().unwrap_or_default(),
-            ..Default::default()
-        }))
+        self.serve_older(request).await
     }
 
     async fn set_replicas(
         &self,
         request: Request<wire::SetReplicasRequest>,
     ) -> Rpc<wire::SetReplicasResponse> {
-        let parts = self.admit(&request)?;
-        let replicas = u8::try_from(request.get_ref().replicas)
-            .map_err(|_| Status::invalid_argument("the number of replicas is above 255"))?;
-        let (not_leader, leader) = other_leader(parts.write_path.set_replicas(replicas).await)?;
-        Ok(Response::new(wire::SetReplicasResponse { not_leader, leader }))
+        self.serve_older(request).await
     }
 
     async fn change_layout(
         &self,
         request: Request<wire::ChangeLayoutRequest>,
     ) -> Rpc<wire::ChangeLayoutResponse> {
-        let parts = self.admit(&request)?;
-        let result = change_layout(&parts.rebalancer, request.into_inner()).await;
-        let (not_leader, ..) = changed_here(result)?;
-        Ok(Response::new(wire::ChangeLayoutResponse { not_leader }))
+        self.serve_older(request).await
     }
 
     async fn move_leadership(
         &self,
         request: Request<wire::MoveLeadershipRequest>,
     ) -> Rpc<wire::MoveLeadershipResponse> {
-        let parts = self.admit(&request)?;
-        let slot = request.get_ref().slot.map(u16::try_from).transpose();
-        let slot = slot.map_err(|_| Status::invalid_argument("the slot is above 65535"))?;
-        let mut response = wire::MoveLeadershipResponse {
-            previous_slot: parts.context.consensus.id().slot.into(),
-            ..wire::MoveLeadershipResponse::default()
-        };
-        let (.., transfer) = changed_here(parts.leadership.clone().transfer(slot).await)?;
-        match transfer {
-            Some(Transfer::Done(slot)) => response.slot = slot.into(),
-            Some(Transfer::Failed(reason)) => response.failure = reason,
-            None => response.not_leader = true,
-        }
-        Ok(Response::new(response))
+        self.serve_older(request).await
+    }
+
+    async fn begin_audit(&self, request: Request<wire::BeginAuditRequest>) -> Rpc<wire::BeginAuditResponse> {
+        self.serve_older(request).await
     }
 
     async fn set_token(&self, request: Request<wire::SetTokenRequest>) -> Rpc<wire::SetTokenResponse> {
-        let parts = self.admit(&request)?;
-        let wire::SetTokenRequest { id, token } = request.into_inner();
-        let token = (!token.is_empty())
-            .then(|| codec::decode::<Token>(&token))
-            .transpose();
-        let token = token.map_err(|error| Status::invalid_argument(format!("not a token: {error}")))?;
-        let (not_leader, leader) = other_leader(parts.write_path.set_token(TokenId(id), token).await)?;
-        Ok(Response::new(wire::SetTokenResponse { not_leader, leader }))
+        self.serve_older(request).await
     }
 
     async fn administer_mounts(
         &self,
         request: Request<wire::AdministerMountsRequest>,
     ) -> Rpc<wire::AdministerMountsResponse> {
-        let parts = self.admit(&request)?;
-        let response = match administer(&self.node, parts, request.into_inner()).await {
-            Ok(response) => response,
-            Err(Refusal::NotLeader { .. }) => wire::AdministerMountsResponse {
-                not_leader: true,
-                ..Default::default()
-            },
-            Err(Refusal::Unavailable { reason }) => return Err(Status::unavailable(reason)),
-            Err(Refusal::Invalid { reason }) => return Err(Status::invalid_argument(reason)),
-            Err(other) => return Err(Status::internal(format!("the command was refused: {other:?}"))),
-        };
-        Ok(Response::new(response))
+        self.serve_older(request).await
     }
 
     async fn content_complete(
@@ -639,15 +565,6 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn begin_audit(&self, request: Request<wire::BeginAuditRequest>) -> Rpc<wire::BeginAuditResponse> {
-        let not_leader = match self.admit(&request)?.auditor.begin().await {
-            Ok(()) => false,
-            Err(ProposeError::NotLeader { .. }) => true,
-            Err(error) => return Err(Status::unavailable(error.to_string())),
-        };
-        Ok(Response::new(wire::BeginAuditResponse { not_leader }))
-    }
-
     async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> Rpc<wire::ReadIndexResponse> {
         let parts = self.admit(&request)?;
 
@@ -740,131 +657,4 @@ impl Peer for PeerService {
         let health = &self.admit_to_read(&request)?.health;
         Ok(Response::new(health.answer(request.into_inner()).await))
     }
-}
-
-/// Decodes an administrator's change of the layout, which another node has validated and forwarded.
-async fn change_layout(
-    rebalancer: &Rebalancer,
-    request: wire::ChangeLayoutRequest,
-) -> Result<(), ChangeError> {
-    let refused = |reason: &str| ChangeError::Refused(reason.to_string());
-    let slot = u16::try_from(request.slot).map_err(|_| refused("the slot is above 65535"))?;
-    match request.change {
-        Some(Change::Enable(_)) => rebalancer.enable().await,
-        Some(Change::RebuildAfterS(seconds)) => {
-            rebalancer
-                .set_rebuild_after((seconds > 0).then_some(seconds))
-                .await
-        }
-        Some(Change::MaintenanceS(seconds)) => {
-            let duration = (seconds > 0).then(|| Duration::from_secs(seconds.into()));
-            rebalancer.set_maintenance(slot, duration).await
-        }
-        Some(Change::Member(member)) => {
-            let change = MemberChange {
-                zone: member.sets_zone.then_some(member.zone),
-                fixed_weight_bytes: member.sets_weight.then_some(member.fixed_weight_bytes),
-            };
-            rebalancer.set_member(slot, change).await
-        }
-        None => Err(refused("the leader does not know this change: upgrade all nodes")),
-    }
-}
-
-/// Decodes an administrator's request about mounts, which another node has validated and forwarded.
-async fn administer(
-    node: &Node,
-    parts: &Components,
-    request: wire::AdministerMountsRequest,
-) -> Result<wire::AdministerMountsResponse, Refusal> {
-    parts.read_path.must_lead()?;
-    if parts.context.feature_level() < level::MOUNT_TOKENS {
-        return Err(Refusal::unavailable(
-            "not all members are known to support mount tokens yet",
-        ));
-    }
-    let leader = &parts.calls;
-    leader.enter_term().await?;
-    let invalid = |reason: String| Refusal::Invalid { reason };
-    let mut response = wire::AdministerMountsResponse::default();
-    let result = match request.action {
-        Some(Action::List(_)) => {
-            response.contacts = contacts(node, parts);
-            Ok(())
-        }
-        Some(Action::EvictSession(session)) => {
-            let result = mounts::evict(leader, SessionId(session)).await?;
-            node.metrics().mounts.closed(SessionId(session));
-            result
-        }
-        Some(Action::FenceMount(session)) => mounts::fence(leader, SessionId(session)).await?.map(|ended| {
-            for session in ended {
-                node.metrics().mounts.closed(session);
-            }
-        }),
-        Some(Action::ChangeIdentities(next)) => {
-            let next =
-                codec::decode(&next).map_err(|error| invalid(format!("not the identities: {error}")))?;
-            mounts::commit(leader, quorumfs_metadata::LogBody::ChangeIdentities(next)).await?
-        }
-        Some(Action::ChangeBackupJob(change)) => {
-            let (id, change) =
-                codec::decode(&change).map_err(|error| invalid(format!("not a change of a job: {error}")))?;
-            quorumfs_node_leader::backups::change_job(leader, id, change).await?
-        }
-        // An older member could not decode the log entry.
-        Some(Action::SetTokenWithOwner(_)) if parts.context.feature_level() < level::TEAMS => {
-            Err(FsError::NotSupported)
-        }
-        Some(Action::SetTokenWithOwner(set)) => {
-            let (id, token, owner) =
-                codec::decode(&set).map_err(|error| invalid(format!("not a token: {error}")))?;
-            mounts::commit(
-                leader,
-                quorumfs_metadata::LogBody::SetTokenWithOwner { id, token, owner },
-            )
-            .await?
-        }
-        Some(Action::NodeStops(_)) => {
-            mounts::prepare_for_stop(leader).await;
-            Ok(())
-        }
-        Some(Action::SetToken(set)) if set.token.is_empty() => {
-            mounts::revoke_token(leader, TokenId(set.id)).await?
-        }
-        Some(Action::SetToken(set)) => {
-            let token =
-                codec::decode(&set.token).map_err(|error| invalid(format!("not a mount token: {error}")))?;
-            mounts::create_token(leader.clone(), TokenId(set.id), token).await?
-        }
-        None => {
-            return Err(invalid(
-                "the leader does not know this request: upgrade all nodes".into(),
-            ));
-        }
-    };
-    if let Err(error) = result {
-        response.rejection = codec::encode(&error);
-    }
-    Ok(response)
-}
-
-fn contacts(node: &Node, parts: &Components) -> Vec<wire::MountContact> {
-    let rows = node.metrics().mounts.rows();
-    let reports: HashMap<_, _> = rows.iter().map(|row| (row.session.as_str(), row)).collect();
-    let contacts = parts.sessions.last_contacts().into_iter();
-    Vec::from_iter(contacts.map(|(session, address, silence)| {
-        let report = reports.get(session.to_string().as_str()).copied();
-        let bytes_of = |verb| report.map(|report| report.statistics.bytes_of(verb));
-        wire::MountContact {
-            session: session.0,
-            address: address.map(|address| address.ip().to_canonical().to_string()),
-            silent_s: silence.as_secs(),
-            description: report.map(|report| report.description.clone()),
-            read_bytes: bytes_of("read"),
-            written_bytes: bytes_of("write"),
-            trust: parts.sessions.trust_of(session),
-            rates: report.and_then(|report| report.rates).map(Into::into),
-        }
-    }))
 }

@@ -18,6 +18,14 @@ use super::material::{certificates_in, sections_of};
 
 /// The default validity period of a certificate.
 pub const CERTIFICATE_DAYS: u32 = 3650;
+/// Apple's systems reject a server certificate that lasts longer.
+pub const SERVER_DAYS_MAX: u32 = 825;
+/// A certificate that a node renews by itself lasts this long. The rest of [`SERVER_DAYS_MAX`] may lie in the past. Each half exceeds a
+/// year, so that a node whose clock shows the wrong year stays a member.
+const SHORT_DAYS: u32 = 420;
+const BACKDATED_DAYS_MAX: u32 = 400;
+/// The limit of RFC 5280 for a common name.
+const NAME_CHARACTERS_MAX: usize = 64;
 const ROLE_PREFIX: &str = "quorumfs:";
 
 /// Returns a new private key in PEM format, and its SubjectPublicKeyInfo.
@@ -67,8 +75,12 @@ impl Subject {
     /// Reads the first certificate in `pem`.
     pub fn of(pem: &str) -> anyhow::Result<Subject> {
         let chain = certificates_in(pem);
-        let (_, parsed) =
-            parse_x509_certificate(chain.first().context("expected a certificate in PEM format")?)?;
+        Subject::of_der(chain.first().context("expected a certificate in PEM format")?)
+    }
+
+    /// Reads a certificate in DER format.
+    pub fn of_der(certificate: &[u8]) -> anyhow::Result<Subject> {
+        let (_, parsed) = parse_x509_certificate(certificate)?;
         let name = parsed
             .subject()
             .iter_common_name()
@@ -101,6 +113,20 @@ impl Subject {
         Ok(subject)
     }
 
+    /// Like [`Subject::certify`], for a node that renews its certificate by itself. It lasts less than [`SERVER_DAYS_MAX`].
+    pub fn certify_short(&self, bundle: &str, key: &str) -> anyhow::Result<String> {
+        let now = OffsetDateTime::now_utc();
+        let earliest = now - Duration::days(BACKDATED_DAYS_MAX.into());
+        let since_unix_s = self
+            .since_unix_s
+            .map(|since| since.clamp(earliest.unix_timestamp(), now.unix_timestamp()));
+        let subject = Subject {
+            since_unix_s,
+            ..self.clone()
+        };
+        subject.certify(SHORT_DAYS, bundle, key)
+    }
+
     /// Returns a certificate that lasts `days`, from the CA with this `key` in `bundle`. All are in PEM format.
     pub fn certify(&self, days: u32, bundle: &str, key: &str) -> anyhow::Result<String> {
         ensure!(
@@ -114,7 +140,14 @@ impl Subject {
         let issuer = Issuer::from_ca_cert_pem(&certificate_of_key(bundle, key)?, KeyPair::from_pem(key)?)?;
         let mut next =
             CertificateParams::new(self.hosts.clone()).context("invalid host name or IP address")?;
-        next.distinguished_name.push(DnType::CommonName, &self.name);
+        let name = String::from_iter(self.name.chars().take(NAME_CHARACTERS_MAX));
+        ensure!(!name.is_empty(), "a certificate needs a name");
+        next.distinguished_name.push(DnType::CommonName, name);
+        // Strict clients, such as Python since 3.13, require the key identifiers of RFC 5280. rcgen writes the subject's only beside
+        // the basic constraints.
+        next.use_authority_key_identifier_extension = true;
+        next.is_ca = IsCa::ExplicitNoCa;
+        next.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         next.subject_alt_names
             .push(SanType::URI(format!("{ROLE_PREFIX}{}", self.role).try_into()?));
         next.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -133,7 +166,7 @@ impl Subject {
         next.not_before = since.min(now - Duration::days(1));
         next.not_after = since.max(now).saturating_add(Duration::days(days.into()));
         // The default serial number is derived from the key, and browsers reject two certificates with the same one.
-        next.serial_number = Some(rand::random::<u64>().into());
+        next.serial_number = Some(rand::random::<u64>().max(1).into());
         let public_key = SubjectPublicKeyInfo::from_der(&self.public_key).context("invalid public key")?;
         // Revocations compare the bytes of a key, so it must have only one spelling.
         ensure!(

@@ -14,6 +14,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use sha2::Digest as _;
 use webpki::EndEntityCert;
+use x509_parser::oid_registry::OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER;
 use x509_parser::parse_x509_certificate;
 
 use crate::tls::TlsFiles;
@@ -93,7 +94,7 @@ pub struct Material {
     pub uris: Vec<String>,
     pub ends_unix_s: i64,
     /// This process's certificate.
-    pub own: Option<OwnCertificate>,
+    pub own: Option<CertificateFacts>,
     pub clients: Arc<dyn ClientCertVerifier>,
     /// The error, if this process's certificate does not verify against the configured CA.
     pub refusal: Option<rustls::Error>,
@@ -137,7 +138,7 @@ impl Material {
                 .build()?
                 .verify_client_cert(&chain[0], &chain[1..], UnixTime::now())
                 .err();
-            described = OwnCertificate::of(&chain[0], &texts.authority.certificates()?);
+            described = CertificateFacts::of(&chain[0], &texts.authority.certificates()?);
             let first = PrivateKeyDer::from_pem_slice(&key.bytes).map_err(|error| key.unusable(error))?;
             let paired = |secret| CertifiedKey::from_der(chain.clone(), secret, &provider);
             // While a node replaces its key, the file has the old and the new one.
@@ -232,28 +233,39 @@ pub fn key_of(certificate: &CertificateDer<'_>) -> Option<Fingerprint> {
     ))
 }
 
-/// The certificate of this process.
+/// The facts about a certificate on which its renewal and its acceptance depend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OwnCertificate {
+pub struct CertificateFacts {
     /// Its key.
     pub key: Fingerprint,
     /// The trusted CA that has signed it, unless an intermediate or foreign one has.
     pub issuer: Option<Fingerprint>,
+    /// When it becomes valid, in seconds since 1970.
+    pub begins_unix_s: i64,
     /// When it expires, in seconds since 1970.
     pub ends_unix_s: i64,
+    /// Whether it has the Authority Key Identifier that strict clients require.
+    pub names_issuer_key: bool,
 }
 
-impl OwnCertificate {
-    fn of(certificate: &CertificateDer<'_>, authorities: &[CertificateDer<'_>]) -> Option<OwnCertificate> {
-        let (_, own) = parse_x509_certificate(certificate).ok()?;
+impl CertificateFacts {
+    /// Describes `certificate`, which one of `authorities` may have signed.
+    pub fn of(
+        certificate: &CertificateDer<'_>,
+        authorities: &[CertificateDer<'_>],
+    ) -> Option<CertificateFacts> {
+        let (_, parsed) = parse_x509_certificate(certificate).ok()?;
         let issuer = authorities.iter().find(|ca| {
             parse_x509_certificate(ca)
-                .is_ok_and(|(_, ca)| own.verify_signature(Some(ca.public_key())).is_ok())
+                .is_ok_and(|(_, ca)| parsed.verify_signature(Some(ca.public_key())).is_ok())
         });
-        Some(OwnCertificate {
+        let mut extensions = parsed.iter_extensions();
+        Some(CertificateFacts {
             key: key_of(certificate)?,
             issuer: issuer.map(|ca| fingerprint(ca)),
+            begins_unix_s: parsed.validity().not_before.timestamp(),
             ends_unix_s: expiry_of(certificate),
+            names_issuer_key: extensions.any(|found| found.oid == OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER),
         })
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! Authorization is up to the callers.
 
+mod guarded;
 pub mod issue;
 mod material;
 #[cfg(test)]
@@ -32,8 +33,9 @@ use tracing::{info, warn};
 use crate::tasks::Tasks;
 use crate::worker::{Step, StepResult};
 
+pub use self::guarded::Guarded;
 pub use self::material::{
-    Fingerprint, OwnCertificate, certificates_in, fingerprint, install_crypto_provider, uris_of,
+    CertificateFacts, Fingerprint, certificates_in, fingerprint, install_crypto_provider, uris_of,
 };
 use self::material::{Material, Texts};
 
@@ -44,6 +46,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A certificate that expires within this many days is due for renewal.
 const EXPIRES_SOON_DAYS: i64 = 30;
 const DAY_S: i64 = 86_400;
+/// The number of client certificates that wait to be recorded.
+const PRESENTED_MAX: usize = 256;
 
 /// The error for a client with a revoked key. A removed node recognizes it, so its text must not change.
 pub const REVOKED: &str = "this machine's certificate was revoked, as happens when a node is removed; get a new invitation or key, or \
@@ -76,13 +80,33 @@ pub enum Port {
     Http,
 }
 
+/// The certificates that are rejected although a trusted CA has signed them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rejections {
+    /// The revoked keys.
+    pub revoked: BTreeSet<Fingerprint>,
+    /// Present while a thief has the key of a trusted CA. All other certificates are then rejected.
+    pub allowlist: Option<Allowlist>,
+}
+
+/// The certificates that a thief cannot have made.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Allowlist {
+    /// The keys that were in use before the theft.
+    pub keys: BTreeSet<Fingerprint>,
+    /// The CA that was created after it.
+    pub authority: Option<Fingerprint>,
+}
+
 /// The currently loaded [`TlsFiles`].
 pub struct Certificates {
     /// `None` if the certificate came from a mount string.
     files: Option<TlsFiles>,
     present: Mutex<Arc<Material>>,
-    revoked: Mutex<BTreeSet<Fingerprint>>,
-    /// Increases after each change of `present` or `revoked`.
+    rejections: Mutex<Arc<Rejections>>,
+    /// The certificates that clients have presented, until [`Certificates::forget_presented`].
+    presented: Mutex<Vec<CertificateDer<'static>>>,
+    /// Increases after each change of `present` or `rejections`.
     generation: AtomicU64,
     /// Keeps a slow reload from undoing a later one.
     reloading: Mutex<()>,
@@ -124,7 +148,8 @@ impl Certificates {
         Ok(Arc::new(Certificates {
             files,
             present: Mutex::new(Arc::new(Material::of(texts)?)),
-            revoked: Mutex::default(),
+            rejections: Mutex::default(),
+            presented: Mutex::default(),
             generation: AtomicU64::new(1),
             reloading: Mutex::default(),
         }))
@@ -141,17 +166,35 @@ impl Certificates {
         self.generation.fetch_add(1, SeqCst);
     }
 
-    /// Rejects the certificates with these keys from now on, and no others.
-    pub fn set_revoked(&self, keys: BTreeSet<Fingerprint>) {
-        let mut revoked = self.revoked.lock();
-        if *revoked != keys {
-            *revoked = keys;
+    /// Rejects the certificates that `current` returns from now on, and no others. It is called under a lock, so that a slow caller
+    /// cannot bring back an earlier state.
+    pub fn set_rejections(&self, current: impl FnOnce() -> Rejections) {
+        let mut rejections = self.rejections.lock();
+        let next = current();
+        if **rejections != next {
+            *rejections = Arc::new(next);
             self.generation.fetch_add(1, SeqCst);
         }
     }
 
     fn is_revoked(&self, certificate: &CertificateDer<'_>) -> bool {
-        material::key_of(certificate).is_none_or(|key| self.revoked.lock().contains(&key))
+        material::key_of(certificate).is_none_or(|key| self.rejections.lock().revoked.contains(&key))
+    }
+
+    fn is_rejected(&self, certificate: &CertificateDer<'_>) -> bool {
+        let rejections = self.rejections.lock().clone();
+        let is_allowed = |allowlist: &Allowlist| {
+            self.facts_of(certificate).is_some_and(|facts| {
+                allowlist.keys.contains(&facts.key)
+                    || (facts.issuer.is_some() && facts.issuer == allowlist.authority)
+            })
+        };
+        self.is_revoked(certificate) || !rejections.allowlist.as_ref().is_none_or(is_allowed)
+    }
+
+    /// Describes `certificate`, and finds its issuer among the trusted CAs.
+    pub fn facts_of(&self, certificate: &CertificateDer<'_>) -> Option<CertificateFacts> {
+        CertificateFacts::of(certificate, &certificates_in(&self.authority_pem()))
     }
 
     /// Returns the paths of the files, unless the CA came from a mount string.
@@ -160,11 +203,11 @@ impl Certificates {
     }
 
     /// Describes this process's certificate, if it has one.
-    pub fn own(&self) -> Option<OwnCertificate> {
+    pub fn own(&self) -> Option<CertificateFacts> {
         self.present().own
     }
 
-    /// Returns [`OwnCertificate::issuer`].
+    /// Returns [`CertificateFacts::issuer`].
     pub fn issuer(&self) -> Option<Fingerprint> {
         self.own()?.issuer
     }
@@ -172,6 +215,12 @@ impl Certificates {
     /// Returns the certificate that the client has presented in a completed handshake.
     pub fn of_client(self: &Arc<Self>, connection: &ServerConnection) -> Option<ClientCertificate> {
         let (certificate, intermediates) = connection.peer_certificates()?.split_first()?;
+        if !self.is_rejected(certificate) {
+            let mut presented = self.presented.lock();
+            if presented.len() < PRESENTED_MAX && !presented.contains(certificate) {
+                presented.push(certificate.clone());
+            }
+        }
         Some(ClientCertificate {
             certificate: certificate.clone(),
             intermediates: intermediates.to_vec(),
@@ -179,6 +228,20 @@ impl Certificates {
             presented: UnixTime::now(),
             accepted_in: AtomicU64::new(0),
         })
+    }
+
+    /// Returns the certificates that clients have presented, and that are not rejected.
+    pub fn presented(&self) -> Vec<CertificateDer<'static>> {
+        let mut presented = self.presented.lock();
+        presented.retain(|certificate| !self.is_rejected(certificate));
+        presented.clone()
+    }
+
+    /// Omits these from [`Certificates::presented`], until a client connects with them again.
+    pub fn forget_presented(&self, certificates: &[CertificateDer<'static>]) {
+        self.presented
+            .lock()
+            .retain(|known| !certificates.contains(known));
     }
 
     /// Starts to reload changed files, and to log a persistent problem once a day.
@@ -262,11 +325,19 @@ impl Certificates {
         let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await;
         let stream =
             ended.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake timed out"))??;
+        self.check_server(host, &stream)?;
+        Ok(stream)
+    }
+
+    fn check_server<S>(&self, host: &str, stream: &TlsStream<S>) -> io::Result<()> {
         match stream.get_ref().1.peer_certificates() {
             Some([shown, ..]) if self.is_revoked(shown) => Err(io::Error::other(format!(
-                "the certificate of {host} was revoked; give that node a new key, or run `quorumfs tls revoke --undo`"
+                "the certificate of {host} was revoked; remove that node, or run `quorumfs tls revoke --undo`"
             ))),
-            _ => Ok(stream),
+            Some([shown, ..]) if self.is_rejected(shown) => Err(io::Error::other(format!(
+                "{host} has an unknown key, and its CA is not trusted since a theft"
+            ))),
+            _ => Ok(()),
         }
     }
 }
@@ -290,7 +361,7 @@ impl ClientCertificate {
         self.server.is_revoked(&self.certificate)
     }
 
-    /// Whether its CA is still trusted, and its key is not revoked. This is cheap while the answer stays yes.
+    /// Whether its CA is still trusted, and it is not among the [`Rejections`]. This is cheap while the answer stays yes.
     pub fn is_accepted(&self) -> bool {
         let generation = self.server.generation.load(SeqCst);
         if self.accepted_in.load(SeqCst) != generation {
@@ -299,7 +370,7 @@ impl ClientCertificate {
                 &self.intermediates,
                 self.presented,
             );
-            if verified.is_err() || self.is_revoked() {
+            if verified.is_err() || self.server.is_rejected(&self.certificate) {
                 return false;
             }
             self.accepted_in.store(generation, SeqCst);

@@ -237,6 +237,12 @@ impl Peer for TestPeer {
     ) -> Result<Response<wire::ChangeLayoutResponse>, Status> {
         unimplemented()
     }
+    async fn administer(
+        &self,
+        _: Request<wire::AdministerRequest>,
+    ) -> Result<Response<wire::AdministerResponse>, Status> {
+        unimplemented()
+    }
     async fn administer_mounts(
         &self,
         _: Request<wire::AdministerMountsRequest>,

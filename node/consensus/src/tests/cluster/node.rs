@@ -182,6 +182,12 @@ impl Peer for Service {
     ) -> Result<Response<wire::ChangeLayoutResponse>, Status> {
         elsewhere()
     }
+    async fn administer(
+        &self,
+        _: Request<wire::AdministerRequest>,
+    ) -> Result<Response<wire::AdministerResponse>, Status> {
+        elsewhere()
+    }
     async fn administer_mounts(
         &self,
         _: Request<wire::AdministerMountsRequest>,

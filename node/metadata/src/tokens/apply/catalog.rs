@@ -38,7 +38,7 @@ impl RowWriter {
         self.remove_existing::<TokenOwners>(&id)?;
         let Some(token) = token else {
             self.remove::<Tokens>(&id);
-            return Ok(());
+            return Ok(self.drop_unused_provenance(id)?);
         };
         let others = self.collect_keys::<Tokens>(KeyRange::ALL, TOKENS_MAX)?;
         if others.len() == TOKENS_MAX && !others.contains(&id) {
@@ -119,6 +119,7 @@ impl RowWriter {
             return Ok(());
         };
         self.remove::<MountTokens>(&id);
+        self.drop_unused_provenance(id)?;
         let mut removed = self.get::<RemovedTokens>(&())?.unwrap_or_default();
         removed.push(id);
         self.put::<RemovedTokens>(&(), &removed);

@@ -1,4 +1,4 @@
-//! `/authority` and `/certificates`: shows, adopts and replaces the cluster's CA, and issues and revokes certificates.
+//! `/authority`: shows, adopts and replaces the cluster's CA.
 //!
 //! Invariant: no response contains a private key.
 
@@ -7,19 +7,17 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Json;
 use axum::extract::State;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorumfs_api::errors;
 use quorumfs_api::identities::{
-    AdoptRequest, AuthorityView, CertificateRequest, NewCertificate, RevokeRequest, RevokedKey,
-    RotationAction, RotationRequest, RotationView,
+    AdoptRequest, AuthorityView, RevokedKey, RotationAction, RotationRequest, RotationView,
 };
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::identities::{Authority, Identities, Rotation, Stage};
+use quorumfs_metadata::identities::{Credentials, Identities, Rotation, Stage};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
-use quorumfs_runtime::tls::issue::{Subject, certificate_of_key, new_authority};
-use quorumfs_runtime::tls::{Certificates, certificates_in, fingerprint};
+use quorumfs_runtime::tls::Certificates;
+use quorumfs_runtime::tls::issue::certificate_of_key;
 
 use super::leader::{confirmed_view, unsupported};
 use super::{RequestBody, parts};
@@ -51,24 +49,12 @@ pub(super) fn invalid(reason: impl std::fmt::Display) -> ApiError {
     ApiError::bad_request("invalid_parameter", format!("{reason:#}"))
 }
 
-fn authority_of((certificate, key): (String, String)) -> Authority {
-    let fingerprint = certificates_in(&certificate)
-        .first()
-        .map(|der| fingerprint(der))
-        .unwrap_or_default();
-    Authority {
-        fingerprint,
-        certificate,
-        key,
-    }
-}
-
-fn view_of(context: &Context, tls: &Certificates, identities: &Identities) -> Json<AuthorityView> {
+pub(super) fn view_of(context: &Context, tls: &Certificates, identities: &Identities) -> Json<AuthorityView> {
     let describe = |rotation: &Rotation| {
-        let waiting = store::participants(context).into_iter().filter_map(|member| {
+        let waiting = store::participants(context, identities).into_iter().filter_map(|member| {
             let reason = match rotation.reports.get(&member) {
                 Some(report) => report.as_ref().err()?,
-                None => "has not reported; if it is down, start or remove it",
+                None => "has not reported; start it if it is down. `quorumfs tls revoke NODE` leaves it out, and so does `quorumfs stolen NODE`",
             };
             Some(format!("node {}: {reason}", member.slot))
         });
@@ -131,15 +117,15 @@ pub(super) async fn adopt(
 ) -> Result<Json<AuthorityView>, ApiError> {
     let AdoptRequest { key, reserved_slots } = json_body(body, r#"{"key": "PEM"}"#)?;
     let (context, tls) = with_tls(&node)?;
-    let ca = authority_of((
+    let ca = rules::authority_of(
         certificate_of_key(&tls.authority_pem(), &key).map_err(invalid)?,
         key,
-    ));
+    );
     if tls.issuer() != Some(ca.fingerprint) {
         return Err(invalid("this key has not signed the node's certificate"));
     }
-    let change = |identities: &mut Identities| {
-        if identities.rotation.is_some() {
+    let change = |identities: &mut Identities, _: &mut Credentials| {
+        if (identities.rotation.as_ref()).is_some_and(|rotation| rotation.stage != Stage::Withdraw) {
             return Err(IdentityError::Refused(
                 "rotation_refused",
                 "the CA is being replaced; finish or cancel that first".into(),
@@ -149,7 +135,12 @@ pub(super) async fn adopt(
         identities.reserved_slots = reserved_slots.iter().copied().collect();
         Ok(())
     };
-    Ok(view_of(context, &tls, &store::update(context, &change).await?))
+    let identities = store::update(context, &change).await?;
+    // The next client must not see the long certificate. The keeper repeats and reports a failure.
+    if keeper::is_unfit(&tls) {
+        let _ = keeper::renew(context, tls.clone()).await;
+    }
+    Ok(view_of(context, &tls, &identities))
 }
 
 /// Takes a step in the replacement of the CA. Every node holds the new CA's key.
@@ -178,127 +169,18 @@ pub(super) async fn rotate(
     if stolen_at.is_some() && !matches!(action, RotationAction::Begin) {
         return Err(invalid("only the action begin takes stolen_unix_s"));
     }
-    let next = authority_of(new_authority().map_err(|error| ApiError::internal(error.to_string()))?);
-    let change = |identities: &mut Identities| match action {
+    let next = rules::next_authority().map_err(|error| ApiError::internal(error.to_string()))?;
+    let change = |identities: &mut Identities, credentials: &mut Credentials| match action {
         RotationAction::Begin => rules::begin_rotation(identities, &next, stolen_at),
-        RotationAction::Switch => rules::switch(identities, &store::participants(context)),
+        RotationAction::Switch => {
+            let participants = store::participants(context, identities);
+            rules::switch(identities, &participants)
+        }
+        RotationAction::Cancel if credentials.exposure.is_some() => rules::refuse(
+            "rotation_refused",
+            "a thief has the key of the old CA, so this rotation can only be finished; run `quorumfs tls rotate`",
+        ),
         RotationAction::Cancel => rules::cancel_rotation(identities),
     };
     Ok(view_of(context, &tls, &store::update(context, &change).await?))
-}
-
-/// Issues a certificate. During a rotation, a client gets one from the new CA as soon as all nodes trust that.
-#[utoipa::path(
-    post,
-    path = "/certificates",
-    tag = "tokens",
-    request_body = CertificateRequest,
-    responses(
-        (status = 200, description = "The certificate", body = NewCertificate),
-        (status = 409, description = "The cluster does not hold the key of its CA, or the holder's key is revoked"),
-        errors::NoLeader,
-    )
-)]
-pub(super) async fn issue(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<NewCertificate>, ApiError> {
-    let CertificateRequest {
-        name,
-        role,
-        hosts,
-        public_key,
-        days,
-    } = json_body(
-        body,
-        r#"{"name": "desk", "role": "mount", "public_key": "BASE64", "days": 365}"#,
-    )?;
-    let (context, tls) = with_tls(&node)?;
-    let identities = confirmed_view(parts(&node)?).await?.identities();
-    rules::require_no_theft(&identities)?;
-    let public_key = BASE64_STANDARD
-        .decode(public_key)
-        .map_err(|_| invalid("public_key is not in Base64"))?;
-    if identities.revoked.contains_key(&fingerprint(&public_key)) {
-        return Err(ApiError::conflict("certificate_revoked", "this key was revoked")
-            .hint("issue a certificate with a new key"));
-    }
-    let ca = match &identities.rotation {
-        Some(rotation)
-            if rotation.stage == Stage::Trust
-                && role != "node"
-                && rules::is_complete(rotation, &store::participants(context)) =>
-        {
-            &rotation.next
-        }
-        _ => rules::issuer(&identities, tls.own())?,
-    };
-    let subject = Subject {
-        name,
-        role,
-        hosts,
-        public_key,
-        since_unix_s: None,
-    };
-    let certificate = subject.certify(days, &ca.certificate, &ca.key).map_err(invalid)?;
-    tracing::info!(
-        name = subject.name,
-        role = subject.role,
-        "a certificate was issued"
-    );
-    Ok(Json(NewCertificate { certificate }))
-}
-
-/// Revokes a key. Within seconds, the nodes reject all its certificates, also on open connections.
-#[utoipa::path(
-    post,
-    path = "/certificates/revoke",
-    tag = "tokens",
-    request_body = RevokeRequest,
-    responses(
-        (status = 200, description = "The state of the CA", body = AuthorityView),
-        (status = 409, description = "A member uses the key"),
-        (status = 501, description = "Not all nodes are upgraded"),
-        errors::NoLeader,
-    )
-)]
-pub(super) async fn revoke(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<AuthorityView>, ApiError> {
-    let RevokeRequest { certificate, undo } = json_body(body, r#"{"certificate": "PEM"}"#)?;
-    let (context, tls) = with_tls(&node)?;
-    let subject = Subject::of(&certificate).map_err(invalid)?;
-    if certificates_in(&certificate)
-        .first()
-        .is_some_and(|first| certificates_in(&tls.authority_pem()).contains(first))
-    {
-        return Err(
-            invalid("this is the certificate of the CA").hint("replace the CA with `quorumfs tls rotate`")
-        );
-    }
-    // A node that misses this would reject the key's holder even as the leader from which it could learn better.
-    if undo
-        && parts(&node)?
-            .health
-            .members()
-            .iter()
-            .any(|member| member.is_unreachable())
-    {
-        return Err(
-            ApiError::unavailable("a key can be accepted again only while all members are up")
-                .hint("or issue a new key"),
-        );
-    }
-    let key = fingerprint(&subject.public_key);
-    let change = |identities: &mut Identities| {
-        if undo {
-            identities.revoked.remove(&key);
-            return Ok(());
-        }
-        rules::revoke(identities, &context.consensus.members(), key, &subject.name)
-    };
-    let identities = store::update(context, &change).await?;
-    keeper::enforce_revocations(context, &tls);
-    Ok(view_of(context, &tls, &identities))
 }

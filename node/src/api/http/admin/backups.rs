@@ -14,16 +14,16 @@ use quorumfs_api::backups::{
 use quorumfs_api::errors;
 use quorumfs_metadata::backups::{JOBS_MAX, Job, JobChange, JobSettings};
 use quorumfs_metadata::{MountToken, TokenId, View, level};
+use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::Scope;
-use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, codec};
-use quorumfs_wire::SetTokenRequest;
-use quorumfs_wire::administer_mounts_request::Action;
+use quorumfs_proto::{FsError, InodeNumber, Name, Sha256};
 use ring::hmac;
 
-use super::leader::{administer_mounts, confirmed_view, key_and_view, unsupported};
+use super::leader::{call_leader, confirmed_view, key_and_view, unsupported};
+use super::provenance::Creator;
 use super::{RequestBody, parts, tokens};
 use crate::api::grpc::access::filesystem_id;
 use crate::api::token_text::{TokenText, parse_token_id};
@@ -50,7 +50,7 @@ async fn current_job(node: &Node, name: &str) -> Result<(TokenId, Job), ApiError
 
 /// Commits a change through the leader. The caller explains a rejection, which is the inner error.
 async fn change(node: &Node, id: TokenId, change: JobChange) -> Result<Result<(), FsError>, ApiError> {
-    let decision = administer_mounts(node, Action::ChangeBackupJob(codec::encode(&(id, change)))).await?;
+    let decision = call_leader(node, AdminRequest::ChangeBackupJob(id, change)).await?;
     // The change is committed even if this fails; this node then only shows it a little later.
     let _ = parts(node)?.context.catch_up().await;
     Ok(decision.map(drop))
@@ -103,6 +103,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Backu
 )]
 pub(super) async fn add(
     State(node): State<Arc<Node>>,
+    creator: Creator,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewBackupJob>), ApiError> {
     let request: BackupJobRequest = json_body(body, r#"{"name": "vault", "interval_s": 86400}"#)?;
@@ -154,6 +155,7 @@ pub(super) async fn add(
                 .hint("paths begin at the root of the filesystem, and do not include a mount point"),
             other => other.into(),
         })?;
+    creator.record(&node, token.id).await?;
     let added = NewBackupJob {
         token: token.to_string(),
         contact: contact(parts, &name).await?,
@@ -242,11 +244,7 @@ pub(super) async fn begin(
         Ok(()) => Ok(Json(contact(parts(&node)?, &name).await?.job)),
         Err(FsError::NotFound) => {
             // The job may have been removed before its mount token was created.
-            let revoke = SetTokenRequest {
-                id: id.0,
-                token: Default::default(),
-            };
-            administer_mounts(&node, Action::SetToken(revoke)).await??;
+            call_leader(&node, AdminRequest::RevokeMountToken(id)).await??;
             Err(no_job(&name))
         }
         Err(FsError::TooManyLinks) => Err(ApiError::conflict(

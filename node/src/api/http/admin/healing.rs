@@ -10,12 +10,11 @@ use quorumfs_api::healing::{
     AuditReport, FileResult, RecoveryStatus, RepairStatus, SyncReport, VerifyRequest,
 };
 use quorumfs_proto::{FsError, Name};
-use quorumfs_wire as wire;
 
 use super::leader::call_leader;
 use super::{RequestBody, blocking, parts};
 use crate::node::Node;
-use quorumfs_consensus::transport::Peer;
+use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::integrity::repair::verify::VerifyError;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
@@ -66,8 +65,7 @@ pub(super) async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<A
     )
 )]
 pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
-    let ask = |mut leader: Peer| async move { leader.begin_audit(wire::BeginAuditRequest {}).await };
-    call_leader(&node, ask, |reply| reply.not_leader).await?;
+    call_leader(&node, AdminRequest::BeginAudit).await??;
     Ok(StatusCode::ACCEPTED)
 }
 

@@ -14,7 +14,7 @@ use quorumfs_api::errors;
 use quorumfs_api::identities::{InvitationRequest, InvitationView, InvitedNode, NewInvitation};
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::TokenId;
-use quorumfs_metadata::identities::{Identities, InvitationRecord, Seat};
+use quorumfs_metadata::identities::{Credentials, Identities, InvitationRecord, Seat};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
@@ -23,6 +23,7 @@ use quorumfs_runtime::invitation::Invitation;
 
 use super::authority::{invalid, with_tls};
 use super::leader::confirmed_view;
+use super::provenance::{Creator, creators};
 use super::{RequestBody, Urls, parts, refusal, tokens};
 use crate::api::token_text::{TokenText, parse_token_id};
 use crate::identities::{rules, store};
@@ -54,6 +55,7 @@ fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<
         token,
         created: rfc3339(record.created),
         expires: rfc3339(record.expires),
+        created_by: creators(&context.view().provenance(id).map_err(refusal)?),
     })
 }
 
@@ -95,6 +97,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Invit
 pub(super) async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
+    creator: Creator,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewInvitation>), ApiError> {
     let request: InvitationRequest = json_body(body, r#"{"mount": {"name": "desk", "scope": "write"}}"#)?;
@@ -104,7 +107,7 @@ pub(super) async fn create(
     }
     let (context, tls) = with_tls(&node)?;
     // This catches up, and checks the feature level before a token is created.
-    let identities = store::update(context, &|_| Ok(())).await?;
+    let identities = store::update(context, &|_, _| Ok(())).await?;
     let issuer = rules::issuer(&identities, tls.own()).map(|ca| ca.fingerprint);
     // A mount needs no certificate, so the cluster need not hold the key.
     let fingerprint = issuer.or_else(|error| tls.issuer().filter(|_| request.node.is_none()).ok_or(error))?;
@@ -121,9 +124,10 @@ pub(super) async fn create(
             )
         }
         (None, Some(token)) => {
-            let created = tokens::create_token(&node, urls, TokenRequest { mount: true, ..token }).await?;
-            let id = parse_token_id(&created.view.id)
-                .ok_or_else(|| ApiError::internal("the new token has no ID"))?;
+            let text = TokenText::random();
+            let id = text.id;
+            let created =
+                tokens::create_token(&node, urls, text, TokenRequest { mount: true, ..token }).await?;
             (id, None, created.warning)
         }
         _ => return Err(invalid("the request must have either node or mount")),
@@ -146,7 +150,7 @@ pub(super) async fn create(
         expires: created.plus(Duration::from_secs(seconds)),
         redeemed_by: None,
     };
-    let stored = store::update(context, &|identities| {
+    let stored = store::update(context, &|identities, _| {
         rules::invite(identities, id, record.clone(), taken.clone())
     })
     .await;
@@ -154,7 +158,9 @@ pub(super) async fn create(
         // If this fails too, the token is listed, but nobody has its secret.
         let _ = tokens::revoke(State(node.clone()), Path(format!("{:016x}", id.0))).await;
     }
-    let view = view_of(context, id, &stored?.invitations[&id])?;
+    let stored = stored?;
+    creator.record(&node, id).await?;
+    let view = view_of(context, id, &stored.invitations[&id])?;
     Ok((
         StatusCode::CREATED,
         Json(NewInvitation {
@@ -227,13 +233,13 @@ pub(super) async fn revoke(
     let Some(seat) = record.node else {
         return tokens::revoke(State(node), Path(text)).await;
     };
-    let change = |identities: &mut Identities| {
+    let change = |identities: &mut Identities, _: &mut Credentials| {
         if let Some(key) = identities
             .invitations
             .get(&id)
             .and_then(|record| record.redeemed_by)
         {
-            rules::revoke(identities, &parts.context.consensus.members(), key, seat.host())?;
+            rules::revoke_unused(identities, &parts.context.consensus.members(), key, seat.host())?;
         }
         identities.invitations.remove(&id);
         Ok(())

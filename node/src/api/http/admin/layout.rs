@@ -13,13 +13,11 @@ use quorumfs_api::membership::{
 };
 use quorumfs_api::metrics::{HardwareReport, RebalanceFigures};
 use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation};
-use quorumfs_wire as wire;
-use quorumfs_wire::change_layout_request::Change;
 
-use super::leader::{call_leader, if_older};
+use super::leader::call_leader;
 use super::{RequestBody, parts};
 use crate::node::{Components, Node};
-use quorumfs_consensus::transport::Peer;
+use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::{check_weight, check_zone};
 use quorumfs_node_cluster::replication::report::encode_disk;
 use quorumfs_node_gateway::files::error::ApiError;
@@ -62,7 +60,7 @@ pub(super) async fn enable(
     body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
     let EnableRequest {} = json_body_or_none(body, "{}")?;
-    forward(node, 0, Change::Enable(true)).await
+    forward(node, AdminRequest::EnableLayout).await
 }
 
 /// Sets how long a member may be silent before its data is rebuilt on the others.
@@ -83,7 +81,7 @@ pub(super) async fn set_rebuild_after(
 ) -> Result<Json<LayoutView>, ApiError> {
     let RebuildAfterRequest { seconds } =
         json_body(body, r#"{"seconds": 3600}, or {"seconds": null} for never"#)?;
-    forward(node, 0, Change::RebuildAfterS(seconds.map_or(0, NonZeroU32::get))).await
+    forward(node, AdminRequest::SetRebuildAfter(seconds)).await
 }
 
 /// Begins or ends the maintenance of a member, during which its absence causes no rebuild.
@@ -103,7 +101,8 @@ pub(super) async fn set_maintenance(
     body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
     let MaintenanceRequest { slot, seconds } = json_body(body, r#"{"slot": 2, "seconds": 86400}"#)?;
-    forward(node, slot, Change::MaintenanceS(seconds)).await
+    let seconds = NonZeroU32::new(seconds);
+    forward(node, AdminRequest::SetMaintenance { slot, seconds }).await
 }
 
 /// Changes the zone or the weight of a member.
@@ -141,31 +140,17 @@ pub(super) async fn set_member(
     if let Some(Some(bytes)) = weight_bytes {
         check_weight(bytes).map_err(|reason| ApiError::bad_request("invalid_weight", reason))?;
     }
-    let change = wire::MemberChange {
-        sets_zone: zone.is_some(),
-        zone: zone.flatten(),
-        sets_weight: weight_bytes.is_some(),
-        fixed_weight_bytes: weight_bytes.flatten(),
+    let request = AdminRequest::SetMember {
+        slot,
+        zone,
+        fixed_weight_bytes: weight_bytes,
     };
-    forward(node, slot, Change::Member(change)).await
+    forward(node, request).await
 }
 
 /// Has the leader make the change, and returns the resulting layout.
-async fn forward(node: Arc<Node>, slot: u16, change: Change) -> Result<Json<LayoutView>, ApiError> {
-    let request = &wire::ChangeLayoutRequest {
-        slot: slot.into(),
-        change: Some(change),
-    };
-    let ask = |mut leader: Peer| async move {
-        let response = leader.change_layout(request.clone()).await;
-        response.map_err(|status| {
-            if_older(
-                status,
-                "the leader runs an older release: upgrade all nodes first",
-            )
-        })
-    };
-    call_leader(&node, ask, |reply| reply.not_leader).await?;
+async fn forward(node: Arc<Node>, request: AdminRequest) -> Result<Json<LayoutView>, ApiError> {
+    call_leader(&node, request).await??;
     parts(&node)?.context.catch_up().await.map_err(|reason| {
         ApiError::unavailable(format!(
             "the change was made, but this node cannot show it yet: {reason}"

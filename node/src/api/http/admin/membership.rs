@@ -3,8 +3,7 @@
 //! Any node accepts a change and forwards it to the leader, retrying with the new leader after an election.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
@@ -13,13 +12,13 @@ use quorumfs_api::errors;
 use quorumfs_api::membership::{
     AddRequest, MemberView, MembershipView, RemoveRequest, ReplicasRequest, TransferRequest, TransferView,
 };
-use quorumfs_wire as wire;
+use quorumfs_wire::AdminReply;
 
-use super::leader::{LEADER_TIMEOUT, RETRY_INTERVAL, call_leader, if_older};
+use super::leader::{LEADER_TIMEOUT, call_leader};
 use super::{RequestBody, parts};
 use crate::identities::keeper::await_revocations;
 use crate::node::Node;
-use quorumfs_consensus::transport::Peer;
+use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::is_host_and_port;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
@@ -106,9 +105,7 @@ pub(super) async fn add(
             format!("grpc_address '{grpc_address}' is not of the form HOST:PORT, as in 127.0.0.1:3030"),
         ));
     }
-    let request = &wire::AddMemberRequest { grpc_address };
-    let ask = |mut leader: Peer| async move { leader.add_member(request.clone()).await };
-    call_leader(&node, ask, |reply| reply.not_leader).await?;
+    call_leader(&node, AdminRequest::AddMember(grpc_address)).await??;
     Ok((StatusCode::ACCEPTED, Json(view(&node)?)))
 }
 
@@ -150,41 +147,21 @@ pub(super) async fn remove(
         ));
     }
 
-    // Unless the leader rejected the request, it may have applied the change even though its response was lost.
-    let may_have_been_applied = &AtomicBool::new(false);
-    let slots = &slots;
-    let ask = |mut leader: Peer| async move {
-        let mut request = wire::RemoveMembersRequest::default();
-        let slots = slots.iter().map(|slot| u32::from(*slot)).collect();
-        if cancel {
-            request.cancel_slots = slots;
-        } else {
-            request.slots = slots;
-            request.repeated_request = may_have_been_applied.load(Ordering::Relaxed);
-            request.accept_loss = accept_loss;
+    let request = if cancel {
+        AdminRequest::CancelRemoval(slots.clone())
+    } else {
+        AdminRequest::RemoveMembers {
+            slots: slots.clone(),
+            accept_loss,
+            is_repeated: false,
         }
-
-        let began = Instant::now();
-        let response = leader.remove_members(request).await;
-        // A node that is not the leader rejects the request immediately, without changing anything.
-        if response.is_err() || began.elapsed() > RETRY_INTERVAL {
-            may_have_been_applied.store(true, Ordering::Relaxed);
-        }
-        response
     };
-    let wire::RemoveMembersResponse {
+    let AdminReply {
         pending,
         out,
         warning,
-        cancelled,
         ..
-    } = call_leader(&node, ask, |reply| reply.not_leader).await?;
-    if cancel && !cancelled {
-        return Err(ApiError::conflict(
-            "membership_refused",
-            "the leader runs an older release: cancel the removal by adding the node again",
-        ));
-    }
+    } = call_leader(&node, request).await??;
     let mut view = view(&node)?;
     view.warning = Some(warning).filter(|text| !text.is_empty());
     let mut status = StatusCode::OK;
@@ -192,7 +169,7 @@ pub(super) async fn remove(
         // This node may not have applied the cancellation yet.
         None
     } else if pending.is_empty() {
-        await_revocations(&parts(&node)?.context, slots).await;
+        await_revocations(&parts(&node)?.context, &slots).await;
         view.members.retain(|member| !slots.contains(&member.slot));
         None
     } else if out {
@@ -234,11 +211,7 @@ pub(super) async fn set_replicas(
             format!("replicas is {replicas}; it must be 1 to {REPLICAS_MAX}"),
         ));
     }
-    let ask = |mut leader: Peer| async move {
-        let replicas = replicas.into();
-        leader.set_replicas(wire::SetReplicasRequest { replicas }).await
-    };
-    call_leader(&node, ask, |reply| reply.not_leader).await?;
+    call_leader(&node, AdminRequest::SetReplicas(replicas)).await??;
     // The leader has applied the change. Wait for this node to apply it too, so that the response reflects it.
     let context = &parts(&node)?.context;
     let is_applied = || context.placement.replicas() == replicas;
@@ -266,28 +239,15 @@ pub(super) async fn transfer(
     body: RequestBody,
 ) -> Result<Json<TransferView>, ApiError> {
     let TransferRequest { slot } = json_body_or_none(body, r#"{"slot": 2}"#)?;
-    let ask = |mut leader: Peer| async move {
-        let slot = slot.map(u32::from);
-        let response = leader.move_leadership(wire::MoveLeadershipRequest { slot }).await;
-        response.map_err(|status| {
-            if_older(
-                status,
-                "the leader runs an older release that cannot transfer leadership on request; upgrade it",
-            )
-        })
-    };
-    let response = call_leader(&node, ask, |reply| reply.not_leader).await?;
-    if !response.failure.is_empty() {
-        return Err(ApiError::unavailable(response.failure));
-    }
+    let reply = call_leader(&node, AdminRequest::TransferLeadership { to: slot }).await??;
     // A status request that follows this one should show the new leader.
     let consensus = &parts(&node)?.context.consensus;
     let known_leader = || consensus.leader().map(|leader| u32::from(leader.id.slot));
     consensus
-        .within(NEWS_TIMEOUT, || known_leader() == Some(response.slot))
+        .within(NEWS_TIMEOUT, || known_leader() == Some(reply.leader_slot))
         .await;
     Ok(Json(TransferView {
-        leader: response.slot,
-        previous_leader: response.previous_slot,
+        leader: reply.leader_slot,
+        previous_leader: reply.previous_leader_slot,
     }))
 }

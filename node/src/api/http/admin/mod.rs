@@ -5,6 +5,7 @@
 
 mod authority;
 mod backups;
+mod certificates;
 mod disks;
 mod healing;
 mod health;
@@ -16,7 +17,9 @@ mod membership;
 mod metrics;
 mod mounts;
 mod openapi;
+mod provenance;
 mod shares;
+mod thefts;
 mod tokens;
 mod usage;
 
@@ -71,8 +74,9 @@ fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
     OpenApiRouter::new()
         .routes(routes!(authority::show, authority::adopt))
         .routes(routes!(authority::rotate))
-        .routes(routes!(authority::issue))
-        .routes(routes!(authority::revoke))
+        .routes(routes!(certificates::list, certificates::issue))
+        .routes(routes!(certificates::revoke))
+        .routes(routes!(thefts::list, thefts::report))
         .routes(routes!(backups::list, backups::add))
         .routes(routes!(backups::show, backups::remove))
         .routes(routes!(backups::begin))

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::leader::{administer_mounts, confirmed_view, require_support, unsupported};
+use super::leader::{call_leader, confirmed_view, require_support, unsupported};
 use crate::node::Node;
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
@@ -18,10 +18,10 @@ use quorumfs_api::load::location_and_version;
 use quorumfs_api::metrics::Origin;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{AbsentMount, Failure, View, level};
+use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_proto::{FsError, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
-use quorumfs_wire::administer_mounts_request::Action;
 
 use super::tokens::mount_token_view;
 use super::{parts, refusal};
@@ -52,7 +52,7 @@ pub(super) async fn list(
     let view = confirmed_view(parts(&node)?).await?;
     let mut contacts = HashMap::new();
     if view.feature_level() >= level::MOUNT_TOKENS {
-        let heard = administer_mounts(&node, Action::List(true)).await??;
+        let heard = call_leader(&node, AdminRequest::ListMounts).await??.contacts;
         contacts.extend(heard.into_iter().map(|contact| (contact.session, contact)));
     }
     let now = parts(&node)?.context.stamps.now();
@@ -190,7 +190,7 @@ pub(super) async fn evict(
             .ok_or_else(unknown)?;
         require_support(&view, "evicting a mount")?;
     }
-    administer_mounts(&node, Action::EvictSession(session)).await??;
+    call_leader(&node, AdminRequest::EvictMount(SessionId(session))).await??;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -222,7 +222,7 @@ pub(super) async fn fence(
     if confirmed_view(parts(&node)?).await?.feature_level() < level::FAILOVER {
         return Err(unsupported("fencing a mount"));
     }
-    match administer_mounts(&node, Action::FenceMount(session)).await? {
+    match call_leader(&node, AdminRequest::FenceMount(SessionId(session))).await? {
         Ok(_) => Ok(StatusCode::NO_CONTENT),
         Err(FsError::NotFound) => Err(unknown()),
         Err(FsError::NotSupported) => Err(ApiError::conflict(

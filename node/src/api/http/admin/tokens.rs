@@ -8,27 +8,23 @@ use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
-use bytes::Bytes;
 use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
 use quorumfs_api::errors;
 use quorumfs_metadata::{ClusterKey, Failure, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
-use quorumfs_proto::{FsError, InodeNumber, Name, Timestamp, codec, level};
+use quorumfs_proto::{FsError, InodeNumber, Name, Timestamp, level};
 use quorumfs_runtime::mount_string::MountString;
-use quorumfs_wire as wire;
-use quorumfs_wire::administer_mounts_request::Action;
 
-use super::leader::{
-    administer_mounts, call_leader, confirmed_view, key_and_view, require_support, unsupported,
-};
+use super::leader::{call_leader, confirmed_view, key_and_view, require_support, unsupported};
+use super::provenance::{Creator, creators};
 use super::{RequestBody, Urls, blocking, existing_directory, parts, refusal};
 use crate::api::http::authorization::derived::{NO_SECRET, s3_secret};
 use crate::api::http::authorization::{Authorizer, scope_name};
 use crate::api::token_text::{TokenText, parse_token_id};
 use crate::node::{Components, Node};
 use quorumfs_api::time::rfc3339;
-use quorumfs_consensus::transport::Peer;
+use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
@@ -52,6 +48,7 @@ fn token_view(id: TokenId, token: &Token, owner: Option<Owner>) -> TokenView {
         ready: true,
         missing: false,
         invited: false,
+        created_by: Vec::new(),
     }
 }
 
@@ -91,6 +88,7 @@ fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
         ready,
         missing: false,
         invited: false,
+        created_by: Vec::new(),
     }
 }
 
@@ -142,6 +140,11 @@ fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
     {
         tokens.extend(mount_token_view(view, id)?.map(|described| (token.created, described)));
     }
+    for (_, token) in &mut tokens {
+        if let Some(id) = parse_token_id(&token.id) {
+            token.created_by = creators(&view.provenance(id)?);
+        }
+    }
     tokens.sort_by_key(|(created, _)| *created);
     Ok(tokens.into_iter().map(|(_, token)| token).collect())
 }
@@ -189,19 +192,23 @@ pub(super) async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<
 pub(super) async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
+    creator: Creator,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewToken>), ApiError> {
     let request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
-    Ok((
-        StatusCode::CREATED,
-        Json(create_token(&node, urls, request).await?),
-    ))
+    let text = TokenText::random();
+    let id = text.id;
+    let mut created = create_token(&node, urls, text, request).await?;
+    creator.record(&node, id).await?;
+    created.view.created_by = creators(&creator.0);
+    Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Validates `request`, and creates an API token or a mount token.
+/// Validates `request`, and creates an API token or a mount token with the ID and secret in `text`.
 pub(super) async fn create_token(
     node: &Node,
     urls: Urls,
+    text: TokenText,
     request: TokenRequest,
 ) -> Result<NewToken, ApiError> {
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
@@ -216,7 +223,6 @@ pub(super) async fn create_token(
         return Err(ApiError::bad_request("days_out_of_bounds", message));
     }
     let now = Timestamp::from(SystemTime::now());
-    let text = TokenText::random();
     let token = Token {
         secret: text.digest(),
         name: request.name,
@@ -320,11 +326,7 @@ pub(super) async fn revoke(
         .hint(format!("`quorumfs backup remove {name}` revokes it")));
     }
     if is_mount_token {
-        let request = wire::SetTokenRequest {
-            id: id.0,
-            token: Bytes::new(),
-        };
-        administer_mounts(&node, Action::SetToken(request)).await??;
+        call_leader(&node, AdminRequest::RevokeMountToken(id)).await??;
         // The token is revoked even if this fails; this node then only lists it a little longer.
         let _ = parts.context.catch_up().await;
     } else if is_known(parts, id)? {
@@ -343,12 +345,7 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
 /// Stores or removes a token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the change. Succeeds even
 /// if that wait times out.
 pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
-    let request = &wire::SetTokenRequest {
-        id: id.0,
-        token: token.map(codec::encode).unwrap_or_default(),
-    };
-    let ask = |mut leader: Peer| async move { leader.set_token(request.clone()).await };
-    call_leader(node, ask, |reply| reply.not_leader).await?;
+    call_leader(node, AdminRequest::SetToken(id, token.cloned())).await??;
     wait_until_applied(parts(node)?, id, token).await
 }
 
@@ -358,8 +355,7 @@ async fn set_with_owner(node: &Node, id: TokenId, token: &Token, owner: Owner) -
     if confirmed_view(parts).await?.feature_level() < level::TEAMS {
         return Err(unsupported("API tokens with an owner"));
     }
-    let action = Action::SetTokenWithOwner(codec::encode(&(id, token, owner)));
-    administer_mounts(node, action)
+    call_leader(node, AdminRequest::SetTokenWithOwner(id, token.clone(), owner))
         .await?
         .map_err(|error| match error {
             FsError::NoSpace => {
@@ -442,15 +438,16 @@ pub(super) async fn store_mount_token(
     token: &MountToken,
 ) -> Result<bool, ApiError> {
     let parts = parts(node)?;
-    let request = wire::SetTokenRequest {
-        id: id.0,
-        token: codec::encode(token),
-    };
-    administer_mounts(node, Action::SetToken(request)).await?.map_err(|error| match error {
-        FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory)
-            .hint("create it first; paths begin at the root of the filesystem, and do not include a mount point"),
-        FsError::NoSpace => ApiError::conflict("too_many_tokens", "the cluster has the maximum number of mount tokens or quotas")
-            .hint("revoke a token, remove a quota, or run `quorumfs token forget`"),
+    let request = AdminRequest::CreateMountToken(id, token.clone());
+    call_leader(node, request).await?.map_err(|error| match error {
+        FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory).hint(
+            "create it first; paths begin at the root of the filesystem, and do not include a mount point",
+        ),
+        FsError::NoSpace => ApiError::conflict(
+            "too_many_tokens",
+            "the cluster has the maximum number of mount tokens or quotas",
+        )
+        .hint("revoke a token, remove a quota, or run `quorumfs token forget`"),
         other => other.into(),
     })?;
     let is_ready = || parts.context.view().is_mount_token_ready(id);

@@ -52,15 +52,10 @@ impl Freshness {
         })
     }
 
-    /// Returns whether this node has caught up. It stops waiting for a leader that has been replaced.
+    /// Returns whether this node has caught up.
     async fn catch_up(&self, parts: &Components) -> bool {
         let asked = Instant::now();
-        let consensus = &parts.context.consensus;
-        let replaced = consensus.leader_replaced(consensus.leader());
-        let has_caught_up = tokio::select! {
-            result = parts.context.catch_up() => result.is_ok(),
-            () = replaced => false,
-        };
+        let has_caught_up = parts.context.catch_up().await.is_ok();
         if has_caught_up {
             *self.confirmed.lock() = Some(asked);
         }

@@ -62,8 +62,10 @@ struct Permission {
 pub(in crate::api) enum Caller {
     /// A token that all nodes know.
     Token(TokenId),
-    /// A certificate or the node's own token, neither of which is stored in the metadata.
-    Unlisted,
+    /// The connection's certificate.
+    Certificate,
+    /// The node's own token, which is not stored in the metadata.
+    OwnToken,
 }
 
 impl Permission {
@@ -286,12 +288,15 @@ async fn check(
         if role == Role::Mount {
             request.extensions_mut().insert(MountCertificate);
         }
-        request.extensions_mut().insert(Caller::Unlisted);
+        request.extensions_mut().insert(Caller::Certificate);
         return run_as_owner(&authorizer, request, next).await;
     }
     let Some(token) = request_token(request.headers())? else {
-        if certificate.is_some_and(|shown| shown.is_revoked()) {
-            return Err(ApiError::forbidden("certificate_revoked", REVOKED));
+        if let Some(shown) = certificate.filter(|shown| !shown.is_accepted()) {
+            const DISTRUSTED: &str =
+                "the CA of this certificate is no longer trusted; get a new certificate with `quorumfs tls`";
+            let reason = if shown.is_revoked() { REVOKED } else { DISTRUSTED };
+            return Err(ApiError::forbidden("certificate_revoked", reason));
         }
         // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt: the dashboard has its own.
         let way = if request.uri().path().starts_with("/dav") {
@@ -310,7 +315,7 @@ async fn check(
     let permission = authorizer.permission(&token)?;
     permission.require(&required(&request)?)?;
     request.extensions_mut().insert(if token.id == OwnToken::ID {
-        Caller::Unlisted
+        Caller::OwnToken
     } else {
         Caller::Token(token.id)
     });

@@ -83,7 +83,7 @@ pub(super) fn requirement_of(
             listed_directory(uri.query().unwrap_or_default())?,
         ),
         "snapshots" if reads_backup(method, uri) => Requirement::Cluster(TokenScope::Read),
-        "tokens" | "invitations" => Requirement::Cluster(TokenScope::Admin),
+        "tokens" | "invitations" | "certificates" | "thefts" => Requirement::Cluster(TokenScope::Admin),
         _ => Requirement::Cluster(scope(TokenScope::Admin)),
     })
 }
