@@ -30,7 +30,7 @@ const GATHER_TIME: Duration = Duration::from_millis(100);
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A certificate is renewed this long before it expires, because a peer's clock may be a year ahead.
 const RENEW_BEFORE: Duration = Duration::from_hours(390 * 24);
-/// The delay after a failure to replace a certificate that is only too long or lacks an extension. The files may be read-only for good.
+/// The delay after a failure to replace a certificate that is only too long or lacks an extension. The files may be permanently read-only.
 const REPLACE_RETRY: Duration = Duration::from_hours(1);
 
 type Parts = (Arc<LeaderCalls>, Arc<Certificates>);

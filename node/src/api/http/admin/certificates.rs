@@ -23,7 +23,7 @@ use quorumfs_runtime::tls::{Certificates, Fingerprint, certificates_in, fingerpr
 
 use super::authority::{invalid, view_of, with_tls};
 use super::leader::confirmed_view;
-use super::provenance::{Creator, creators};
+use super::provenance::{Creator, creators, host_of};
 use super::{RequestBody, parts};
 use crate::identities::rules::{self, IdentityError, refuse};
 use crate::identities::{certificates, keeper, store, theft};
@@ -43,11 +43,16 @@ use crate::node::{Components, Node};
     )
 )]
 pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<CertificateView>>, ApiError> {
-    let (context, _) = with_tls(&node)?;
-    let view = confirmed_view(parts(&node)?).await?;
+    with_tls(&node)?;
+    listed(parts(&node)?).await.map(Json)
+}
+
+/// Returns what `GET /certificates` shows, including all acknowledged changes.
+pub(super) async fn listed(parts: &Components) -> Result<Vec<CertificateView>, ApiError> {
+    let (context, view) = (&parts.context, confirmed_view(parts).await?);
     let mut identities = store::read(context, &view);
     rules::note_members(&mut identities, &context.consensus.members());
-    Ok(Json(all_certificates(context, &identities, &view.credentials())))
+    Ok(all_certificates(context, &identities, &view.credentials()))
 }
 
 fn all_certificates(
@@ -97,10 +102,7 @@ fn all_certificates(
 fn name_of(context: &Context, node: NodeId) -> String {
     let members = context.consensus.members();
     let member = members.iter().find(|member| member.id == node);
-    match member.and_then(|member| member.addresses.grpc.rsplit_once(':')) {
-        Some((host, _)) => host.trim_matches(['[', ']']).to_string(),
-        None => format!("node {}", node.slot),
-    }
+    member.map_or_else(|| format!("node {}", node.slot), host_of)
 }
 
 /// Issues and records a certificate. During a rotation, a client gets one from the new CA as soon as all nodes trust that.
@@ -219,7 +221,7 @@ pub(super) async fn revoke(
     let ((context, tls), parts) = (with_tls(&node)?, parts(&node)?);
     let (key, holder) = match (certificate, key) {
         (Some(certificate), None) => key_in(&certificate, &tls)?,
-        (None, Some(key)) => listed_key(parts, &key).await?,
+        (None, Some(key)) => find_key(&listed(parts).await?, &key)?,
         _ => return Err(invalid("the request must have either certificate or key")),
     };
     // A node that misses this would reject the key's holder even as the leader from which it could learn better.
@@ -257,14 +259,12 @@ fn key_in(certificate: &str, tls: &Certificates) -> Result<(Fingerprint, String)
 }
 
 /// Returns the key with this hexadecimal fingerprint, and its holder. Fails with 404 unless it is listed.
-pub(super) async fn listed_key(parts: &Components, text: &str) -> Result<(Fingerprint, String), ApiError> {
-    let (context, view) = (&parts.context, confirmed_view(parts).await?);
-    let mut identities = store::read(context, &view);
-    rules::note_members(&mut identities, &context.consensus.members());
-    let mut all = all_certificates(context, &identities, &view.credentials()).into_iter();
-    let found = all.find(|certificate| certificate.key.eq_ignore_ascii_case(text));
+pub(super) fn find_key(listed: &[CertificateView], text: &str) -> Result<(Fingerprint, String), ApiError> {
+    let found = listed
+        .iter()
+        .find(|certificate| certificate.key.eq_ignore_ascii_case(text));
     found
-        .and_then(|found| Some((hex::decode(found.key).ok()?.try_into().ok()?, found.name)))
+        .and_then(|found| Some((hex::decode(&found.key).ok()?.try_into().ok()?, found.name.clone())))
         .ok_or_else(|| {
             ApiError::not_found("no_such_certificate", "no certificate has this key")
                 .hint("`quorumfs tls list` shows the keys")

@@ -11,7 +11,7 @@ use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credential, Provenance};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_proto::level;
+use quorumfs_proto::{Member, level};
 use quorumfs_runtime::tls::ClientCertificate;
 use quorumfs_runtime::tls::fingerprint;
 use quorumfs_runtime::tls::issue::Subject;
@@ -49,14 +49,10 @@ impl FromRequestParts<Arc<Node>> for Creator {
                     own,
                 )
             }
-            (Some(Caller::OwnToken), _) => {
-                let own = node.own();
-                let host = own.addresses.grpc.rsplit_once(':').map_or("", |(host, _)| host);
-                (
-                    Provenance::default(),
-                    Credential::Node(own.id.slot, host.trim_matches(['[', ']']).into()),
-                )
-            }
+            (Some(Caller::OwnToken), _) => (
+                Provenance::default(),
+                Credential::Node(node.own().id.slot, host_of(node.own())),
+            ),
             _ => (Provenance::default(), Credential::Anonymous),
         };
         chain.truncate(CHAIN_MAX - 1);
@@ -76,6 +72,16 @@ impl Creator {
         }
         Ok(())
     }
+}
+
+/// Returns the host in the gRPC address of `member`, by which its certificate and `quorumfs stolen` name it.
+pub(super) fn host_of(member: &Member) -> String {
+    let host = member
+        .addresses
+        .grpc
+        .rsplit_once(':')
+        .map_or("", |(host, _)| host);
+    host.trim_matches(['[', ']']).to_string()
 }
 
 /// Describes the links of a chain.

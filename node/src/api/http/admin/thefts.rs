@@ -14,7 +14,7 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::level;
 
 use super::authority::{invalid, with_tls};
-use super::certificates::{listed_key, revoke_key};
+use super::certificates::{find_key, listed, revoke_key};
 use super::leader::{confirmed_view, unsupported};
 use super::{RequestBody, parts};
 use crate::identities::{keeper, store, theft};
@@ -75,10 +75,9 @@ pub(super) async fn report(
     if confirmed_view(parts).await?.feature_level() < level::THEFT {
         return Err(unsupported("shutting out a stolen machine in one step"));
     }
-    let mut keys = Vec::new();
-    for text in &request.keys {
-        keys.push(listed_key(parts, text).await?);
-    }
+    let listed = listed(parts).await?;
+    let keys = request.keys.iter().map(|text| find_key(&listed, text));
+    let keys = keys.collect::<Result<Vec<_>, _>>()?;
     let now = context.stamps.now();
     let since = request
         .stolen_unix_s
