@@ -46,7 +46,7 @@ for commit in "$@"; do
   add_common_features "$work"
   names=(quorumfs-node quorumfs-mount)
   # tests/systemd sets up a cluster with the release's own command.
-  [ ! -d "$work/node/admin/src/setup" ] || names+=(quorumfs)
+  ! compgen -G "$work/node/*/src/setup" >/dev/null || names+=(quorumfs)
   (cd "$work" && CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$target \
     cargo build --quiet --workspace "${names[@]/#/--bin=}" --target-dir target)
   cp "${names[@]/#/$work/target/debug/}" "$work/programs"

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 FRAGMENTS = Path("/usr/share/debhelper/autoscripts")
-CRATES = ("node", "mount", "node/admin")
+CRATES = ("node", "mount", "node/cli")
 # The fragments for a unit with these options.
 UNIT_OPTIONS = {"enable": False, "start": False, "restart-after-upgrade": True}
 SCRIPTS = {

@@ -9,7 +9,7 @@ use quorumfs_runtime::invitation::Invitation;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::pasted;
 
-#[path = "../../../node/admin/src/setup/invitation.rs"]
+#[path = "../../../node/cli/src/setup/invitation.rs"]
 mod invitation;
 use invitation::{NodeString, Pasted};
 

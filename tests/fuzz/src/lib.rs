@@ -23,7 +23,7 @@ pub mod wire_messages;
     unused_macros,
     reason = "only the parsers are used"
 )]
-#[path = "../../../node/admin/src"]
+#[path = "../../../node/cli/src"]
 mod admin {
     pub mod backup {
         mod base;

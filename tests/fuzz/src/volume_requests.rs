@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-#[path = "../../../node/admin/src/volumes/request.rs"]
+#[path = "../../../node/cli/src/volumes/request.rs"]
 mod request;
 use request::Request;
 
