@@ -11,12 +11,14 @@ use crate::durability::{Durability, WriteBackSettings};
 use crate::error::FsError;
 use crate::ids::{InodeNumber, SessionId};
 use crate::lease::Tenure;
+use crate::level;
 use crate::limits;
 use crate::lock::{Lock, LockAction, LockMode, LockOwner};
 use crate::name::{Name, XattrName};
 use crate::object::ObjectChange;
 use crate::path_lock::PathLockAction;
 use crate::quota::QuotaLimits;
+use crate::settings::Setting;
 use crate::snapshot::SnapshotAction;
 
 mod arguments;
@@ -507,9 +509,29 @@ pub enum Operation {
     /// Like [`Operation::RebindScopes`], but only for the copies that the restore itself has created. If a deleted original was public,
     /// and its copy is at that path, the copy becomes public. Returns `Done`.
     RebindPublicBuckets(Vec<(InodeNumber, InodeNumber)>),
+    /// Sets a setting of [`level::SETTINGS`] or later. Returns `Done`.
+    ChangeSetting(Setting, u32),
 }
 
 impl Operation {
+    /// Returns the operation that gives any setting a valid value.
+    pub fn change_setting(setting: Setting, value: u32) -> Operation {
+        if setting.definition().level >= level::SETTINGS {
+            return Operation::ChangeSetting(setting, value);
+        }
+        match setting {
+            Setting::Durability if value == Durability::Close as u32 => {
+                Operation::SetDurability(Durability::Close)
+            }
+            Setting::Durability => Operation::SetDurability(Durability::Fsync),
+            Setting::DeferRewrites => Operation::SetDefersRewrites(value != 0),
+            _ => Operation::SetWriteBack {
+                eviction_s: (setting == Setting::EvictionS).then_some(value),
+                defers_appends: (setting == Setting::DeferAppends).then_some(value != 0),
+            },
+        }
+    }
+
     /// Whether the leader must reject the operation from a client that has only a mount's certificate.
     pub fn needs_administrator(&self) -> bool {
         matches!(
@@ -517,6 +539,7 @@ impl Operation {
             Operation::AdministerSnapshots(_)
                 | Operation::RebindScopes(_)
                 | Operation::RebindPublicBuckets(_)
+                | Operation::ChangeSetting(..)
                 | Operation::EndScope(_)
                 | Operation::SetPublic { .. }
                 | Operation::SetObject { .. }
@@ -598,6 +621,12 @@ impl Operation {
                 eviction_s: Some(seconds),
                 ..
             } if !WriteBackSettings::EVICTION_S.contains(seconds) => Err(FsError::InvalidArgument),
+            Operation::ChangeSetting(setting, value)
+                if setting.definition().level < level::SETTINGS
+                    || !setting.definition().values.contains(*value) =>
+            {
+                Err(FsError::InvalidArgument)
+            }
             Operation::ReclaimSharedLocks { files, .. }
                 if files.len() > limits::RECLAIMED_FILES_MAX
                     || files

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{InodeNumber, SessionId};
 use crate::name::Name;
+use crate::settings::ClusterSettings;
 
 /// The leader's request that a session invalidate cached state. The change that caused it is acknowledged only after the session
 /// has responded ([`crate::ClientRequest::ReturnLeases`]) or its lease has expired.
@@ -93,8 +94,8 @@ pub struct WriteTerms {
     pub allowance: Allowance,
     /// Whether O_APPEND writes may be deferred.
     pub defers_appends: bool,
-    /// Whether the truncation of a file that is being rewritten may be deferred.
-    pub defers_rewrites: bool,
+    /// The settings of the cluster at the time of the grant.
+    pub settings: ClusterSettings,
     /// The feature level of the cluster, or 0 if its leader is too old to state it.
     pub level: u32,
 }

@@ -38,6 +38,7 @@ pub mod query;
 pub mod quota;
 pub mod rules;
 pub mod scope;
+pub mod settings;
 pub mod settings_text;
 pub mod snapshot;
 pub mod steady;

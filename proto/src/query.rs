@@ -14,6 +14,7 @@ use crate::object::{ObjectDetail, ObjectLookup};
 use crate::omission::{OmissionList, PurgePreview};
 use crate::path_lock::LockedPath;
 use crate::quota::Quota;
+use crate::settings::ClusterSettings;
 use crate::snapshot::{DeletedEntries, SnapshotDetails, SnapshotId, SnapshotList, Version};
 
 /// A query. The order of the variants is part of the encoding: append, never reorder.
@@ -123,6 +124,8 @@ pub enum Query {
     DefersRewrites,
     /// Requests up to [`GUESSES_MAX`] things ahead of their use, from a leader that has announced this query: [`Reply::Prefetched`].
     Prefetch(Vec<Guess>),
+    /// Requests all settings of the cluster: [`Reply::Settings`].
+    Settings,
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -205,6 +208,8 @@ pub enum Reply {
     DefersRewrites(bool),
     /// The reply to each guess, in order; `None` for a refusal.
     Prefetched(Vec<Option<Guessed>>),
+    /// The settings of the cluster.
+    Settings(ClusterSettings),
 }
 
 impl Reply {
@@ -323,6 +328,11 @@ impl Query {
     /// Requests whether mounts may defer rewrites.
     pub fn defers_rewrites() -> TypedQuery<bool> {
         typed!(DefersRewrites, Query::DefersRewrites)
+    }
+
+    /// Requests all settings of the cluster.
+    pub fn settings() -> TypedQuery<ClusterSettings> {
+        typed!(Settings, Query::Settings)
     }
 
     /// Requests an explanation of ENOSPC.

@@ -102,6 +102,7 @@ impl Scope {
             | Operation::SetDurability(_)
             | Operation::SortNames(_)
             | Operation::SetWriteBack { .. }
+            | Operation::ChangeSetting(..)
             | Operation::SetDefersRewrites(_)
             | Operation::RecordWriteLeases { .. } => return Err(FsError::NotPermitted),
             Operation::Create { inode, .. }
@@ -167,7 +168,9 @@ impl Scope {
             | Query::Extents { inode, .. }
             | Query::Locks { inode }
             | Query::Quotas { inode } => Ok(Some(*inode)),
-            Query::Space | Query::Durability | Query::WriteBack | Query::DefersRewrites => Ok(None),
+            Query::Space | Query::Durability | Query::WriteBack | Query::DefersRewrites | Query::Settings => {
+                Ok(None)
+            }
             // A prefetch is executed as ordinary queries, each of which is checked.
             Query::Prefetch(_)
             | Query::PathLocks { .. }

@@ -12,6 +12,7 @@ use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 use quorumfs_leases::holder::{SessionLease, WriteLeases};
 use quorumfs_proto::lease::{Allowance, Tenure, WriteLease, WriteTerms};
+use quorumfs_proto::settings::{ClusterSettings, Setting};
 use quorumfs_proto::{InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tokio::sync::Notify;
@@ -166,7 +167,8 @@ impl Lease {
                     inodes: grant.allowance_inodes,
                 },
                 defers_appends: grant.defers_appends,
-                defers_rewrites: grant.defers_rewrites,
+                settings: ClusterSettings::from(grant.settings.clone())
+                    .with(Setting::DeferRewrites, grant.defers_rewrites.into()),
                 level: grant.level,
             };
             state

@@ -132,6 +132,12 @@ pub enum Command {
         #[command(subcommand)]
         action: Option<PublicAction>,
     },
+    /// Show or change the settings of the cluster.
+    Settings {
+        /// The settings to change. Either all of them change, or none.
+        #[arg(value_name = "NAME=VALUE", value_parser = parse_setting)]
+        changes: Vec<(String, serde_json::Value)>,
+    },
     /// Show or set the default durability mode of mounts and the write-back settings.
     Durability(DurabilityArgs),
     /// List the mounts, or evict or fence one.
@@ -637,6 +643,17 @@ pub struct DurabilityArgs {
     /// Whether mounts in `fsync` mode may defer O_TRUNC together with the new content, which makes overwriting small files much faster.
     #[arg(long, value_name = "yes|no", value_parser = parse_yes_or_no)]
     pub defer_rewrites: Option<bool>,
+}
+
+fn parse_setting(text: &str) -> Result<(String, serde_json::Value), &'static str> {
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("expected NAME=VALUE, such as eviction_s=30")?;
+    let value = match parse_yes_or_no(value) {
+        Ok(switch) => switch.into(),
+        Err(_) => value.parse().unwrap_or_else(|_| value.into()),
+    };
+    Ok((name.replace('-', "_"), value))
 }
 
 fn parse_eviction_time(text: &str) -> Result<u32, String> {

@@ -20,7 +20,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Nodes, disks and mounts",
-        &["members", "layout", "disk", "mounts", "durability"],
+        &["members", "layout", "disk", "mounts", "settings", "durability"],
     ),
     ("Access", &["token", "public", "tls", "stolen"]),
     (
@@ -30,7 +30,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 36] = [
+const EXAMPLES: [&str; 37] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
@@ -59,6 +59,7 @@ const EXAMPLES: [&str; 36] = [
     "members maintenance 2 --for 4h",
     "members remove 4",
     "layout wait",
+    "settings eviction_s=30",
     "disk add /mnt/disk1",
     "disk drain /mnt/disk1 --wait",
     "token create desk --mount --directory projects",

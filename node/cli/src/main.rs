@@ -12,6 +12,7 @@ mod backup;
 mod bench;
 mod bundle;
 mod client;
+mod cluster_settings;
 mod credentials;
 mod disk;
 mod doctor;
@@ -135,6 +136,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Disk { action } => disk::run(arguments, action.as_ref())?,
         Command::Quota { action } => quota::run(&node()?, action, json)?,
         Command::Public { action } => public::run(&node()?, action.as_ref(), json)?,
+        Command::Settings { changes } => cluster_settings::run(&node()?, changes, json)?,
         Command::Durability(change) => durability::run(&node()?, change, json)?,
         Command::Mounts { selection, action } => mounts::run(&node()?, selection.all, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,

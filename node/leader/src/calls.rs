@@ -425,7 +425,7 @@ impl LeaderCalls {
             as_of: view.index(),
             evictions: view.tenure(session).ok()?.evictions,
             defers_appends: holding == Holding::Appends,
-            defers_rewrites: view.defers_rewrites().ok()?,
+            settings: view.settings().ok()?,
             level: view.feature_level(),
         })
     }

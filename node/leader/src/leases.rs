@@ -26,6 +26,7 @@ use quorumfs_metadata::{Failure, RecordedLeases, View};
 use quorumfs_proto::lease::{Allowance, ChangedInode, Recall};
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_proto::query::{DirectoryPage, Guessed};
+use quorumfs_proto::settings::{ClusterSettings, Setting};
 use quorumfs_proto::{Attributes, InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tokio::sync::{Notify, mpsc};
@@ -774,8 +775,8 @@ pub struct WriteOffer {
     pub evictions: u64,
     /// Whether the session may defer appends.
     pub defers_appends: bool,
-    /// Whether the session may defer rewrites.
-    pub defers_rewrites: bool,
+    /// The settings of the cluster.
+    pub settings: ClusterSettings,
     /// See [`quorumfs_proto::lease::WriteTerms::level`].
     pub level: u32,
 }
@@ -803,7 +804,8 @@ impl WriteOffer {
         let allowance = table.allowance(session);
         (grant.allowance_bytes, grant.allowance_inodes) = (allowance.bytes, allowance.inodes);
         (grant.evictions, grant.defers_appends) = (self.evictions, self.defers_appends);
-        (grant.defers_rewrites, grant.level) = (self.defers_rewrites, self.level);
+        (grant.settings, grant.level) = (self.settings.into(), self.level);
+        grant.defers_rewrites = self.settings.is_on(Setting::DeferRewrites);
         grant.next_recall = table.next_recall();
     }
 }

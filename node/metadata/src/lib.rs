@@ -47,6 +47,7 @@ mod omissions;
 mod query_cost;
 mod quotas;
 mod sessions;
+mod settings;
 pub mod simulation;
 mod snapshots;
 mod store;

@@ -42,6 +42,7 @@ impl View {
             | Query::Durability
             | Query::WriteBack
             | Query::DefersRewrites
+            | Query::Settings
             | Query::Space
             | Query::SpaceAdvice => false,
         }

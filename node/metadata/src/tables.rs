@@ -235,13 +235,6 @@ rows_of_meta! {
     QuotaCount(b"quota_count", (), Bytes),
     /// Present in a cluster that predates tokens, until its first token is created. The REST API requires no token meanwhile.
     OpenUntilToken(b"open_until_token", (), ()),
-    /// The default durability of mounts. If absent, the cluster predates this setting and uses `close`.
-    DefaultDurability(b"durability", (), quorumfs_proto::Durability),
-    /// The settings for deferred changes. Absent in an upgraded cluster that has not changed them, which means an eviction
-    /// time of 15 s and no deferred appends.
-    WriteBack(b"write_back", (), quorumfs_proto::durability::WriteBackSettings),
-    /// Whether mounts may defer rewrites. Absent in an upgraded cluster that has not changed the setting, which means that they may not.
-    DefersRewrites(b"defers_rewrites", (), bool),
     /// The total bytes reserved by fallocate. Absent if space was never reserved.
     ReservedBytes(b"set_aside", (), u64),
     /// The log index of the last purge, until its data has been freed.

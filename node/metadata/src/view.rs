@@ -10,16 +10,16 @@ use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage};
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{
-    Attributes, ChunkId, Durability, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId,
-    SymlinkTarget, Timestamp, XattrName,
+    Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId, SymlinkTarget,
+    Timestamp, XattrName,
 };
 
 use super::fault::{Failure, StorageFault};
 use super::limits::level;
 use super::tables::{
-    ChunkRecord, Chunks, DefaultDurability, DirentKey, DirentRecord, Dirents, HiddenRow, InodeRecord,
-    LockSessions, Locks, OpenUntilToken, PathLocks, Pins, Position, Reclaimable, RowOf, Rows, SessionRecord,
-    Sessions, Symlinks, Tokens, Xattrs,
+    ChunkRecord, Chunks, DirentKey, DirentRecord, Dirents, HiddenRow, InodeRecord, LockSessions, Locks,
+    OpenUntilToken, PathLocks, Pins, Position, Reclaimable, RowOf, Rows, SessionRecord, Sessions, Symlinks,
+    Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
 use crate::identities::tables::Provenances;
@@ -108,6 +108,7 @@ impl View {
             Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.query_snapshots(query),
             Query::ListKeys(query) => self.list_keys(query).map(Reply::Keys),
+            Query::Settings => Ok(Reply::Settings(self.settings()?)),
             Query::Durability => Ok(Reply::Durability(self.durability()?)),
             Query::WriteBack => Ok(Reply::WriteBack(self.write_back()?)),
             Query::DefersRewrites => Ok(Reply::DefersRewrites(self.defers_rewrites()?)),
@@ -450,16 +451,6 @@ impl View {
     pub fn is_open_until_token(&self) -> Result<bool, Failure> {
         let is_from_then = (level::AUDITS..level::TOKENS).contains(&self.summary.feature_level);
         Ok(is_from_then || self.get::<OpenUntilToken>(&())?.is_some())
-    }
-
-    /// Returns the durability of mounts that do not choose one.
-    pub fn durability(&self) -> Result<Durability, Failure> {
-        let unset = match self.summary.feature_level {
-            // This is a new cluster, which is about to raise its level and store this default.
-            level::FIRST => Durability::Fsync,
-            _ => Durability::Close,
-        };
-        Ok(self.get::<DefaultDurability>(&())?.unwrap_or(unset))
     }
 
     /// Returns all tokens of the REST interface.

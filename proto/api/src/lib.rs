@@ -26,6 +26,7 @@ pub mod load;
 pub mod membership;
 pub mod metrics;
 pub mod nodes;
+pub mod settings;
 pub mod snapshots;
 pub mod statistics;
 pub mod status;

@@ -242,7 +242,7 @@ mod tests {
             },
             allowance: Allowance { bytes, inodes: 9 },
             defers_appends: false,
-            defers_rewrites: false,
+            settings: Default::default(),
             level: 0,
         };
         let granted = Vec::from_iter(inodes.iter().map(lease));

@@ -109,6 +109,7 @@ impl Operation {
             Operation::AdministerSnapshots(_) => it.since(level::SPACE),
             Operation::ReserveInodes { .. } => it.since(level::WRITE_BACK),
             Operation::SortNames(_) => it.grows().since(level::OBJECTS),
+            Operation::ChangeSetting(setting, _) => it.since(setting.definition().level.max(level::SETTINGS)),
             Operation::SetDurability(_) => it.since(level::DURABILITY),
             Operation::SetDefersRewrites(_) => it.since(level::REWRITES),
             Operation::RecordWriteLeases { .. } | Operation::SetWriteBack { .. } => {

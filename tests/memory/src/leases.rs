@@ -13,6 +13,7 @@ use quorumfs_leases::table::{ANY_DIRECTORY, LeaseOptions, LeaseTable};
 use quorumfs_leases::wanted::Holding;
 use quorumfs_metadata::Effects;
 use quorumfs_proto::lease::{Recall, RecallScope, Tenure, WriteLease, WriteTerms};
+use quorumfs_proto::settings::ClusterSettings;
 use quorumfs_proto::{InodeNumber, SessionId};
 
 use crate::LEASE_NUMBER;
@@ -136,7 +137,7 @@ impl Leases {
         tenure: Tenure,
         inode: InodeNumber,
         as_of: u64,
-        (defers_rewrites, level): (bool, u32),
+        (settings, level): (ClusterSettings, u32),
     ) {
         let (now, session) = (self.began.elapsed(), tenure.session);
         // Hold both locks, so that no recall can intervene.
@@ -148,7 +149,7 @@ impl Leases {
                 tenure,
                 allowance: table.allowance(session),
                 defers_appends: true,
-                defers_rewrites,
+                settings,
                 level,
             };
             let granted = [WriteLease { inode, quota: None }];

@@ -433,10 +433,10 @@ impl Connection {
         let view = self.cluster.state.lock().view();
         if !view.has_quotas() {
             let tenure = view.tenure(self.session()).expect("readable");
-            let defers_rewrites = view.defers_rewrites().expect("readable");
+            let settings = view.settings().expect("readable");
             self.cluster
                 .leases
-                .grant_write(tenure, inode, as_of, (defers_rewrites, view.feature_level()));
+                .grant_write(tenure, inode, as_of, (settings, view.feature_level()));
         }
     }
 

@@ -372,6 +372,7 @@ impl Clients {
                 Query::Durability,
                 Query::WriteBack,
                 Query::DefersRewrites,
+                Query::Settings,
             ],
         ]
         .concat();

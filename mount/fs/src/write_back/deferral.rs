@@ -31,6 +31,7 @@ use quorumfs_proto::command::{NameUse, Privileges, Signature, Target};
 use quorumfs_proto::lease::{Allowance, Tenure, WriteTerms};
 use quorumfs_proto::limits::{FILE_BYTES_MAX, RESERVED_INODES_MAX};
 use quorumfs_proto::rules::attributes::without_privileges;
+use quorumfs_proto::settings::Setting;
 use quorumfs_proto::{
     AclKind, Attributes, Command, FsError, InodeNumber, Operation, OperationResult, Outcome,
 };
@@ -434,7 +435,12 @@ impl<C: Cluster> WriteBack<C> {
     pub(crate) fn defer_truncation(&self, node: &OpenInode<C>, privileges: Privileges) -> Option<Attributes> {
         // Only a committed truncation makes the loss of earlier data irrelevant.
         if self.mount.options.durability != Durability::Fsync
-            || !self.mount.cluster.write_terms()?.defers_rewrites
+            || !self
+                .mount
+                .cluster
+                .write_terms()?
+                .settings
+                .is_on(Setting::DeferRewrites)
             || self.mount.open.failures.contains(node.inode)
         {
             return None;

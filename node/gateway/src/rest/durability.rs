@@ -1,4 +1,5 @@
-//! `/durability`: the default durability mode of mounts, and the cluster's write-back settings.
+//! `/durability`: the default durability mode of mounts, and the cluster's write-back settings. Later settings
+//! appear only in `/settings`.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -7,7 +8,7 @@ use quorumfs_api::files::{DurabilityChange, DurabilityView};
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::{Durability, FsError, Operation, Query};
 
-use crate::files::access::{Caller, fs_result};
+use crate::files::access::{Access, Caller, fs_result};
 use crate::files::error::ApiError;
 use crate::files::json_body::{ReceivedBody, json_body};
 
@@ -63,7 +64,19 @@ fn valid_eviction_s(seconds: i64) -> Result<u32, ApiError> {
     )
 )]
 pub(crate) async fn show(caller: Caller) -> Result<Json<DurabilityView>, ApiError> {
-    let access = caller.access().await?;
+    let (durability, write_back, defers_rewrites) = older_settings(&caller.access().await?).await?;
+    Ok(Json(DurabilityView {
+        durability,
+        eviction_s: Some(write_back.eviction_s),
+        defer_appends: Some(write_back.defers_appends),
+        defer_rewrites: Some(defers_rewrites),
+    }))
+}
+
+/// Reads the settings that have queries of their own. The last one says whether rewrites are deferred.
+pub(super) async fn older_settings(
+    access: &Access,
+) -> Result<(Durability, WriteBackSettings, bool), ApiError> {
     // A leader of an earlier version does not support these queries.
     let durability = match fs_result(access.query(Query::durability()).await)? {
         Err(FsError::NotSupported) => Durability::Close,
@@ -77,12 +90,7 @@ pub(crate) async fn show(caller: Caller) -> Result<Json<DurabilityView>, ApiErro
         Err(FsError::NotSupported) => false,
         answer => answer?,
     };
-    Ok(Json(DurabilityView {
-        durability,
-        eviction_s: Some(write_back.eviction_s),
-        defer_appends: Some(write_back.defers_appends),
-        defer_rewrites: Some(defers_rewrites),
-    }))
+    Ok((durability, write_back, defers_rewrites))
 }
 
 /// Changes the given settings atomically.

@@ -30,6 +30,7 @@ pub(crate) mod download;
 pub(crate) mod durability;
 pub mod list;
 pub(crate) mod quota;
+pub(crate) mod settings;
 pub mod share;
 pub mod status;
 pub(crate) mod upload;

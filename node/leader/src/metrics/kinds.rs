@@ -149,6 +149,7 @@ impl OperationKind {
             | Operation::RebindPublicBuckets(_)
             | Operation::EndScope(_)
             | Operation::SetPublic { .. }
+            | Operation::ChangeSetting(..)
             | Operation::SetDefersRewrites(_) => OperationKind::Setting,
             Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
             Operation::Deferred { .. }
@@ -175,7 +176,9 @@ impl OperationKind {
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,
             Query::Extents { .. } => OperationKind::Extents,
-            Query::Durability | Query::WriteBack | Query::DefersRewrites => OperationKind::Setting,
+            Query::Durability | Query::WriteBack | Query::DefersRewrites | Query::Settings => {
+                OperationKind::Setting
+            }
             Query::Past(_) => OperationKind::Versions,
             Query::Space | Query::SpaceAdvice | Query::Quotas { .. } => OperationKind::Space,
             Query::Locks { .. } | Query::PathLocks { .. } => OperationKind::GetLocks,

@@ -16,21 +16,17 @@ pub(crate) mod writer;
 
 use std::sync::Arc;
 
-use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable};
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::snapshot::SnapshotSettings;
-use quorumfs_proto::{Durability, FsError, InodeNumber, Outcome, RequestId, Timestamp};
+use quorumfs_proto::{FsError, InodeNumber, Outcome, RequestId, Timestamp};
 
 use self::writer::{KeptFor, RowWriter};
 use super::command::{Applied, ApplyResult, LogBody, LogCommand};
 use super::fault::{Failure, StorageFault};
 use super::limits::{check_feature_level, level};
-use super::tables::{
-    DefaultDurability, DefersRewrites, Inodes, LaneRecord, Lanes, LayoutRow, OpenUntilToken, Replicas,
-    Sessions, WriteBack,
-};
+use super::tables::{Inodes, LaneRecord, Lanes, LayoutRow, OpenUntilToken, Replicas, Sessions};
 use crate::apply::operations::run;
 use crate::compaction::apply::{relocate, rewrite, step_with_chunk};
 use crate::quotas::apply::accounting::count_for_quotas;
@@ -198,14 +194,8 @@ impl RowWriter {
         if (level::AUDITS..level::TOKENS).contains(&before) && level >= level::CONDITIONS {
             self.put::<OpenUntilToken>(&(), &());
         }
-        if before == level::FIRST && level >= level::DURABILITY {
-            self.put::<DefaultDurability>(&(), &Durability::Fsync);
-        }
-        if before == level::FIRST && level >= level::WRITE_LEASES {
-            self.put::<WriteBack>(&(), &WriteBackSettings::NEW);
-        }
-        if before == level::FIRST && level >= level::REWRITES {
-            self.put::<DefersRewrites>(&(), &true);
+        if before == level::FIRST {
+            self.initialize_settings(level);
         }
         if before == level::FIRST && level >= level::SPACE {
             self.put_snapshot_settings(SnapshotSettings::NEW);

@@ -26,7 +26,6 @@ use crate::sessions::apply::deferred::{
 };
 use crate::sessions::apply::write_leases::record_write_leases;
 use crate::simulation::step_limit;
-use crate::tables::{DefaultDurability, DefersRewrites};
 use crate::tokens::apply::confinement::{require_permitted, require_unshared, restrict_privileges};
 use crate::tokens::apply::scopes::{end_scope, rebind_scopes};
 use crate::unlinked::apply::release_unlinked;
@@ -162,7 +161,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             Ok(OperationResult::Done)
         }
         Operation::SetDefersRewrites(defers) => {
-            transaction.writer.put::<DefersRewrites>(&(), defers);
+            transaction.writer.set_defers_rewrites(*defers);
             Ok(OperationResult::Done)
         }
         Operation::ReserveInodes { count } => reserve_inodes(transaction, *count),
@@ -197,8 +196,12 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         }
         Operation::AdministerSnapshots(action) => transaction.writer.change_snapshots(action),
         Operation::SortNames(directory) => transaction.writer.sort_names(*directory),
+        Operation::ChangeSetting(setting, value) => {
+            transaction.writer.change_setting(*setting, *value);
+            Ok(OperationResult::Done)
+        }
         Operation::SetDurability(durability) => {
-            transaction.writer.put::<DefaultDurability>(&(), durability);
+            transaction.writer.set_durability(*durability);
             Ok(OperationResult::Done)
         }
         _ => Err(StorageFault::inconsistent("an operation has no rule").into()),

@@ -1,11 +1,10 @@
-//! Reads the recorded write leases and the settings for deferred changes. The rules are in `sessions::apply::write_leases`.
+//! Reads the recorded write leases. The rules are in `sessions::apply::write_leases`.
 
-use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{InodeNumber, SessionId};
 
 use crate::fault::StorageFault;
-use crate::tables::{DefersRewrites, Evictions, WriteBack, WriteLeases};
+use crate::tables::{Evictions, WriteLeases};
 use crate::view::View;
 
 /// Inodes on which a session may hold write leases.
@@ -36,15 +35,5 @@ impl View {
     pub fn tenure(&self, session: SessionId) -> Result<Tenure, StorageFault> {
         let evictions = self.get::<Evictions>(&session)?.unwrap_or(0);
         Ok(Tenure { session, evictions })
-    }
-
-    /// Returns the settings for deferred changes.
-    pub fn write_back(&self) -> Result<WriteBackSettings, StorageFault> {
-        Ok(self.get::<WriteBack>(&())?.unwrap_or(WriteBackSettings::UPGRADED))
-    }
-
-    /// Whether mounts may defer the truncation of a file that is being rewritten.
-    pub fn defers_rewrites(&self) -> Result<bool, StorageFault> {
-        Ok(self.get::<DefersRewrites>(&())?.unwrap_or(false))
     }
 }

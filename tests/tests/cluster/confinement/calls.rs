@@ -12,6 +12,7 @@ use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange};
 use quorumfs_proto::object::{ObjectChange, ObjectDetail};
 use quorumfs_proto::path_lock::{LockToken, PathLockAction, PathUse};
 use quorumfs_proto::query::{EntryDetail, PastQuery};
+use quorumfs_proto::settings::Setting;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId};
 use quorumfs_proto::{
     Command, Durability, InodeNumber, Name, Operation, Query, SessionId, Timestamp, XattrName,
@@ -336,6 +337,7 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         Operation::SetDurability(Durability::Close),
         Operation::SortNames(tree.root),
         Operation::SetDefersRewrites(false),
+        Operation::ChangeSetting(Setting::DeferRewrites, 0),
         Operation::RebindScopes(Vec::new()),
         Operation::RebindPublicBuckets(Vec::new()),
         Operation::EndScope(tree.root),

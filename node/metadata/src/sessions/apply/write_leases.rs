@@ -15,7 +15,7 @@ use crate::apply::writer::RowWriter;
 use crate::command::{ApplyResult, LeaseRecordChange};
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
-use crate::tables::{Evictions, WriteBack, WriteLeases};
+use crate::tables::{Evictions, WriteLeases};
 use crate::tokens::apply::confinement::is_outside;
 
 impl RowWriter {
@@ -53,19 +53,6 @@ impl RowWriter {
     pub(crate) fn end_write_leases(&mut self, session: SessionId) -> Result<(), StorageFault> {
         self.remove_existing::<Evictions>(&session)?;
         self.remove_write_leases(session, u64::MAX)
-    }
-
-    /// Applies [`quorumfs_proto::Operation::SetWriteBack`].
-    pub(crate) fn set_write_back(
-        &mut self,
-        eviction_s: Option<u32>,
-        defers_appends: Option<bool>,
-    ) -> Result<(), StorageFault> {
-        let mut settings = self.write_back()?;
-        settings.eviction_s = eviction_s.unwrap_or(settings.eviction_s);
-        settings.defers_appends = defers_appends.unwrap_or(settings.defers_appends);
-        self.put::<WriteBack>(&(), &settings);
-        Ok(())
     }
 
     fn record_write_leases(&mut self, session: SessionId, index: u64, inodes: &[InodeNumber]) {

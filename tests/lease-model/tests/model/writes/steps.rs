@@ -291,7 +291,7 @@ fn terms(client: usize) -> WriteTerms {
         },
         allowance: Allowance::MAX,
         defers_appends: false,
-        defers_rewrites: false,
+        settings: Default::default(),
         level: 0,
     }
 }
