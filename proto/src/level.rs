@@ -104,7 +104,7 @@ pub const TEAMS: u32 = 30;
 /// Every node enforces public access blocks.
 /// Administrative requests travel in the RPC `Administer`.
 pub const THEFT: u32 = 31;
-/// `Operation::ChangeSetting`, `Query::Settings` and the `setting` rows of `meta`.
+/// `Operation::ChangeSetting`, `Query::Settings` and the `setting` rows of `meta`. The setting `defer_xattrs`.
 pub const SETTINGS: u32 = 32;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = SETTINGS;

@@ -62,6 +62,8 @@ settings! {
     DeferAppends { name: "defer_appends", values: Values::Switch, default: 0, level: level::WRITE_LEASES }
     /// Whether mounts may defer O_TRUNC together with the new data.
     DeferRewrites { name: "defer_rewrites", values: Values::Switch, default: 0, level: level::REWRITES }
+    /// Whether mounts may defer changes of extended attributes.
+    DeferXattrs { name: "defer_xattrs", values: Values::Switch, default: 1, level: level::SETTINGS }
 }
 
 impl Setting {
@@ -202,6 +204,7 @@ mod tests {
             ("eviction_s", 15),
             ("defer_appends", 0),
             ("defer_rewrites", 0),
+            ("defer_xattrs", 1),
         ];
         let defined = Setting::ALL.iter().map(|setting| setting.definition());
         assert_eq!(Vec::from_iter(defined.map(|it| (it.name, it.default))), released);

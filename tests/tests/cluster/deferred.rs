@@ -108,6 +108,48 @@ fn each_durability_setting_is_changed_alone_and_validated() {
 }
 
 #[test]
+fn settings_change_atomically() {
+    let sandbox = Sandbox::light("settings");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    cluster.wait_feature_level();
+    let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
+    admin("quorumfs settings durability=close eviction-s=30 defer_appends=no defer_xattrs=false | grep '^eviction_s  *30 '
+        fails 'between 3 and 60' quorumfs settings durability=fsync eviction_s=61
+        fails 'close or fsync' quorumfs settings durability=1; fails 'true or false' quorumfs settings defer_xattrs=maybe
+        fails 'the settings are durability' quorumfs settings colour=red; fails NAME=VALUE quorumfs settings durability");
+    let shown = |path| cluster.http(1).get(path).expect(&[200]).json::<Value>();
+    let mut expected =
+        json!({"durability": "close", "eviction_s": 30, "defer_appends": false, "defer_rewrites": true});
+    assert_eq!(shown("/durability"), expected);
+    expected["defer_xattrs"] = json!(false);
+    assert_eq!(shown("/settings"), expected);
+}
+
+#[test]
+fn running_mount_obeys_defer_xattrs() {
+    const FILES: u64 = 200;
+    let sandbox = Sandbox::light("defer-xattrs");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    cluster.wait_feature_level();
+    let mount = cluster.mount_by_default();
+    let index = || {
+        cluster.http(1).get("/status").json::<Value>()["applied_index"]
+            .as_u64()
+            .expect("an index")
+    };
+    for defers in [true, false] {
+        let before = index();
+        let script = format!(
+            r#"quorumfs settings defer_xattrs={defers}; mkdir {defers}; cd {defers}
+            python3 -c 'import os; [(os.mknod(str(n)), os.setxattr(str(n), "user.a", b"b")) for n in range({FILES})]'; sync ."#
+        );
+        shell(&cluster.script_in(mount.directory(), &script));
+        let commands = index() - before;
+        assert_eq!(commands < FILES, defers, "{commands} commands");
+    }
+}
+
+#[test]
 fn recovered_files_are_reported_until_they_are_removed() {
     let sandbox = Sandbox::light("recovered-status");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

@@ -199,6 +199,11 @@ fn rolling_upgrade_keeps_everything() {
                 cluster.wait_status(slot, "the cluster can lose 1 node");
                 if slot == 1 {
                     cluster.http(slot).post("/mounts/1f/fence", "").expect(&[501]);
+                    cluster.http(slot).get("/settings").expect(&[200]);
+                    cluster
+                        .http(slot)
+                        .ask("PUT", "/settings", r#"{"defer_xattrs": false}"#)
+                        .expect(&[501]);
                     let owned = r#"{"name": "anna", "scope": "write", "owner": "7:8"}"#;
                     cluster.http(slot).post("/tokens", owned).expect(&[501]);
                     cluster.http(2).post("/tokens", owned).expect(&[400]);

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target, XattrMode};
 use quorumfs_proto::name::CAPABILITY;
 use quorumfs_proto::quota::{Quota, QuotaLimits};
+use quorumfs_proto::settings::Setting;
 use quorumfs_proto::{
     Acl, AclKind, Attributes, Command, FileKind, FsError, InodeNumber, Operation, Query, XattrName,
 };
@@ -204,6 +205,10 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Sets or removes an extended attribute. The change is deferred if the inode has other deferred changes.
     async fn change_xattr(&self, inode: InodeNumber, operation: Operation) -> Result<(), FsError> {
+        let terms = self.mount.cluster.write_terms();
+        if terms.is_none_or(|terms| !terms.settings.is_on(Setting::DeferXattrs)) {
+            return self.change(inode, operation, Requester::Nobody).await.map(drop);
+        }
         // An attribute may mark a file as complete, so it must not overtake the writes before it.
         let is_in_order = self.mount.open.find(inode).is_none_or(|node| {
             let has_queued_data = node.state.lock().pending.queued().is_some();

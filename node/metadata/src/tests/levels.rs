@@ -1,6 +1,7 @@
 //! Feature levels, and the digest of a state.
 
 use quorumfs_proto::command::*;
+use quorumfs_proto::settings::Setting;
 use quorumfs_proto::*;
 
 use super::support::*;
@@ -166,4 +167,26 @@ fn only_new_clusters_defer_rewrites() {
     assert!(!old.view().defers_rewrites().unwrap());
     old.operate(allow()).unwrap();
     assert!(old.view().defers_rewrites().unwrap());
+}
+
+#[test]
+fn each_setting_changes_alone_from_its_level() {
+    for &setting in Setting::ALL {
+        let (mut node, definition) = (Node::with_sessions(1), setting.definition());
+        let other = (0..)
+            .find(|value| definition.values.contains(*value) && *value != definition.default)
+            .unwrap();
+        let change = || Operation::change_setting(setting, other);
+        node.apply(LogBody::RaiseFeatureLevel {
+            level: definition.level - 1,
+        });
+        assert_eq!(node.operate(change()), Err(FsError::NotSupported));
+        node.apply(LogBody::RaiseFeatureLevel {
+            level: definition.level,
+        });
+        let before = node.view().settings().unwrap();
+        assert_eq!(before.get(setting), definition.default);
+        node.operate(change()).unwrap();
+        assert_eq!(node.view().settings().unwrap(), before.with(setting, other));
+    }
 }

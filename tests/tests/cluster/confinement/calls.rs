@@ -337,7 +337,7 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         Operation::SetDurability(Durability::Close),
         Operation::SortNames(tree.root),
         Operation::SetDefersRewrites(false),
-        Operation::ChangeSetting(Setting::DeferRewrites, 0),
+        Operation::ChangeSetting(Setting::DeferXattrs, 0),
         Operation::RebindScopes(Vec::new()),
         Operation::RebindPublicBuckets(Vec::new()),
         Operation::EndScope(tree.root),
