@@ -242,21 +242,27 @@ impl Node {
         &self.addresses
     }
 
+    /// Succeeds if the node is in touch with a quorum. Unlike `/readyz`, this accepts a full cluster, in which users must be able to
+    /// delete files and add nodes.
+    pub fn confirm_quorum(&self) -> anyhow::Result<()> {
+        // A listing needs the quorum too.
+        let is_only_full = || {
+            self.get("/status")
+                .is_ok_and(|status: StatusReport| status.space_advice.is_some())
+                && self.send(&Method::GET, "/files?dir=&limit=1").is_ok()
+        };
+        match self.send(&Method::GET, "/readyz") {
+            Err(error) if has_error_code(&error, "not_ready") && is_only_full() => Ok(()),
+            response => response.map(drop),
+        }
+    }
+
     /// Returns a client for the first node that confirms a quorum, passing over nodes that are paused or partitioned.
     pub fn first_ready(&self) -> anyhow::Result<Node> {
         let mut problems = Vec::new();
         for node in self.addresses.iter().map(|address| self.at(address)) {
-            let hasty = node.with_timeout(Some(2 * CONNECT_TIMEOUT));
-            // A full cluster is not ready, but deleting is what frees its space. A listing needs the quorum too.
-            let is_only_full = || {
-                hasty
-                    .get("/status")
-                    .is_ok_and(|status: StatusReport| status.space_advice.is_some())
-                    && hasty.send(&Method::GET, "/files?dir=&limit=1").is_ok()
-            };
-            match hasty.send(&Method::GET, "/readyz") {
-                Ok(_) => return Ok(node),
-                Err(error) if has_error_code(&error, "not_ready") && is_only_full() => return Ok(node),
+            match node.with_timeout(Some(2 * CONNECT_TIMEOUT)).confirm_quorum() {
+                Ok(()) => return Ok(node),
                 Err(error) => problems.extend(error.to_string().lines().next().map(String::from)),
             }
         }

@@ -332,6 +332,24 @@ fn the_first_node_can_be_replaced() {
 }
 
 #[test]
+fn node_joins_full_cluster() {
+    let sandbox = Sandbox::heavy("setup-full");
+    let [a, b] = &installed(&sandbox, ["a", "b"]);
+    run(
+        a,
+        "mkdir /var/lib/quorumfs; mount -t tmpfs -o size=128m disk /var/lib/quorumfs
+        quorumfs init a; quorumfs put hosts kept; head -c 1M /dev/urandom >filler",
+    );
+    eventually(
+        a,
+        "while quorumfs put filler filler-$(date +%s%N); do :; done
+        curl -s --cacert /etc/quorumfs/node-tls/ca.pem https://a:8081/readyz | grep not_ready",
+    );
+    invite(a, "b", b);
+    run(b, "quorumfs join <invitation; quorumfs get kept | grep 127.0.1.1");
+}
+
+#[test]
 fn a_supplied_ca_stays_on_its_machine() {
     let sandbox = Sandbox::light("setup-own-ca");
     let [a, desk] = &installed(&sandbox, ["a", "desk"]);

@@ -11,7 +11,6 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::files::OWNER_HEADER;
-use quorumfs_api::health::Ready;
 use quorumfs_api::identities::{
     AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
 };
@@ -317,7 +316,7 @@ pub fn nodes(ca: &Path, guests: &[Guest], mut form: Form) -> anyhow::Result<Vec<
     }
     let node = local_node::client()?;
     // A node that is cut off may not know which slots are taken.
-    query::<Ready>(&node, "/readyz").context("this machine's node is not ready")?;
+    local_node::confirm_quorum(&node).context("this machine's node is not ready")?;
     let status: StatusReport = query(&node, "/status")?;
     let cluster = status
         .cluster_id

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_api::health::Ready;
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
 use quorumfs_runtime::Retry;
@@ -247,7 +246,7 @@ fn cluster_status(invitation: &NodeString, is_current: bool) -> anyhow::Result<S
     for address in &invitation.http {
         let node = nodes.at(address);
         let ready = if is_current {
-            query::<Ready>(&node, "/readyz").map(drop)
+            local_node::confirm_quorum(&node)
         } else {
             Ok(())
         };

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_api::health::Ready;
 use quorumfs_api::membership::{MembershipView, RemoveRequest};
 use quorumfs_api::status::StatusReport;
 use quorumfs_runtime::mount_string::MountString;
@@ -316,7 +315,7 @@ fn standing(node: &Node) -> anyhow::Result<Standing> {
     let mut problems = Vec::from_iter(own.reason);
     for member in own.members.iter().filter(|member| member.slot != slot) {
         let peer = node.at(&member.http_address);
-        match query::<Ready>(&peer, "/readyz").and_then(|_| query::<StatusReport>(&peer, "/status")) {
+        match local_node::confirm_quorum(&peer).and_then(|()| query::<StatusReport>(&peer, "/status")) {
             Ok(status) if status.cluster_id == own.cluster_id && !status.members.is_empty() => {
                 // A removal names a slot, which may belong to another machine by now.
                 let holders = Vec::from_iter(status.members.iter().filter(|member| member.slot == slot));

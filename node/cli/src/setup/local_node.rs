@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_api::health::Ready;
 use quorumfs_api::status::StatusReport;
 use toml::Table;
 
@@ -47,10 +46,19 @@ pub fn query<T: serde::de::DeserializeOwned>(node: &Node, path: &str) -> anyhow:
     let response = node.send_with(&reqwest::Method::GET, path, |request| {
         request.timeout(REPLY_TIMEOUT)
     });
-    // Further lines advise --node, which has no effect on these commands.
-    let response = response
-        .map_err(|error| anyhow::anyhow!("{}", error.to_string().lines().next().unwrap_or_default()))?;
-    decode(&json_of(response)?)
+    decode(&json_of(response.map_err(first_line)?)?)
+}
+
+/// Like [`Node::confirm_quorum`], with the timeout and the errors of [`query`].
+pub fn confirm_quorum(node: &Node) -> anyhow::Result<()> {
+    node.with_timeout(Some(REPLY_TIMEOUT))
+        .confirm_quorum()
+        .map_err(first_line)
+}
+
+/// Drops the lines that advise --node, which has no effect on the setup commands.
+fn first_line(error: anyhow::Error) -> anyhow::Error {
+    anyhow::anyhow!("{}", error.to_string().lines().next().unwrap_or_default())
 }
 
 /// Returns a client for this machine's node, whatever the environment says.
@@ -272,13 +280,13 @@ impl LocalNode {
     }
 }
 
-/// Waits until the local node serves reads and writes, for as long as it makes progress.
+/// Waits until the local node is in touch with a quorum, for as long as it makes progress.
 pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
     let (mut applied, mut since, mut has_explained) = (None, Instant::now(), false);
     poll(POLL_INTERVAL, || {
         // The node may have renewed its certificate, which this client presents too.
         let node = client()?;
-        let Err(reason) = query::<Ready>(&node, "/readyz") else {
+        let Err(reason) = confirm_quorum(&node) else {
             return Ok(Some(()));
         };
         ensure!(
