@@ -43,9 +43,11 @@ impl Command {
                 };
                 let signature = operation.signature();
                 inodes.extend(signature.inodes().filter_map(resolve));
-                for (parent, name, _) in signature.names().filter(|_| operation.finds_by_name()) {
-                    result = resolve(parent).and_then(|parent| lookup(parent, name));
-                    inodes.extend(result);
+                if operation.finds_by_name() {
+                    for (parent, name, _) in signature.names() {
+                        result = resolve(parent).and_then(|parent| lookup(parent, name));
+                        inodes.extend(result);
+                    }
                 }
             }
             results.push(result);

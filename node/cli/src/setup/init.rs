@@ -36,7 +36,7 @@ pub fn run(arguments: &Arguments, wanted: &InitArgs) -> anyhow::Result<()> {
     let (named, mut guests) = sort_hosts(wanted)?;
     let had_settings = local.address().is_some();
     let exists = local.data.identity()?.cluster.is_some() || local.file.generated.contains_key("join");
-    if let Some(address) = local.address().filter(|_| exists) {
+    if exists && let Some(address) = local.address() {
         ensure!(
             Path::new(CA_DIRECTORY).exists(),
             "this machine already belongs to a cluster; `quorumfs invite HOST` adds further nodes"

@@ -134,14 +134,14 @@ fn become_node(
     let (slot, identity, remedy) = (invitation.slot, local.data.identity()?, how_to_clear(&local));
     let is_used = invitation.credentials.key.is_empty();
     // A member may have replaced its key and its CA since it joined.
-    let installed = local_node::installed_credentials()?.filter(|_| identity.cluster.is_some());
-    let keeps_credentials = installed.is_some();
+    let installed = local_node::installed_credentials()?;
+    let keeps_credentials = installed.is_some() && identity.cluster.is_some();
     ensure!(
         keeps_credentials || !is_used,
         "this invitation was already used, and an invitation never replaces a member; if this node has lost its data or its key, \
          remove it with `quorumfs members remove`, and then get a new invitation"
     );
-    if let Some(installed) = installed {
+    if keeps_credentials && let Some(installed) = installed {
         invitation.credentials = installed;
         // All of the invitation's members may have been replaced too.
         invitation
@@ -149,7 +149,7 @@ fn become_node(
             .extend(Settings::read(DEFAULT_FILE.as_ref())?.and_then(|own| own.http));
         invitation.http.dedup();
         // A disaster recovery changes the ID of the cluster that this machine has joined.
-        if let Some(cluster) = identity.cluster.clone().filter(|_| is_used) {
+        if is_used && let Some(cluster) = identity.cluster.clone() {
             invitation.cluster = cluster;
         }
     }

@@ -117,7 +117,7 @@ pub fn join(invitation: &WorkerString) -> anyhow::Result<String> {
             format!("QUORUMFS_TOKEN_FILE={TOKEN}"),
         ];
         // A token that an administrator has put here may be shared with other machines.
-        replaced = Some(system::read(TOKEN)?).filter(|_| old.contains(MARK));
+        replaced = old.contains(MARK).then_some(system::read(TOKEN)?);
         system::write(Path::new(TOKEN), &token, 0o600, 0)?;
         if let Some(certificates) = &invitation.certificates {
             system::write(Path::new(AUTHORITY), certificates, 0o644, 0)?;
