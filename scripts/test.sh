@@ -33,8 +33,8 @@ target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 for name in $(compgen -e QUORUMFS_); do case $name in QUORUMFS_TEST_*) ;; *) unset "$name" ;; esac; done
 export PATH=$PATH:$target/tools/bin
 # The cluster tests that run by default: REST, two mounts, a leader that is killed, all nodes killed, one wiped.
-first_clusters='test(=rest::rest_any_node_takes_what_any_node_serves)
-  or test(=p5_coherence::p5_what_one_mount_did_the_other_sees_at_once)
+first_clusters='test(=rest::rest_upload_is_served_by_every_node)
+  or test(=p5_coherence::p5_other_mount_sees_changes_immediately)
   or test(=p5_creations::p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed)
   or test(=p1_durability::p1_kill_of_every_process_at_once_loses_nothing_acknowledged)
   or test(=p7_membership::p7_a_wiped_node_comes_back_by_itself_and_is_whole_again)'

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_encoded_is_decoded_and_damage_is_seen() {
+    fn round_trips_and_detects_corruption() {
         let value = (7u64, String::from("seven"));
         assert_eq!(decode::<(u64, String)>(&encode(&value)), Ok(value.clone()));
         let checked = encode_checked_as(3, &value);

@@ -432,7 +432,7 @@ mod tests {
 
     /// Every short sequence of calls has the same effect as in a model that locks each byte separately.
     #[test]
-    fn ranges_are_what_their_bytes_are() {
+    fn ranges_match_bytewise_model() {
         const BYTES: u64 = 4;
         let one = LockOwner::Process(1);
         let mut calls = Vec::new();

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_certain_is_read_and_the_rest_is_named() {
+    fn decodes_only_unambiguous_text() {
         let text = "data = \"/srv/büro\"\r\n";
         for saved in [text.to_string(), format!("\u{FEFF}{text}")] {
             let wide = |bytes: fn(u16) -> [u8; 2]| saved.encode_utf16().flat_map(bytes).collect();

@@ -138,7 +138,7 @@ fn note_contradicted(cluster: &Cluster, slot: usize) {
 }
 
 #[test]
-fn p3_what_a_majority_contradicted_is_not_served_after_a_restart() {
+fn p3_diverged_metadata_is_not_served_after_restart() {
     let sandbox = stage("audit-restart");
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);

@@ -47,7 +47,7 @@ fn assert_measured(latency: &Value, what: &str) {
 }
 
 #[test]
-fn metrics_count_what_mounts_and_http_clients_did() {
+fn metrics_count_mount_and_http_calls() {
     const FILES: u64 = 20;
     const BYTES: usize = 3 << 20;
     let sandbox = stage("metrics-counts");
@@ -244,7 +244,7 @@ fn metrics_tradeoffs_tell_measured_from_estimated() {
 }
 
 #[test]
-fn metrics_openapi_describes_what_is_served() {
+fn metrics_openapi_matches_routes() {
     let sandbox = stage("metrics-openapi");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let http = cluster.http(1);

@@ -185,7 +185,7 @@ fn name_many_chunks(cluster: &Cluster, chunks: u64) {
 }
 
 #[test]
-fn p7_of_many_who_ask_for_a_pass_at_once_one_begins_it() {
+fn p7_concurrent_requests_start_one_pass() {
     /// More than one page of a pass.
     const CHUNKS: u64 = 100 * COMMAND_CHUNKS_MAX as u64;
     const ASKING: usize = 8;
@@ -234,7 +234,7 @@ fn p7_of_many_who_ask_for_a_pass_at_once_one_begins_it() {
 }
 
 #[test]
-fn no_node_reports_a_healthy_cluster_or_less_usage_while_one_fetches_what_it_missed() {
+fn recovery_shows_in_health_and_keeps_usage() {
     const MISSED_BYTES: u64 = 24 << 20;
     let sandbox = stage("healing-status");
     let cluster = Cluster::builder(&sandbox)

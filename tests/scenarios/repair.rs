@@ -226,7 +226,7 @@ fn p7_verifying_a_file_tells_and_repairs() {
 }
 
 #[test]
-fn p7_what_no_node_has_a_good_copy_of_is_named() {
+fn p7_lost_files_are_listed() {
     let sandbox = stage("repair-unrepairable");
     let mut random = Random::announced();
     // A busy scrub would repair the first replica while the test is corrupting the second.
@@ -283,7 +283,7 @@ fn p7_what_no_node_has_a_good_copy_of_is_named() {
 }
 
 #[test]
-fn p7_internal_endpoints_ask_for_the_secret_and_never_touch_what_files_name() {
+fn p7_internal_routes_need_secret_and_spare_live_chunks() {
     let sandbox = stage("repair-internal");
     let mut random = Random::announced();
     let secret = sandbox.path("secret");

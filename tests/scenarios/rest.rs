@@ -17,7 +17,7 @@ fn list(http: &Http, query: &str) -> Vec<Value> {
 }
 
 #[test]
-fn p5_every_node_answers_with_what_was_acknowledged_before() {
+fn p5_every_node_serves_acknowledged_writes() {
     let sandbox = stage("p5-any-node");
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);
@@ -130,7 +130,7 @@ fn rest_downloads_have_lengths_tags_and_ranges() {
 }
 
 #[test]
-fn rest_status_tells_who_leads_and_whether_it_can_write() {
+fn rest_status_shows_leader_and_writability() {
     let sandbox = stage("rest-status");
     let cluster = Cluster::start(&sandbox);
     // A follower may still be reading its log when the leader and the other follower already accept writes.

@@ -116,7 +116,7 @@ fn a_session_is_spoken_for_by_its_own_client_only() {
 }
 
 #[test]
-fn a_mount_of_a_version_before_leases_is_named_with_what_to_do() {
+fn mount_without_leases_gets_upgrade_advice() {
     let sandbox = stage("old-mount");
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);

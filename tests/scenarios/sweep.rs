@@ -48,7 +48,7 @@ fn name_it(client: &WireClient, chunk: &NewChunk, name: &str, sequence: u64, low
 }
 
 #[test]
-fn what_a_slow_writer_has_put_stays_until_its_session_has_ended() {
+fn uncommitted_chunks_last_until_session_ends() {
     let sandbox = stage("sweep");
     let secret = sandbox.path("secret");
     std::fs::write(&secret, "the cluster's own secret").expect("write the secret");

@@ -85,7 +85,7 @@ fn nothing_is_left_undone() {
 }
 
 #[test]
-fn every_file_says_what_it_owes() {
+fn every_file_has_a_header() {
     let silent = |text: &str| !text.trim_start().starts_with("//!");
     let wrong: Vec<PathBuf> = all_sources()
         .into_iter()
@@ -96,7 +96,7 @@ fn every_file_says_what_it_owes() {
 }
 
 #[test]
-fn every_promise_is_tested() {
+fn every_guarantee_prefixes_a_test() {
     let mut named: BTreeMap<&str, usize> = BTreeMap::new();
     for (_, text) in sources("tests") {
         let lines: Vec<&str> = text.lines().collect();

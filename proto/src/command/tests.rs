@@ -73,7 +73,7 @@ fn the_largest_command_of_a_client_has_less_than_half_of_the_bytes() {
 }
 
 #[test]
-fn what_would_not_fit_a_message_is_refused() {
+fn oversized_input_is_rejected() {
     let many = Command {
         chunks: Vec::new(),
         operations: (0..20)

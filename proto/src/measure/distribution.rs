@@ -174,7 +174,7 @@ mod tests {
     use std::time::Instant;
 
     #[test]
-    fn what_came_since_is_told_apart_from_what_was_before() {
+    fn difference_excludes_earlier_values() {
         let distribution = Distribution::new();
         (0..1000).for_each(|_| distribution.record(100));
         let before = distribution.snapshot();

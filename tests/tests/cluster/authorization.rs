@@ -58,7 +58,7 @@ struct Token {
 }
 
 #[test]
-fn each_token_and_certificate_permits_what_it_should() {
+fn credentials_grant_only_their_scope() {
     let sandbox = Sandbox::light("authorization");
     let papers = sandbox.make_directory("papers");
     let tls = |arguments: &[&str]| quorumfs(&papers, None, &[&["tls", "--dir", "."], arguments].concat());

@@ -258,7 +258,7 @@ fn second_cluster_is_a_durable_destination() {
 }
 
 #[test]
-fn side_file_restores_what_a_user_cannot_store() {
+fn side_file_restores_privileged_metadata() {
     let sandbox = Sandbox::light("backup-side-file");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();

@@ -254,7 +254,7 @@ fn time_to_start(cluster: &Cluster, slot: usize) -> Duration {
 }
 
 #[test]
-fn a_node_starts_with_unreadable_sectors_and_fetches_what_they_held() {
+fn node_repairs_unreadable_sectors_after_start() {
     const SLOT: usize = 2;
     let sandbox = Sandbox::light("bad-sectors");
     let mut random = Random::announced();
@@ -316,7 +316,7 @@ fn a_node_starts_with_unreadable_sectors_and_fetches_what_they_held() {
 }
 
 #[test]
-fn what_a_node_keeps_is_for_its_user_alone() {
+fn data_directory_is_private() {
     let sandbox = Sandbox::light("bad-permissions");
     let mut random = Random::announced();
     let builder = Cluster::builder(&sandbox).for_faults();

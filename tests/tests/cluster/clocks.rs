@@ -187,7 +187,7 @@ fn faketime_library() -> String {
 }
 
 #[test]
-fn a_mount_whose_clock_is_an_hour_behind_stamps_what_is_written_with_the_leaders() {
+fn mount_with_slow_clock_uses_leader_time() {
     let sandbox = Sandbox::light("health-mount-clock");
     let cluster = Cluster::start(&sandbox);
     let variables = [

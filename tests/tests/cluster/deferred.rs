@@ -178,7 +178,7 @@ fn recovered_files_are_reported_until_they_are_removed() {
 }
 
 #[test]
-fn p5_a_new_leader_waits_for_mounts_that_know_what_an_fsync_has_changed() {
+fn p5_new_leader_waits_for_stale_caches() {
     let sandbox = Sandbox::light("held-back-leader");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount_with(MountOptions::options("durability=fsync"));
@@ -208,7 +208,7 @@ fn p5_a_new_leader_waits_for_mounts_that_know_what_an_fsync_has_changed() {
 }
 
 #[test]
-fn p6_what_an_fsync_no_longer_waits_for_is_committed_all_the_same() {
+fn p6_abandoned_fsync_still_commits() {
     const FILES: usize = 100;
     let sandbox = Sandbox::light("held-back-timeout");
     let cluster = Cluster::start_for_faults(&sandbox);

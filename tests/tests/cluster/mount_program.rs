@@ -152,7 +152,7 @@ fn sigterm_and_sigint_flush_and_unmount() {
 }
 
 #[test]
-fn a_mount_that_reaches_no_cluster_says_what_it_waits_for_and_ends() {
+fn mount_explains_unreachable_cluster_and_exits() {
     let sandbox = Sandbox::light("mount-waits");
     let cluster = Cluster::start(&sandbox);
     let mount = binary("quorumfs-mount");

@@ -8,7 +8,7 @@ use quorumfs_tests::concurrent::{change_and_look, meanwhile};
 use quorumfs_tests::{Cluster, Sandbox};
 
 #[test]
-fn p5_what_one_mount_did_the_other_sees_at_once() {
+fn p5_other_mount_sees_changes_immediately() {
     let sandbox = Sandbox::light("p5-two-mounts");
     let cluster = Cluster::start(&sandbox);
     let mounts = [cluster.mount_by_default(), cluster.mount()];

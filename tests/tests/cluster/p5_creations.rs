@@ -68,7 +68,7 @@ fn p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed()
 }
 
 #[test]
-fn p5_a_directory_is_not_removed_with_what_another_mount_makes_in_it() {
+fn p5_rmdir_spares_concurrent_creation() {
     const ROUNDS: usize = 80;
     let sandbox = Sandbox::light("p5-removed-full");
     let cluster = Cluster::start(&sandbox);

@@ -180,7 +180,7 @@ fn p6_a_timeout_does_not_end_a_write_that_makes_progress_over_a_slow_link() {
 
 /// A call that timed out must not take effect later. An application that saw the error and rewrote the file must keep its new data.
 #[test]
-fn p6_what_timed_out_never_replaces_what_was_acknowledged_later() {
+fn p6_timed_out_call_spares_later_write() {
     const ROUNDS: usize = 4;
     let sandbox = Sandbox::light("p6-overtaken");
     let cluster = Cluster::start_for_faults(&sandbox);

@@ -38,7 +38,7 @@ fn look_at_all(directory: &Path) {
 }
 
 #[test]
-fn p9_what_nobody_changes_is_read_without_a_message() {
+fn p9_cached_reads_send_no_requests() {
     const FILES: u64 = 200;
     const ROUNDS: u64 = 20;
     let sandbox = Sandbox::light("p9-reading");
@@ -115,7 +115,7 @@ fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
 }
 
 #[test]
-fn p5_a_mount_that_was_stopped_sees_what_changed_meanwhile() {
+fn p5_resumed_mount_sees_changes() {
     let sandbox = Sandbox::light("p5-stopped");
     let cluster = Cluster::start(&sandbox);
     let (here, there) = (cluster.mount_by_default(), cluster.mount_by_default());

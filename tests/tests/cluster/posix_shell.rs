@@ -80,7 +80,7 @@ fn an_unlinked_file_lives_as_long_as_it_is_open() {
 }
 
 #[test]
-fn statfs_tells_what_the_disks_have() {
+fn statfs_reports_disk_space() {
     let sandbox = Sandbox::light("posix-statfs");
     let cluster = Cluster::start(&sandbox);
     let mount = cluster.mount();

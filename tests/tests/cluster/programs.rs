@@ -8,7 +8,7 @@ use quorumfs_tests::shell::run;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
 #[test]
-fn an_upload_that_replaces_a_file_keeps_who_may_use_it() {
+fn replacing_upload_keeps_permissions() {
     if tool("setfacl").is_none() {
         return;
     }

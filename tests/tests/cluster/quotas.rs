@@ -151,7 +151,7 @@ fn write_then_read(path: &Path, mebibytes: usize) {
 }
 
 #[test]
-fn what_fallocate_has_set_aside_can_be_written_on_full_disks() {
+fn reserved_space_is_writable_on_full_disks() {
     const MEBIBYTES: usize = 48;
     let sandbox = Sandbox::heavy("set-aside");
     let builder = Cluster::builder(&sandbox);
@@ -190,7 +190,7 @@ fn what_fallocate_has_set_aside_can_be_written_on_full_disks() {
 }
 
 #[test]
-fn what_a_file_had_set_aside_is_free_when_its_removal_returns() {
+fn unlink_frees_reserved_space_immediately() {
     let sandbox = Sandbox::light("set-aside-freed");
     let builder = Cluster::builder(&sandbox);
     let cluster = (1..=3)

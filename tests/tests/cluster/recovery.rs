@@ -9,7 +9,7 @@ use quorumfs_tests::healing::{ask, assert_served, content_directory, disk_bytes,
 use quorumfs_tests::{Cluster, Random, Sandbox, scaled};
 
 #[test]
-fn p7_content_deleted_under_a_running_node_comes_back_and_the_node_stays_who_it_is() {
+fn p7_deleted_chunks_return_without_rebuild() {
     let sandbox = Sandbox::light("repair-live");
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);

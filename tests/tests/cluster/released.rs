@@ -81,7 +81,7 @@ fn is_mount_option(sandbox: &Sandbox, option: &str) -> bool {
 }
 
 #[test]
-fn what_programs_of_earlier_versions_use_is_there() {
+fn released_names_still_exist() {
     let sandbox = Sandbox::light("released");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (requests, fields) = described(&cluster.http(1).get("/openapi.json").expect(&[200]).json());

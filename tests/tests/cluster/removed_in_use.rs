@@ -33,7 +33,7 @@ fn bind(source: &Path, target: &Path) {
 }
 
 #[test]
-fn p5_what_the_kernel_uses_survives_its_removal_elsewhere_and_cached_names_keep_nothing() {
+fn p5_only_used_inodes_survive_remote_removal() {
     /// The inodes that are in use below: bound, path, link, fifo, working and program.
     const IN_USE: u64 = 6;
     let sandbox = Sandbox::light("removed-in-use");

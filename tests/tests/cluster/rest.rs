@@ -5,7 +5,7 @@ use std::fs;
 use quorumfs_tests::{Cluster, Random, Sandbox};
 
 #[test]
-fn rest_any_node_takes_what_any_node_serves() {
+fn rest_upload_is_served_by_every_node() {
     let sandbox = Sandbox::light("rest-any-node");
     let mut random = Random::announced();
     let cluster = Cluster::start(&sandbox);
@@ -74,7 +74,7 @@ fn rest_any_node_takes_what_any_node_serves() {
 }
 
 #[test]
-fn what_is_created_over_http_inherits_the_default_access_control_list() {
+fn http_creation_inherits_default_acl() {
     let sandbox = Sandbox::light("rest-default-acl");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (mount, rest) = (cluster.mount(), cluster.http(1));

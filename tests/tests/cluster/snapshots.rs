@@ -15,7 +15,7 @@ use quorumfs_tests::{Cluster, Random, Sandbox, scaled, shell};
 const PATIENCE: Duration = Duration::from_secs(180);
 
 #[test]
-fn a_snapshot_has_what_another_mount_held_back() {
+fn snapshot_includes_deferred_changes() {
     let sandbox = Sandbox::light("snapshots-held-back");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
@@ -167,7 +167,7 @@ fn each_snapshot_equals_the_copy_of_its_moment_while_leaders_are_killed() {
 }
 
 #[test]
-fn p7_what_only_a_snapshot_has_is_repaired_and_comes_to_a_wiped_node() {
+fn p7_snapshot_data_is_repaired_and_rebuilt() {
     let sandbox = Sandbox::light("snapshots-healing");
     let cluster = Cluster::builder(&sandbox)
         .for_faults()

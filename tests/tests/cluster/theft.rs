@@ -136,7 +136,7 @@ fn one_of_four_nodes_is_stolen() {
 }
 
 #[test]
-fn client_loses_what_it_has_issued() {
+fn stolen_client_loses_issued_credentials() {
     let sandbox = Sandbox::light("theft-client");
     let [a, laptop] = &installed(&sandbox, ["a", "laptop"]);
     run(a, "quorumfs init a");

@@ -100,7 +100,7 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
 }
 
 #[test]
-fn a_backup_follows_the_snapshots_and_refuses_what_does_not_fit() {
+fn backup_follows_snapshots_and_rejects_wrong_streams() {
     let sandbox = Sandbox::light("backup");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
@@ -314,7 +314,7 @@ fn a_dry_run_lists_the_changes_and_a_restore_in_place_keeps_hard_links() {
 }
 
 #[test]
-fn a_backup_sends_neither_holes_nor_what_the_receiver_has() {
+fn backup_skips_holes_and_known_data() {
     let sandbox = Sandbox::light("backup-reuse");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
@@ -364,7 +364,7 @@ fn a_backup_by_an_ordinary_user_gets_past_closed_directories() {
 }
 
 #[test]
-fn a_token_does_not_reach_what_a_directory_contained_before_it_was_moved_in() {
+fn token_cannot_read_history_of_moved_directory() {
     let sandbox = Sandbox::light("token-moved-in");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
     let (mount, http) = (cluster.mount(), cluster.http(1));

@@ -65,7 +65,7 @@ fn fill(cluster: &Cluster, status_at_two_thirds: &str) -> (u64, u64) {
 }
 
 #[test]
-fn unequal_disks_take_nine_tenths_of_what_three_replicas_allow() {
+fn unequal_disks_reach_nine_tenths_of_capacity() {
     let sandbox = Sandbox::heavy("unequal-table");
     let (offered, stored) = fill(&start(&sandbox, true), "Healthy");
     assert!(stored * 10 >= ALLOWED_MEBIBYTES * 9, "{stored} MiB fit");
@@ -76,7 +76,7 @@ fn unequal_disks_take_nine_tenths_of_what_three_replicas_allow() {
 }
 
 #[test]
-fn a_cluster_without_a_table_predicts_what_fits_and_recommends_one() {
+fn hashed_cluster_predicts_capacity_and_recommends_table() {
     let sandbox = Sandbox::heavy("unequal-hashed");
     let cluster = start(&sandbox, false);
     cluster.wait_status(1, "in proportion to their sizes: run `quorumfs layout enable`");

@@ -9,7 +9,7 @@ use quorumfs_tests::shell::run;
 use quorumfs_tests::{Cluster, Sandbox};
 
 #[test]
-fn webdav_is_what_litmus_expects() {
+fn webdav_passes_litmus() {
     let Some(litmus) = tool("litmus") else { return };
     let sandbox = Sandbox::light("webdav-litmus");
     let cluster = Cluster::start(&sandbox);

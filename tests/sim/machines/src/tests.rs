@@ -77,7 +77,7 @@ fn each_machine_has_its_clock_which_runs_on_while_its_process_is_paused() {
 }
 
 #[test]
-fn a_loss_of_power_keeps_what_was_flushed_and_tears_the_rest() {
+fn power_loss_tears_only_unflushed_writes() {
     let after = |seed, fail: fn(Machine)| {
         simulate(seed, move || {
             let machine = machine();
