@@ -17,15 +17,12 @@ const CHANGES: &str = "cd tree/oddities; echo more >>length-1; rm length-4 hard-
     touch -d 1960-01-01T00:00:00.25 new; setfacl -m u:10:r new; ln new length-4/linked";
 
 #[test]
-fn a_file_or_a_tree_comes_back_as_it_was() {
-    let sandbox = Sandbox::light("restore");
+fn restores_file() {
+    let sandbox = Sandbox::light("restores-file");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, original) = (cluster.mount(), sandbox.path("original"));
-    tree::make(&original, TREE, &mut Random::announced());
+    let mount = cluster.mount();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
-    run(
-        "cp -a ../original tree; mkdir -p a/b; chown 7 a/b; echo one >a/b/letter; quorumfs snapshot create first",
-    );
+    run("mkdir -p tree/below a/b; chown 7 a/b; echo one >a/b/letter; quorumfs snapshot create first");
     run("quorumfs snapshot create same; echo second >a/b/letter; quorumfs snapshot create second");
     assert_eq!(
         run("quorumfs history a/b/letter | tail -n +2 | cut -c53-"),
@@ -48,7 +45,17 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
         fails 'at or before' quorumfs restore tree --at yesterday; fails neither quorumfs restore tree --at soon
         fails exists quorumfs restore a/b/letter --to tree; fails 'does not exist' quorumfs restore a/b/letter --to x/y
         fails already quorumfs snapshot create first; fails 'no snapshot' quorumfs snapshot show third");
+}
 
+#[test]
+fn restores_tree() {
+    let sandbox = Sandbox::light("restores-tree");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    let original = sandbox.path("original");
+    tree::make(&original, TREE, &mut Random::announced());
+    run("cp -a ../original tree; mkdir a; quorumfs snapshot create first");
     let untouched = "stat -c %i tree tree/oddities tree/oddities/length-2";
     let inodes = run(untouched);
     run(&format!("({CHANGES}); cp -a tree ../changed"));
@@ -70,7 +77,14 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
     run("quorumfs rm -r tree; quorumfs restore / --at first");
     tree::assert_equal(&original, &mount.path("tree"));
     assert_eq!(stored(), stored_before, "content is shared");
+}
 
+#[test]
+fn restores_from_moved_directory() {
+    let sandbox = Sandbox::light("restores-from-moved-directory");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
     // A directory's own history differs from the history of its path, which may have belonged to another directory.
     run(
         "mkdir now next; echo old >now/x; echo new >next/x; mkdir .snapshots/both; rm -r now next/x; mv next now",
@@ -93,7 +107,14 @@ fn a_file_or_a_tree_comes_back_as_it_was() {
             .expect(&[201]);
     }
     assert_eq!(run("cat folder/x file"), "new\nnew\n");
+}
 
+#[test]
+fn restore_respects_quota() {
+    let sandbox = Sandbox::light("restore-respects-quota");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
     // The quota has space for one copy, but not for two.
     run("mkdir q; quorumfs quota set q --bytes 1MiB; head -c 600K /dev/zero >q/f; mkdir .snapshots/fits q/below; mv q/f q/below
         quorumfs restore q --at fits; rm q/f; quorumfs quota set q --bytes 1KiB; fails 'incomplete.*before-restore' quorumfs restore q --at fits");
