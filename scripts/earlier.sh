@@ -43,12 +43,17 @@ for commit in "$@"; do
   # A version of its own, so that cargo takes none of its crates for today's.
   sed -i -e '/^\[profile\./,$d' -e "s/^version = \"\(.*\)\"/version = \"\1+$commit\"/" "$work/Cargo.toml"
   echo "$profiles" >>"$work/Cargo.toml"
-  add_common_features "$work"
+  # A release with today's redb has nearly all of today's dependencies, and shares their builds if it selects the same features.
+  packages=()
+  if ! grep -qxF "$(grep '^redb = ' Cargo.toml)" "$work/Cargo.toml"; then
+    add_common_features "$work"
+    packages=(--workspace)
+  fi
   names=(quorumfs-node quorumfs-mount)
   # tests/systemd sets up a cluster with the release's own command.
   ! compgen -G "$work/node/*/src/setup" >/dev/null || names+=(quorumfs)
   (cd "$work" && CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$target \
-    cargo build --quiet --workspace "${names[@]/#/--bin=}" --target-dir target)
+    cargo build --quiet "${packages[@]}" "${names[@]/#/--bin=}" --target-dir target)
   cp "${names[@]/#/$work/target/debug/}" "$work/programs"
   echo "$key" >"$work/programs/key"
   mv "$work/programs" "$programs"

@@ -202,7 +202,7 @@ finish() {
 end_jobs() { for job in "${jobs_by_name[@]}"; do kill -- "-$job" 2>/dev/null || true; done; }
 
 # The releases that the upgrade tests start from. tests/tests/cluster/archives.rs opens the data of all of them.
-previous=458bb50 older=(1281b58 383fea2 b44cbbd)
+previous=5888174 older=(1281b58 383fea2 b44cbbd 458bb50)
 left_out='test(/^older_upgrades::/)'
 build_earlier() {
   if git cat-file -e "$1" 2>/dev/null; then
@@ -303,6 +303,8 @@ case $part in
       run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
       step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all
       test_all_packages --seed "$seed" --cuts 20 --delay 30
+      # The last release whose CA stayed on one machine.
+      previous=458bb50 test_packages
       test_packages --scenario containers --engine docker ${nomad:+--nomad "$nomad"}
       simulate --seed "$seed" --count 1000
       simulate --hardware --seed "$seed" --count 1000

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 FRAGMENTS = Path("/usr/share/debhelper/autoscripts")
-CRATES = ("node", "mount", "node/cli")
+# Until 0.3.0, the command was in node/admin.
+CRATES = ("node", "mount", "node/cli", "node/admin")
 # The fragments for a unit with these options.
 UNIT_OPTIONS = {"enable": False, "start": False, "restart-after-upgrade": True}
 SCRIPTS = {
@@ -26,7 +27,7 @@ SCRIPTS = {
 def build(source: Path, programs: Path, output: Path) -> None:
     """Packs the tree `source` with the programs in the directory `programs`."""
     version = tomllib.loads((source / "Cargo.toml").read_text())["workspace"]["package"]["version"]
-    for crate in (source / name for name in CRATES):
+    for crate in (source / name for name in CRATES if (source / name / "Cargo.toml").exists()):
         package = tomllib.loads((crate / "Cargo.toml").read_text())["package"]
         table = package["metadata"]["deb"]
         name = table.get("name", package["name"])

@@ -104,10 +104,13 @@ class Lifecycle:
         self.desk.run("quorumfs get first; quorumfs leave --cluster; ! systemctl is-enabled quorumfs-node")
         self.check_data()
 
-    def adopt_and_rotate(self) -> None:
-        """The cluster takes over the CA of an earlier release, and replaces it. The later steps boot with the new one."""
+    def adopt(self) -> None:
+        """The cluster takes over the CA of a release that kept it on one machine."""
         assert not self.b.attempt("quorumfs invite desk")[0], "the CA's key was copied unasked"
         self.a.wait_for("quorumfs tls adopt")
+
+    def rotate(self) -> None:
+        """The cluster replaces the CA of an earlier release. The later steps boot with the new one."""
         # Only the new program saves a new CA.
         self.desk.run("systemctl restart /mnt/old; cat /mnt/old/first")
         self.b.run("quorumfs tls rotate --yes")

@@ -108,7 +108,9 @@ def test_lifecycle(options: argparse.Namespace, machines: list[Machine]) -> None
     step("clients", life.join_clients)
     step("earlier credentials", life.use_earlier_credentials)
     if options.earlier:
-        step("adoption and rotation", life.adopt_and_rotate)
+        if options.earlier.name.startswith("458bb50"):
+            step("adoption", life.adopt)
+        step("rotation", life.rotate)
     step("start beside own mounts", life.start_beside_own_mounts)
     step("killed mount", life.kill_mount)
     step("purge", life.purge)

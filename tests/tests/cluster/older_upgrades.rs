@@ -17,7 +17,7 @@ use quorumfs_tests::shell::shell_fails;
 use quorumfs_tests::{Cluster, Mount, Sandbox, posix, shell, tree};
 use redb::{ReadableDatabase as _, ReadableTable as _};
 
-use crate::upgrades::{fill, incarnations, mount_old};
+use crate::upgrades::{self, fill, incarnations, mount_old};
 
 /// The first format: metadata without checksums of blocks; no leases, locks or tokens. Its nodes cannot run in a cluster with newer
 /// ones.
@@ -26,6 +26,8 @@ const FIRST: &str = "1281b58";
 const ROLLING: &str = "383fea2";
 /// The last release whose write leases expired after 2 s. Its mounts cannot defer changes safely.
 const EXPIRING_LEASES: &str = "b44cbbd";
+/// The first release with zones, added disks, mount tokens and S3.
+const ZONES: &str = "458bb50";
 
 fn start_old<'a>(sandbox: &'a Sandbox, release: &str) -> Cluster<'a> {
     let cluster = Cluster::builder(sandbox).for_faults().build();
@@ -401,4 +403,14 @@ fn a_node_that_answers_and_cannot_follow_is_not_counted() {
     }
     cluster.restart(3);
     cluster.wait_status(1, "the cluster can lose 1 node");
+}
+
+#[test]
+fn first_zones_survive_crash_and_upgrade() {
+    upgrades::upgrade_after_crash(ZONES);
+}
+
+#[test]
+fn first_zones_survive_rolling_upgrade() {
+    upgrades::rolling_upgrade(ZONES);
 }

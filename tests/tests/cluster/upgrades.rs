@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::{fences, s3_multipart};
 
 /// `scripts/test.sh` names the same commit.
-const PREVIOUS: &str = "458bb50";
+const PREVIOUS: &str = "5888174";
 const ZONES: [&str; 3] = ["attic", "cellar", "garage"];
 /// The minimum size of any part but the last.
 const PART_BYTES: usize = 5 << 20;
@@ -59,8 +59,8 @@ pub fn incarnations(cluster: &Cluster<'_>) -> Vec<serde_json::Value> {
         .collect()
 }
 
-/// Starts three nodes of the previous release, each in a zone of its own and with an added disk.
-fn start_previous(sandbox: &Sandbox) -> Cluster<'_> {
+/// Starts three nodes of `release`, each in a zone of its own and with an added disk.
+fn start_with_disks<'a>(sandbox: &'a Sandbox, release: &str) -> Cluster<'a> {
     let mut builder = Cluster::builder(sandbox).for_faults().s3();
     for (slot, zone) in (1..).zip(ZONES) {
         let disk = sandbox.small_disk(zone, 512).with_file_name("");
@@ -70,7 +70,7 @@ fn start_previous(sandbox: &Sandbox) -> Cluster<'_> {
             .variable(slot, "QUORUMFS_DISK", disk.to_str().expect("UTF-8"));
     }
     let cluster = builder.build();
-    let program = earlier_binary(PREVIOUS, "quorumfs-node");
+    let program = earlier_binary(release, "quorumfs-node");
     for slot in cluster.slots() {
         cluster.start_node_by(slot, cluster.command_of(&program, slot));
     }
@@ -87,11 +87,11 @@ fn added_disk(cluster: &Cluster<'_>, slot: usize) -> Value {
     disks.find(is_added).expect("the added disk").clone()
 }
 
-/// Fills a cluster of the previous release, lets `replace` start the current binaries, and checks that nothing was lost.
-fn upgrade(name: &str, replace: fn(&Cluster<'_>, &Mount)) {
-    let sandbox = Sandbox::heavy(name);
-    let cluster = start_previous(&sandbox);
-    let old = mount_old(&cluster, PREVIOUS);
+/// Fills a cluster of `release`, lets `replace` start the current binaries, and checks that nothing was lost.
+fn upgrade(release: &str, name: &str, replace: fn(&Cluster<'_>, &Mount)) {
+    let sandbox = Sandbox::heavy(&format!("{name}-{release}"));
+    let cluster = start_with_disks(&sandbox, release);
+    let old = mount_old(&cluster, release);
     let original = fill(&sandbox, &old);
     fs::create_dir(old.path(".snapshots/before")).expect("create a snapshot");
 
@@ -106,7 +106,7 @@ fn upgrade(name: &str, replace: fn(&Cluster<'_>, &Mount)) {
     revoked.revoke(&cluster);
     let options = MountOptions {
         options: Some(format!("token-file={}", token.file.display())),
-        program: Some(earlier_binary(PREVIOUS, "quorumfs-mount")),
+        program: Some(earlier_binary(release, "quorumfs-mount")),
         ..MountOptions::by_default()
     };
     let confined = Mount::start(&sandbox, "token", options);
@@ -170,18 +170,16 @@ fn upgrade(name: &str, replace: fn(&Cluster<'_>, &Mount)) {
     assert_eq!(incarnations(&cluster), before);
 }
 
-#[test]
-fn upgrade_after_crash_keeps_everything() {
-    upgrade("upgrade-crashed", |cluster, _| {
+pub fn upgrade_after_crash(release: &str) {
+    upgrade(release, "upgrade-crashed", |cluster, _| {
         cluster.kill_all();
         cluster.start_all();
         cluster.wait_ready();
     });
 }
 
-#[test]
-fn rolling_upgrade_keeps_everything() {
-    upgrade("upgrade-rolling", |cluster, mount| {
+pub fn rolling_upgrade(release: &str) {
+    upgrade(release, "upgrade-rolling", |cluster, mount| {
         // Small files are inlined in the log, and large ones are stored as chunks.
         let content = |round: u64| vec![round as u8; [100, 50_000][round as usize % 2]];
         let (rounds, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -218,4 +216,14 @@ fn rolling_upgrade_keeps_everything() {
             assert!(read == content(round), "{round}");
         }
     });
+}
+
+#[test]
+fn upgrade_after_crash_keeps_everything() {
+    upgrade_after_crash(PREVIOUS);
+}
+
+#[test]
+fn rolling_upgrade_keeps_everything() {
+    rolling_upgrade(PREVIOUS);
 }
