@@ -147,18 +147,24 @@ install_tools() {
   export QUORUMFS_TEST_TOOLS=required
 }
 
+# Installs the version $1 of cargo-deny. conda-forge's binary saves a build of several minutes.
+install_deny() {
+  rm -rf "$target/tools/deny" "$target/tools/bin/cargo-deny"
+  { command -v micromamba >/dev/null && micromamba create -qy -p "$target/tools/deny" --override-channels -c conda-forge "cargo-deny=$1"; } ||
+    CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --locked --debug --root "$target/tools/deny" "cargo-deny@$1"
+  ln -s ../deny/bin/cargo-deny "$target/tools/bin/"
+}
+
 style() {
   step "cargo fmt" cargo fmt --all --check
   install_missing shellcheck:shellcheck npm:npm
   install_venv
   step "shell, Python and JavaScript" scripts/lint.sh
   step "import cycles" cargo nextest run --cargo-quiet --workspace --test imports
-  if cargo deny --version >/dev/null 2>&1; then
-    # Advisories are skipped: they need the network, and a new one says nothing about this change.
-    step "cargo deny" cargo deny --log-level error check --hide-inclusion-graph bans licenses sources
-  else
-    echo "NOT CHECKED: licences. Install the checker with \`cargo install --locked cargo-deny\`"
-  fi
+  local deny=0.19.0
+  install_version cargo-deny $deny install_deny $deny
+  # Advisories are skipped: they need the network, and a new one says nothing about this change.
+  step "cargo deny" "$target/tools/bin/cargo-deny" --log-level error check --hide-inclusion-graph bans licenses sources
 }
 
 lints() {
