@@ -32,6 +32,14 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           echo "RUSTUP_TOOLCHAIN=$RUST_VERSION" >>"$GITHUB_ENV"
           rustup component add --toolchain "$RUST_VERSION" clippy rustfmt
+      # .ci/run detects whatever is stale, so any earlier cache will do. A new one is saved only when dependencies or tools change.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            /var/cache/quorumfs-ci
+            /usr/local/cargo/registry
+          key: ci-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'rust-toolchain.toml', 'scripts/*.sh') }}
+          restore-keys: ci-
       - run: .ci/run
       - uses: actions/upload-artifact@v5
         if: failure()
