@@ -152,7 +152,7 @@ impl From<ChangeError> for AdminError {
             }
             ChangeError::Refused(reason) => AdminError::Refused(reason),
             ChangeError::Unavailable(reason) => AdminError::Unavailable(reason),
-            ChangeError::NobodyThere(reason) => AdminError::NoNodeThere(reason),
+            ChangeError::Unreachable(reason) => AdminError::NoNodeThere(reason),
         }
     }
 }

@@ -39,7 +39,7 @@ use quorumfs_consensus::transport::Purpose;
 use quorumfs_consensus::{FormerVoters, ProposeError};
 use quorumfs_metadata::{ApplyResult, LogBody};
 
-pub use self::removal::{Gone, TheirData};
+pub use self::removal::{DataLoss, UnknownSlots};
 
 /// The name of the task that changes the voters and removes members.
 pub const CHANGES_TASK: &str = "membership-promotions";
@@ -78,7 +78,7 @@ pub enum ChangeError {
     Unavailable(String),
     /// The target node is unreachable.
     #[error("{0}")]
-    NobodyThere(String),
+    Unreachable(String),
 }
 
 impl From<ProposeError> for ChangeError {
@@ -230,7 +230,7 @@ impl MembershipChanges {
     pub async fn invite(&self, address: &str) -> Result<Member, ChangeError> {
         self.must_lead()?;
         let (found, knows) = self.identify(address).await.map_err(|reason| {
-            ChangeError::NobodyThere(format!("no node is reachable at {address}: {reason}"))
+            ChangeError::Unreachable(format!("no node is reachable at {address}: {reason}"))
         })?;
         let members = self.add_learner(&found, knows, IfSilent::Wait).await?;
         self.cancel_removal(&[found.id.slot].into()).await?;

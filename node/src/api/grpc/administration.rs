@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorumfs_metadata::{LogBody, level};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, AdminResult};
-use quorumfs_node_cluster::membership::changes::{Gone, TheirData};
+use quorumfs_node_cluster::membership::changes::{DataLoss, UnknownSlots};
 use quorumfs_node_leader::calls::LeaderCalls;
 use quorumfs_node_leader::leadership::Transfer;
 use quorumfs_node_leader::rebalance::MemberChange;
@@ -32,14 +32,21 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
             accept_loss,
             is_repeated,
         } => {
-            let gone = if is_repeated { Gone::PassOver } else { Gone::Refuse };
-            let data = if accept_loss {
-                TheirData::Lost
+            let unknown_slots = if is_repeated {
+                UnknownSlots::Ignore
             } else {
-                TheirData::Needed
+                UnknownSlots::Refuse
+            };
+            let data_loss = if accept_loss {
+                DataLoss::Accept
+            } else {
+                DataLoss::Prevent
             };
             reply.warning = changes.removal_warning(&slots).unwrap_or_default();
-            reply.pending = changes.remove(&slots, gone, data).await?.unwrap_or_default();
+            reply.pending = changes
+                .remove(&slots, unknown_slots, data_loss)
+                .await?
+                .unwrap_or_default();
         }
         AdminRequest::CancelRemoval(slots) => changes.cancel_removal(&slots).await?,
         AdminRequest::SetReplicas(replicas) => committed(parts.write_path.set_replicas(replicas).await)?,

@@ -19,20 +19,20 @@ const REMOVAL_WAIT: Duration = Duration::from_secs(30);
 
 /// How slots without a member are treated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gone {
+pub enum UnknownSlots {
     /// The request is refused.
     Refuse,
     /// The slots are ignored, because this is a retry and the removal may already have happened.
-    PassOver,
+    Ignore,
 }
 
 /// Whether a removal waits for the data of the removed members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TheirData {
+pub enum DataLoss {
     /// The members stay until the others hold everything.
-    Needed,
+    Prevent,
     /// The administrator has declared the members permanently lost.
-    Lost,
+    Accept,
 }
 
 impl MembershipChanges {
@@ -40,14 +40,14 @@ impl MembershipChanges {
     pub async fn remove(
         &self,
         slots: &BTreeSet<Slot>,
-        gone: Gone,
-        data: TheirData,
+        unknown_slots: UnknownSlots,
+        data_loss: DataLoss,
     ) -> Result<Option<String>, ChangeError> {
         self.must_lead()?;
         let deadline = Instant::now() + REMOVAL_WAIT;
         let table = self.latest_table().await?;
         let awaited = slots & &self.context.placement.quorum().awaited();
-        if let (Some(slot), TheirData::Needed) = (awaited.first(), data) {
+        if let (Some(slot), DataLoss::Prevent) = (awaited.first(), data_loss) {
             return Err(ChangeError::Refused(format!(
                 "node {slot} has not returned since the recovery, and may have the only replica of some data: let it rejoin, or \
                  pass --accept-loss"
@@ -55,14 +55,14 @@ impl MembershipChanges {
         }
         let known = &self.member_slots() | &awaited;
         if let Some(unknown) = slots.difference(&known).next()
-            && gone == Gone::Refuse
+            && unknown_slots == UnknownSlots::Refuse
         {
             return Err(ChangeError::Refused(format!(
                 "there is no member in slot {unknown}: it was removed or never joined"
             )));
         }
         let slots = slots & &self.member_slots();
-        if data == TheirData::Lost {
+        if data_loss == DataLoss::Accept {
             self.require_silent(&slots).await?;
         }
         if table.as_ref().is_none_or(|table| table.is_paused()) {
@@ -79,11 +79,11 @@ impl MembershipChanges {
             }
         }
         if table.is_some() {
-            return self.depart(&slots, data, deadline).await;
+            return self.depart(&slots, data_loss, deadline).await;
         }
         // A dead member keeps the feature level from rising, so there must be a way to get rid of it without a table.
         let _turn = self.turn().await;
-        if data == TheirData::Lost && !slots.iter().any(|slot| self.votes(*slot)) {
+        if data_loss == DataLoss::Accept && !slots.iter().any(|slot| self.votes(*slot)) {
             return self.release_lost(slots).await.map(|()| None);
         }
         Err(unavailable(
@@ -140,10 +140,10 @@ impl MembershipChanges {
     async fn depart(
         &self,
         slots: &BTreeSet<Slot>,
-        data: TheirData,
+        data_loss: DataLoss,
         deadline: Instant,
     ) -> Result<Option<String>, ChangeError> {
-        if data == TheirData::Lost {
+        if data_loss == DataLoss::Accept {
             let mut departures = self.departures.lock();
             departures.requested.extend(slots);
             departures.lost.extend(slots);
