@@ -1,7 +1,10 @@
 //! Checks the setting `--log`, and keeps filters working that name modules by their earlier paths.
+//!
+//! The table of earlier paths is frozen as of version 0.3.0. A module that moves keeps its released log target instead, by passing it
+//! as `target:` to its log calls. Every released filter then selects it without a new entry.
 
-/// The earlier and the present paths of modules that log.
-const MOVED: &[(&str, &str)] = &[
+/// The log targets that were renamed up to version 0.3.0, each with its name since then.
+const MOVED: [(&str, &str); 16] = [
     (
         "quorumfs_metadata::database",
         "quorumfs_metadata::store::database",
@@ -53,7 +56,7 @@ const MOVED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Returns `filter`, preceded by directives that select the same modules under their present paths.
+/// Returns `filter`, preceded by directives that select the same modules under their present targets.
 pub fn with_moved_modules(filter: &str) -> String {
     let mut directives = Vec::from_iter(
         filter
