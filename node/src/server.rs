@@ -37,6 +37,7 @@ use self::shutdown::{let_mounts_commit, shut_down};
 use self::stores::{
     consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
 };
+use crate::api::grpc::connections::require_role_of_node;
 use crate::node::{Components, Node};
 use quorumfs_consensus::transport::Transport;
 use quorumfs_consensus::{Consensus, ConsensusError, ConsensusOptions};
@@ -47,7 +48,6 @@ use quorumfs_node_cluster::membership::bootstrap::find_membership;
 use quorumfs_node_cluster::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
 use quorumfs_node_cluster::membership::rejoin::{OwnHistory, RejoinRequest, StateDiscarded};
 use quorumfs_node_gateway::files::ClientHandle;
-use quorumfs_node_leader::connection_info::require_role_of_node;
 use quorumfs_node_leader::leases::Leases;
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;

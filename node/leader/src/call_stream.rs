@@ -19,7 +19,7 @@ use quorumfs_wire as wire;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
-use crate::connection_info::Connection;
+use crate::client_connection::ClientConnection;
 use quorumfs_metadata::{Failure, MetadataStore, SessionKey, TokenId};
 
 /// Maximum number of sessions that one stream may claim. A client has one at a time, and opens another if it loses that one.
@@ -40,7 +40,7 @@ pub struct CallStream {
     claims: Mutex<Vec<Claim>>,
     /// The most recently authenticated session, or 0.
     proven: AtomicU64,
-    connection: Option<Connection>,
+    connection: Option<ClientConnection>,
     /// The client's mount token. With one, the stream can act only for sessions that were opened with it.
     token: Option<TokenId>,
     /// Whether the client is connected directly, without a proxy.
@@ -94,7 +94,7 @@ struct Claim {
 
 impl CallStream {
     /// Creates an unauthenticated stream and the receivers for its notices.
-    pub fn new(connection: Option<Connection>, token: Option<TokenId>) -> (CallStream, Notices) {
+    pub fn new(connection: Option<ClientConnection>, token: Option<TokenId>) -> (CallStream, Notices) {
         // One pending keep-alive request is enough.
         let (nudges, nudged) = mpsc::channel(1);
         let (notices, noticed) = mpsc::channel(NOTICES_QUEUED_MAX);
@@ -225,7 +225,7 @@ impl CallStream {
     }
 
     /// Returns the connection that carries this stream.
-    pub fn connection(&self) -> Option<&Connection> {
+    pub fn connection(&self) -> Option<&ClientConnection> {
         self.connection.as_ref()
     }
 

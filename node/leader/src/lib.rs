@@ -6,8 +6,8 @@
 pub mod backups;
 pub mod call_stream;
 pub mod calls;
+pub mod client_connection;
 pub mod compaction;
-pub mod connection_info;
 pub mod eviction;
 mod footprint;
 pub mod leadership;

@@ -28,7 +28,7 @@ use tracing::info;
 
 use self::presence::Presence;
 use crate::call_stream::CallStream;
-use crate::connection_info::Connection;
+use crate::client_connection::ClientConnection;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
 use quorumfs_node_cluster::replication::Context;
 
@@ -70,7 +70,7 @@ const RECLAIM_CONCURRENCY: usize = 16;
 /// The last contact of a session with this leader.
 struct Contact {
     at: Instant,
-    connection: Option<Connection>,
+    connection: Option<ClientConnection>,
     /// Whether the connection comes directly from the client, without a proxy.
     is_direct: bool,
     /// The time at which the connection ended.
@@ -101,7 +101,7 @@ impl Contact {
             && self
                 .connection
                 .as_ref()
-                .is_some_and(Connection::was_ended_by_peer);
+                .is_some_and(ClientConnection::was_ended_by_peer);
         is_closed.then(|| self.ended_at.get_or_insert_with(Instant::now).elapsed())
     }
 
@@ -527,7 +527,7 @@ impl SessionTracker {
     pub fn last_contacts(&self) -> Vec<(SessionId, Option<SocketAddr>, Duration)> {
         let contacts = self.contacts.lock();
         Vec::from_iter(contacts.iter().map(|(session, contact)| {
-            let address = contact.connection.as_ref().and_then(Connection::peer);
+            let address = contact.connection.as_ref().and_then(ClientConnection::peer);
             (*session, address, contact.at.elapsed())
         }))
     }

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
+use crate::api::grpc::connections::{incoming, note_client, only_from_nodes, protected};
 use crate::api::grpc::enrollment::EnrollmentService;
 use crate::api::grpc::filesystem::FileSystemService;
 use crate::api::grpc::peer::PeerService;
@@ -39,7 +40,6 @@ use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::{ClientHandle, Gateway, RestState};
 use quorumfs_node_gateway::s3::S3Options;
 use quorumfs_node_gateway::s3::syntax::error::S3Error;
-use quorumfs_node_leader::connection_info::{incoming, note_client, only_from_nodes, protected};
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput (measured). A client's stream

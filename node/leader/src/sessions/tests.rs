@@ -1,14 +1,12 @@
 //! Tests when a silent session is ended, and when its silence is only recorded.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use super::*;
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-fn contact(silent_ms: u64, connection: Option<Connection>) -> Contact {
+fn contact(silent_ms: u64, connection: Option<ClientConnection>) -> Contact {
     let (nudges, _) = mpsc::channel(1);
     Contact {
         trust: Default::default(),
@@ -85,13 +83,13 @@ fn a_session_that_calls_again_is_no_longer_silent() {
 #[test]
 fn a_session_of_an_ended_process_is_ended_early() {
     let leading = ms(600_000);
-    let ended = Arc::new(AtomicBool::new(false));
-    let mut session = contact(1_000, Some(Connection::for_tests(ended.clone())));
+    let connection = ClientConnection::new(None);
+    let mut session = contact(1_000, Some(connection.clone()));
     assert_eq!(
         silence_action(Some(&mut session), noted(0), leading),
         SilenceAction::Ignore
     );
-    ended.store(true, Ordering::Relaxed);
+    connection.note_ended_by_peer();
     assert_eq!(
         silence_action(Some(&mut session), noted(0), leading),
         SilenceAction::Ignore,

@@ -16,10 +16,10 @@
 
 use std::sync::Arc;
 
+use super::connections::{Connection, Role, connection_of, is_revoked, role_of_client};
 use crate::node::{Components, NodeHandle};
 use futures::{Stream, StreamExt as _, stream};
 use quorumfs_metadata::{MountToken, TokenId, View};
-use quorumfs_node_leader::connection_info::{Connection, Role, connection_of, is_revoked, role_of_client};
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
 use quorumfs_runtime::tls::REVOKED;

@@ -18,10 +18,10 @@ use quorumfs_wire as wire;
 use tracing::error;
 
 use super::access::{Caller, Confinement};
+use super::connections::Role;
 use super::tickets::TicketKey;
 use crate::node::{Components, Node};
 use quorumfs_node_leader::call_stream::CallStream;
-use quorumfs_node_leader::connection_info::Role;
 use quorumfs_node_leader::leases::LeaseCall;
 use quorumfs_node_leader::metrics::CountedCommand;
 use quorumfs_node_leader::metrics::kinds::OperationKind;

@@ -7,11 +7,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::connections::connection_of;
 use parking_lot::Mutex;
 use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::connections::ClientAddress;
-use quorumfs_node_leader::connection_info::connection_of;
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject};
 use quorumfs_runtime::tls::{Certificates, fingerprint};
@@ -92,7 +92,7 @@ impl Enrollment for EnrollmentService {
     }
 
     async fn redeem(&self, request: Request<RedeemRequest>) -> Rpc<RedeemReply> {
-        let from = connection_of(request.extensions()).and_then(|connection| connection.peer());
+        let from = connection_of(request.extensions()).and_then(|connection| connection.client.peer());
         if !self
             .attempts
             .lock()

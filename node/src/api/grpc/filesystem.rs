@@ -24,11 +24,11 @@ use tonic::{Request, Response, Streaming};
 use super::access::{Caller, Confinement, admit, filesystem_id, while_valid};
 use super::calls;
 use super::cluster_view;
+use super::connections::{connection_of, reports_for};
 use super::transfer_budget::{PutBudget, StreamBudget, TRANSFER_BYTES_MAX};
 use super::{Rpc, chunks};
 use crate::node::{Components, Node, NodeHandle};
 use quorumfs_node_leader::call_stream::{CALLS_PER_STREAM_MAX, CallStream, Notice, Occasion};
-use quorumfs_node_leader::connection_info::{connection_of, reports_for};
 
 /// Maximum number of concurrent chunks of one stream, within the budget of all streams ([`TRANSFER_BYTES_MAX`]).
 const CHUNKS_PER_STREAM_MAX: usize = 48;
@@ -88,7 +88,8 @@ impl FileSystem for FileSystemService {
     async fn calls(&self, request: Request<Streaming<wire::CallRequest>>) -> Rpc<Self::CallsStream> {
         let caller = admit(self.node.clone(), &request).await?;
         let token = caller.confinement.as_ref().map(|confinement| confinement.id);
-        let (stream, notices) = CallStream::new(connection_of(request.extensions()), token);
+        let connection = connection_of(request.extensions()).map(|connection| connection.client);
+        let (stream, notices) = CallStream::new(connection, token);
         let waiting = self.node.parts().map(|parts| parts.write_path.waiting.clone());
         let reports = reports_for(&request, waiting.unwrap_or_default());
         if wants_notices(&request) {

@@ -5,6 +5,7 @@ mod administration;
 mod calls;
 mod chunks;
 mod cluster_view;
+pub mod connections;
 pub mod enrollment;
 pub mod filesystem;
 pub mod peer;

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use super::connections::reports_for;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorumfs_flow::Activity;
@@ -15,7 +16,6 @@ use quorumfs_node_cluster::replication::ReplicaCheck;
 use quorumfs_node_cluster::replication::messages::{get_error, get_response, put_status, requested_range};
 use quorumfs_node_cluster::replication::peers::VERIFY_IDS_MAX;
 use quorumfs_node_cluster::replication::report::encode_disk;
-use quorumfs_node_leader::connection_info::reports_for;
 use quorumfs_node_status::metrics::report::throughput;
 use quorumfs_proto::{Chunk, ChunkId, ClusterId, Member, codec};
 use quorumfs_wire as wire;

@@ -37,6 +37,7 @@ use self::freshness::Freshness;
 use self::own_token::OwnToken;
 use self::requirement::{Requirement, endpoint_of, is_for_job, is_public, requirement_of};
 use super::parts;
+use crate::api::grpc::connections::{Role, role_of};
 use crate::api::token_text::TokenText;
 use crate::node::{Node, OPEN_WARNING};
 use quorumfs_node_cluster::logging::RecentMessages;
@@ -44,7 +45,6 @@ use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{MountCertificate, PermittedDirectory, TokenOwner, Unprivileged};
-use quorumfs_node_leader::connection_info::{Role, role_of};
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";

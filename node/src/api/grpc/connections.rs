@@ -7,11 +7,9 @@
 mod slots;
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -30,8 +28,12 @@ use tracing::warn;
 
 use self::slots::{NEWCOMERS_MAX, Slot, Slots, User};
 use quorumfs_node_cluster::logging::RecentMessages;
+use quorumfs_node_leader::client_connection::ClientConnection;
 use quorumfs_runtime::tls::{Certificates, ClientCertificate, IdentityFiles, Port, REVOKED, uris_of};
 use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
+
+/// The name under which released log filters select this module.
+const LOG_TARGET: &str = "quorumfs_node_leader::connection_info";
 
 /// The URI in the certificate of a node.
 const NODE_URI: &str = "quorumfs:node";
@@ -92,8 +94,8 @@ pub fn require_role_of_node(tls: &IdentityFiles, data: &Path) -> anyhow::Result<
 /// An incoming connection.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    peer: Option<SocketAddr>,
-    ended: Arc<AtomicBool>,
+    /// The part that the leader uses to track sessions.
+    pub client: ClientConnection,
     arrivals: Activity,
     slot: Arc<Slot>,
     /// The client's certificate, if that was revoked when it connected. The client is then anonymous, so that it can be told why.
@@ -101,16 +103,6 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Whether the peer has closed or reset the connection. That happens when its process exits, but not in a network partition.
-    pub fn was_ended_by_peer(&self) -> bool {
-        self.ended.load(Ordering::Relaxed)
-    }
-
-    /// Returns the address of the peer.
-    pub fn peer(&self) -> Option<SocketAddr> {
-        self.peer
-    }
-
     /// Records that the client has presented a valid mount token.
     pub fn note_token(&self) {
         self.slot.note_user(User::Client);
@@ -119,32 +111,6 @@ impl Connection {
     /// Whether the client's certificate was revoked when it connected, and that has not been undone since.
     pub fn is_still_revoked(&self) -> bool {
         self.revoked.as_ref().is_some_and(|shown| shown.is_revoked())
-    }
-
-    /// Whether both are the same connection.
-    pub fn is(&self, other: &Connection) -> bool {
-        Arc::ptr_eq(&self.ended, &other.ended)
-    }
-
-    /// Whether the connection's peer address is among the local `addresses` that the client reports.
-    pub fn comes_from(&self, addresses: &[String]) -> bool {
-        // A dual-stack listener sees IPv4 addresses as IPv4-mapped IPv6 addresses.
-        let seen = self
-            .peer
-            .map(|peer| SocketAddr::new(peer.ip().to_canonical(), peer.port()));
-        seen.is_some_and(|seen| addresses.contains(&seen.to_string()))
-    }
-
-    /// Creates a connection that counts as closed once `ended` is set.
-    #[cfg(test)]
-    pub fn for_tests(ended: Arc<AtomicBool>) -> Connection {
-        Connection {
-            peer: None,
-            revoked: None,
-            ended,
-            slot: Slots::new(1).admit(Activity::default()),
-            arrivals: Activity::default(),
-        }
     }
 }
 
@@ -220,8 +186,7 @@ pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<It
             let stream = accept(&listener).await;
             let arrivals = Activity::default();
             let connection = Connection {
-                peer: stream.peer_addr().ok(),
-                ended: Arc::default(),
+                client: ClientConnection::new(stream.peer_addr().ok()),
                 revoked: None,
                 arrivals: arrivals.clone(),
                 slot: slots.admit(arrivals.clone()),
@@ -248,7 +213,7 @@ async fn accept(listener: &TcpListener) -> TcpStream {
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 if failures.is_new(&error.to_string()) {
-                    warn!(%error, "cannot accept gRPC connections");
+                    warn!(target: LOG_TARGET, %error, "cannot accept gRPC connections");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -265,7 +230,7 @@ pub fn protected(
     let server = certificates.clone();
     let handshake = move |stream: Incoming| {
         let (peer, accepting) = (
-            stream.connection.peer,
+            stream.connection.client.peer(),
             certificates.acceptor(Port::Grpc).accept(stream),
         );
         async move { (peer, tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await) }
@@ -300,7 +265,7 @@ pub fn protected(
                     peer.ip().to_canonical().to_string()
                 });
                 if refused.is_new(&format!("{from} {error}")) {
-                    warn!(%from, reason = error.to_string(), "a TLS handshake failed");
+                    warn!(target: LOG_TARGET, %from, reason = error.to_string(), "a TLS handshake failed");
                 }
                 None
             }
@@ -331,7 +296,7 @@ impl Incoming {
     fn note(&self, error: &io::Error) {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
         if matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset) {
-            self.connection.ended.store(true, Ordering::Relaxed);
+            self.connection.client.note_ended_by_peer();
         }
     }
 }
@@ -365,7 +330,7 @@ impl AsyncRead for Incoming {
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         match &read {
             Ok(()) if room > 0 && buffer.filled().len() == before => {
-                self.connection.ended.store(true, Ordering::Relaxed);
+                self.connection.client.note_ended_by_peer();
             }
             Ok(()) => {}
             Err(error) => self.note(error),
@@ -415,7 +380,7 @@ mod tests {
         let client = TcpStream::connect(address).await.unwrap();
         let own = client.local_addr().unwrap().to_string();
         let mut accepted = arriving.next().await.unwrap();
-        let connection = accepted.connect_info();
+        let connection = accepted.connect_info().client;
         assert!(connection.comes_from(&[String::from("127.0.0.1:1"), own]));
         assert!(!connection.comes_from(&[]));
         assert!(!connection.was_ended_by_peer());
