@@ -4,6 +4,8 @@
 //! - Unreadable is not corrupt. A quarantined replica is read again with growing pauses, and returns to service if it verifies.
 //! - It is freed here only when an intact replica has just been verified, on this node or another. The sweep frees those of dead
 //!   chunks.
+//! - No replica is reported as intact while it may be freed on another member's word. Two nodes with flapping disks could otherwise
+//!   each free theirs because of the other's.
 //! - A replica counts as repaired only after a check, also if it is held again because the node has restarted or a disk has returned.
 
 use std::collections::BTreeSet;
@@ -14,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use quorumfs_content::Quarantined;
 use quorumfs_planner::gate;
-use quorumfs_proto::ChunkId;
+use quorumfs_proto::{ChunkId, Sha256};
 use quorumfs_runtime::wall_clock::unix_ms;
 use quorumfs_runtime::{Step, StepResult};
 use tracing::{debug, error, info};
@@ -149,6 +151,8 @@ impl Repair {
         let round = quorumfs_runtime::blocking(move || repair.examine_bad_replicas()).await;
         let mut round = round.context("cannot examine the bad replicas")?;
         let rest = SETTLE_TICK.max(began.elapsed().min(PAUSE_MIN) * REST_FACTOR);
+        self.state.lock().releasing.extend(&round.elsewhere);
+        let _releasing = scopeguard::guard(&self.state, |state| state.lock().releasing.clear());
         let elsewhere = self.verified_elsewhere(round.elsewhere).await;
         round.obsolete.extend(&elsewhere);
         if round.repaired.is_empty() && round.obsolete.is_empty() {
@@ -204,10 +208,8 @@ impl Repair {
             } else if content.quarantined_on(id).is_none() {
                 round.obsolete.extend((!belongs_here).then_some(id));
             } else if bad.rereads.take() {
-                if content.reinstate(id, named) {
-                    info!(chunk = %id, "a quarantined replica is readable again, and has returned to service");
+                if self.reinstate(id, named) {
                     bad.checks = Attempts::default();
-                    self.recovery.note_returned(id);
                 } else if named.is_some() && !belongs_here {
                     round.elsewhere.push(id);
                 }
@@ -215,6 +217,28 @@ impl Repair {
             self.state.lock().under_repair.insert(id, bad);
         }
         round
+    }
+
+    /// Returns a quarantined replica of `id` to service if it verifies, and says whether it did. Blocking.
+    pub(super) fn reinstate(&self, id: ChunkId, named: Option<Sha256>) -> bool {
+        let is_back = self.context.content.reinstate(id, named);
+        if is_back {
+            info!(chunk = %id, "a quarantined replica is readable again, and has returned to service");
+            self.recovery.note_returned(id);
+        }
+        is_back
+    }
+
+    /// Checks the replica of `id` for a caller that may free its own if this one is intact. Blocking.
+    pub(super) fn vouch_for(&self, id: ChunkId) -> ReplicaCheck {
+        match self.check_replica(id) {
+            ReplicaCheck::Healthy if self.state.lock().releasing.contains(&id) => {
+                ReplicaCheck::Unknown("it was unreadable a moment ago, and may be freed".to_string())
+            }
+            // This test must come second: a round may have freed the replica and ended since the read.
+            ReplicaCheck::Healthy if !self.context.content.contains(id) => ReplicaCheck::Missing,
+            check => check,
+        }
     }
 
     /// Returns those of `ids` of which another member has verified an intact replica.

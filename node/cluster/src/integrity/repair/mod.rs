@@ -16,7 +16,7 @@ mod damage_file;
 pub mod scrub_pass;
 pub mod verify;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -103,6 +103,8 @@ struct RepairState {
     aged_at: Duration,
     /// The bad replicas that are neither repaired nor obsolete.
     under_repair: BTreeMap<ChunkId, BadReplica>,
+    /// Those of `under_repair` that the current round frees if another member has an intact replica.
+    releasing: BTreeSet<ChunkId>,
     found_corrupt: u64,
     repaired: u64,
     obsolete: u64,
@@ -356,22 +358,16 @@ impl Repair {
                 self.state.lock().verified.add(length);
                 return ReplicaCheck::Healthy;
             }
-            Err(ContentError::NotFound { .. }) => return self.check_quarantined(id),
+            // A quarantined replica is read again now, because somebody needs to know.
+            Err(ContentError::NotFound { .. }) if self.reinstate(id, named.map(|(sha256, _)| sha256)) => {
+                return ReplicaCheck::Healthy;
+            }
+            Err(ContentError::NotFound { .. }) => return ReplicaCheck::Missing,
             Err(error) if error.is_corruption() => error.to_string(),
             Err(error) => return ReplicaCheck::Unknown(error.to_string()),
         };
         self.quarantine(id, &reason);
         ReplicaCheck::Corrupt(reason)
-    }
-
-    /// Reads a quarantined replica of `id` now, because somebody needs to know. Blocking.
-    fn check_quarantined(&self, id: ChunkId) -> ReplicaCheck {
-        let named = self.named(id).map(|record| record.sha256);
-        if !self.context.content.reinstate(id, named) {
-            return ReplicaCheck::Missing;
-        }
-        self.recovery.note_returned(id);
-        ReplicaCheck::Healthy
     }
 
     fn named(&self, id: ChunkId) -> Option<ChunkRecord> {

@@ -98,7 +98,7 @@ impl Repair {
         let repair = Arc::clone(self);
         let looked = quorumfs_runtime::blocking(move || {
             let look = |id| {
-                let check = repair.check_replica(id);
+                let check = repair.vouch_for(id);
                 if check == ReplicaCheck::Missing {
                     repair.recovery.request_fetch(id);
                 }
