@@ -8,8 +8,9 @@
 //!   each free theirs because of the other's.
 //! - A replica counts as repaired only after a check, also if it is held again because the node has restarted or a disk has returned.
 
-use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -35,6 +36,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_mins(10);
 /// Maximum number of bad replicas that are stored. The scrub finds the others again, because their disk counts as failing.
 const STORED_MAX: usize = 64 << 10;
+/// Maximum number of bad replicas in one round. A disk that fails all reads can have millions.
+const ROUND_REPLICAS_MAX: usize = 4096;
 
 /// Spaces attempts by growing pauses.
 #[derive(Clone, Copy, Debug, Default)]
@@ -142,13 +145,15 @@ impl Repair {
         Ok(Step::Rest(SETTLE_TICK.min(began.elapsed() * REST_FACTOR)))
     }
 
-    /// Makes one round over the bad replicas.
-    pub(super) async fn settle(self: Arc<Self>) -> StepResult {
-        if self.state.lock().under_repair.is_empty() {
+    /// Makes one round over the bad replicas that follow the `cursor`.
+    pub(super) async fn settle(self: Arc<Self>, cursor: &mut Option<ChunkId>) -> StepResult {
+        let batch = next_batch(&self.state.lock().under_repair, *cursor);
+        *cursor = batch.last().map(|(id, _)| *id);
+        if batch.is_empty() {
             return Ok(Step::Idle);
         }
         let (began, repair) = (Instant::now(), self.clone());
-        let round = quorumfs_runtime::blocking(move || repair.examine_bad_replicas()).await;
+        let round = quorumfs_runtime::blocking(move || repair.examine_bad_replicas(batch)).await;
         let mut round = round.context("cannot examine the bad replicas")?;
         let rest = SETTLE_TICK.max(began.elapsed().min(PAUSE_MIN) * REST_FACTOR);
         self.state.lock().releasing.extend(&round.elsewhere);
@@ -184,10 +189,9 @@ impl Repair {
     }
 
     /// Blocking.
-    fn examine_bad_replicas(&self) -> Round {
+    fn examine_bad_replicas(&self, batch: Vec<(ChunkId, BadReplica)>) -> Round {
         let (content, mut round) = (&self.context.content, Round::default());
-        let all = self.state.lock().under_repair.clone();
-        for (id, mut bad) in all {
+        for (id, mut bad) in batch {
             let Ok(record) = self.context.view().chunk(id) else {
                 continue;
             };
@@ -274,5 +278,36 @@ impl Repair {
             }
         }
         Ok(Step::Idle)
+    }
+}
+
+/// Returns the replicas for one round: those after `cursor`, and then those from the start.
+fn next_batch(all: &BTreeMap<ChunkId, BadReplica>, cursor: Option<ChunkId>) -> Vec<(ChunkId, BadReplica)> {
+    let after = all.range((cursor.map_or(Unbounded, Excluded), Unbounded));
+    let batch = after.chain(all).take(all.len().min(ROUND_REPLICAS_MAX));
+    batch.map(|(id, bad)| (*id, *bad)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorumfs_proto::SessionId;
+
+    use super::*;
+
+    #[test]
+    fn batches_are_bounded_and_wrap() {
+        let id = |counter| ChunkId {
+            session: SessionId(1),
+            counter,
+        };
+        let batch = |count: u64, cursor: Option<u64>| {
+            let all = BTreeMap::from_iter((0..count).map(|counter| (id(counter), BadReplica::default())));
+            Vec::from_iter(next_batch(&all, cursor.map(id)).iter().map(|(id, _)| id.counter))
+        };
+        assert_eq!(batch(3, None), [0, 1, 2]);
+        assert_eq!(batch(3, Some(1)), [2, 0, 1]);
+        assert_eq!(batch(3, Some(9)), [0, 1, 2]);
+        let limit = ROUND_REPLICAS_MAX as u64;
+        assert_eq!(batch(2 * limit, Some(0)), Vec::from_iter(1..=limit));
     }
 }

@@ -191,7 +191,7 @@ impl Repair {
             .worker("repair-settling", &repair)
             .on_notify(|repair| &repair.settle_soon)
             .logging(|line| warn!("{line}"))
-            .start(Self::settle);
+            .start_with_state(Self::settle);
         context
             .tasks
             .worker("scrub", &repair)
