@@ -55,6 +55,7 @@ async fn repeat_until_decided(context: &Context, request: &AdminRequest, patienc
                 Some(earlier) => request.repeated(earlier.slot, leader.id.slot),
                 None => request.clone(),
             };
+            let mut is_abandoned = false;
             let response = tokio::select! {
                 biased;
                 response = send(context, &leader, &attempt) => response,
@@ -62,6 +63,7 @@ async fn repeat_until_decided(context: &Context, request: &AdminRequest, patienc
                     if !is_replaced {
                         return Err(AdminError::Unavailable(reason));
                     }
+                    is_abandoned = true;
                     Ok(Err(AdminError::NotLeader(None)))
                 }
             };
@@ -76,7 +78,7 @@ async fn repeat_until_decided(context: &Context, request: &AdminRequest, patienc
                 }
                 Ok(Err(AdminError::NotLeader(_))) => {
                     reason = "leadership is changing".to_string();
-                    may_have_acted = took >= REFUSAL_TIME;
+                    may_have_acted = is_abandoned || took >= REFUSAL_TIME;
                     limit += took;
                 }
                 Ok(Err(AdminError::Unavailable(why))) => reason = why,
@@ -121,7 +123,7 @@ async fn is_replaced(
         let has_taken_over = || known().is_some_and(|known| known.slot == *to);
         consensus.within(TAKEOVER_TIMEOUT, has_taken_over).await;
     }
-    // This also makes the attempt count as one that may have been carried out.
+    // A request can itself end the leadership. Its response then follows the election, and says more than a repetition would.
     tokio::time::sleep(REFUSAL_TIME).await;
     true
 }
