@@ -66,7 +66,7 @@ pub struct HealthMonitor {
     interval: Duration,
     clock: Arc<ClockMonitor>,
     /// Receives the members' reports of their space.
-    pub space: Arc<SpaceMonitor>,
+    space: Arc<SpaceMonitor>,
     /// Wakes its waiters after each round of status reports.
     pub reported: Notify,
     // The lock is never held across an await.

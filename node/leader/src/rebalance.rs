@@ -33,6 +33,7 @@ use self::steps::Steps;
 use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::membership::changes::{ChangeError, MembershipChanges};
 use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_cluster::replication::space::SpaceMonitor;
 
 pub use self::records::MemberChange;
 
@@ -45,6 +46,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Rebalancer {
     context: Arc<Context>,
     health: Arc<HealthMonitor>,
+    space: Arc<SpaceMonitor>,
     changes: Arc<MembershipChanges>,
     wakeup: Notify,
     /// Held while an outlook is computed, so that each is computed once.
@@ -127,11 +129,13 @@ impl Rebalancer {
     pub fn start(
         context: &Arc<Context>,
         health: &Arc<HealthMonitor>,
+        space: &Arc<SpaceMonitor>,
         changes: &Arc<MembershipChanges>,
     ) -> Arc<Rebalancer> {
         let rebalancer = Arc::new(Rebalancer {
             context: context.clone(),
             health: health.clone(),
+            space: space.clone(),
             changes: changes.clone(),
 
             wakeup: Notify::new(),
@@ -292,7 +296,7 @@ impl Rebalancer {
 
     /// Returns the mean size of a group.
     fn group_bytes(&self) -> f64 {
-        self.health.space.claims().referenced_bytes as f64 / GROUP_COUNT as f64
+        self.space.claims().referenced_bytes as f64 / GROUP_COUNT as f64
     }
 
     /// Returns which members are silent, and how many groups the others have room for.
@@ -300,7 +304,7 @@ impl Rebalancer {
         let group_bytes = self.group_bytes().max(1.0);
         let groups_in = |bytes: u64| ((bytes as f64 / group_bytes) as usize).min(GROUP_COUNT);
         // A rebuild that cannot finish would only take the last space from the writers.
-        let repair_fits = self.health.space.judge(SpaceView::rebuild_lacks_bytes).is_some();
+        let repair_fits = self.space.judge(SpaceView::rebuild_lacks_bytes).is_some();
         let mut conditions = Conditions::default();
         for slot in table.members.keys() {
             match reports.get(slot).and_then(Option::as_ref) {

@@ -65,7 +65,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     clock.start(tasks);
     let probe_interval = Duration::from_millis(config.probe_interval_ms);
     let health = HealthMonitor::new(context, probe_interval, &clock, &space);
-    let membership_changes = MembershipChanges::start(context, &health);
+    let membership_changes = MembershipChanges::start(context, &health, &space);
     features::start(context, &space);
 
     // The clients' requests, and the leader's maintenance.
@@ -119,7 +119,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
             &health,
             &membership_changes,
         ),
-        rebalancer: Rebalancer::start(context, &health, &membership_changes),
+        rebalancer: Rebalancer::start(context, &health, &space, &membership_changes),
         omissions: OmissionWorker::start(context, compactor, &snapshots),
         calls,
         context: state.context,

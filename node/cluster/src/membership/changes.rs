@@ -34,6 +34,7 @@ use crate::config::MEMBERS_MAX;
 use crate::health::HealthMonitor;
 use crate::replication::Context;
 use crate::replication::rpc;
+use crate::replication::space::SpaceMonitor;
 use crate::replication::survey::Surveyor;
 use quorumfs_consensus::transport::Purpose;
 use quorumfs_consensus::{FormerVoters, ProposeError};
@@ -95,6 +96,7 @@ impl From<ProposeError> for ChangeError {
 pub struct MembershipChanges {
     context: Arc<Context>,
     health: Arc<HealthMonitor>,
+    space: Arc<SpaceMonitor>,
     /// Asks the members whether they have their groups.
     pub surveyor: Surveyor,
     /// Serializes changes, so that one change cannot rely on nodes that another removes.
@@ -107,11 +109,16 @@ pub struct MembershipChanges {
 
 impl MembershipChanges {
     /// Starts to promote learners and to carry out removals while this node leads.
-    pub fn start(context: &Arc<Context>, health: &Arc<HealthMonitor>) -> Arc<MembershipChanges> {
+    pub fn start(
+        context: &Arc<Context>,
+        health: &Arc<HealthMonitor>,
+        space: &Arc<SpaceMonitor>,
+    ) -> Arc<MembershipChanges> {
         let changes = Arc::new(MembershipChanges {
             context: context.clone(),
             surveyor: Surveyor::new(context),
             health: health.clone(),
+            space: space.clone(),
             changing: tokio::sync::Mutex::default(),
             rejoining: tokio::sync::Mutex::default(),
             departures: Mutex::default(),

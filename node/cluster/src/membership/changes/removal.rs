@@ -203,7 +203,7 @@ impl MembershipChanges {
             ));
         }
         let copies = self.copies_in(after);
-        let claims = self.health.space.claims();
+        let claims = self.space.claims();
         // Removing dead members is a repair, which may use more space than a planned move. A brief silence costs no snapshot.
         let is_dead = |slot: &Slot| self.is_unreachable(*slot);
         let is_out = |slot: &Slot| is_dead(slot) && !takes_groups(table, *slot);
