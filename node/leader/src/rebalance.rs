@@ -173,11 +173,9 @@ impl Rebalancer {
         // The estimate needs samples even while nobody asks for it.
         let progress = self.progress();
         let is_calm = progress.is_none()
-            && reports.values().all(|report| {
-                report
-                    .as_ref()
-                    .is_some_and(|report| report.not_participating.is_none())
-            });
+            && reports
+                .values()
+                .all(|report| report.as_ref().is_some_and(|report| report.participates()));
         // A step in progress keeps its own pace.
         if progress.is_none_or(|progress| progress.groups_moving == 0) {
             self.wakeup.notify_one();
@@ -196,7 +194,7 @@ impl Rebalancer {
         };
         let presence = |report: &MemberReport| Presence {
             capacity_bytes: report.usable_bytes,
-            participates: report.not_participating.is_none(),
+            participates: report.participates(),
             has_lost_disk: report.unwritable_disks() > 0,
             drains_disk: report
                 .disks
@@ -309,7 +307,7 @@ impl Rebalancer {
         for slot in table.members.keys() {
             match reports.get(slot).and_then(Option::as_ref) {
                 None => _ = conditions.silent.insert(*slot),
-                Some(report) if report.space.has_space() && report.not_participating.is_none() => {
+                Some(report) if report.space.has_space() && report.participates() => {
                     // Other files on the same filesystem are not part of the member's space.
                     let headroom = report
                         .space

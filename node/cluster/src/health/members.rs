@@ -42,9 +42,7 @@ fn catches_up_since(previous: Option<&MemberReport>, report: &MemberReport) -> O
     let status = &report.said;
     let previous = previous.filter(|previous| previous.unwritable_disks() >= report.unwritable_disks());
     let since = match previous {
-        Some(previous)
-            if previous.not_participating.is_none() && previous.said.uptime_ms <= status.uptime_ms =>
-        {
+        Some(previous) if previous.participates() && previous.said.uptime_ms <= status.uptime_ms => {
             previous.catches_up_since?
         }
         _ => Instant::now(),
@@ -93,11 +91,11 @@ impl HealthMonitor {
 
     /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most 4 s.
     pub async fn refresh(&self) {
-        let (began, due) = (Instant::now(), self.index_due());
+        let (began, due, logged) = (Instant::now(), self.index_due(), self.last_logged());
         let members = self.context.consensus.members();
         let requests = members
             .iter()
-            .map(|member| async move { (member.id, self.request_status(member, due).await) });
+            .map(|member| async move { (member.id, self.request_status(member, due, logged).await) });
         let round = futures::future::join_all(requests).await;
         self.context.placement.view.publish(began, round);
         self.reported.notify_waiters();
@@ -106,7 +104,7 @@ impl HealthMonitor {
         let is_sound = |id: &NodeId| sound.iter().any(|member| member.id == *id);
         let looks_led = sound.iter().any(|member| member.leader)
             && self.context.consensus.voter_sets().is_quorum(is_sound);
-        if self.are_commits_stuck() || !looks_led || self.why_no_leader().is_some() {
+        if self.observe_commits() >= STUCK_AFTER || !looks_led || self.why_no_leader().is_some() {
             self.confirm_leader().await;
         }
     }
@@ -141,19 +139,19 @@ impl HealthMonitor {
             .filter(|_| consensus.why_not_participating().is_none())
     }
 
-    /// Records the commit index, and returns whether entries have waited for a majority for too long.
-    fn are_commits_stuck(&self) -> bool {
+    /// Records the commit index, and returns for how long entries have waited for a majority.
+    fn observe_commits(&self) -> Duration {
         let reached = self.context.consensus.status().committed.unwrap_or(0);
         // The time without a leader does not count.
         let due = self.last_logged().unwrap_or(0);
         let progress = &mut self.committed.lock().progress;
         progress.note(reached, Some(due));
-        progress.stuck_for() >= STUCK_AFTER
+        progress.stuck_for()
     }
 
     /// Returns why a confirmed leader commits nothing. Full disks have their own message.
     fn why_no_commits(&self) -> Option<String> {
-        (self.are_commits_stuck() && self.space.quorum_has_space()).then(|| {
+        (self.observe_commits() >= STUCK_AFTER && self.space.quorum_has_space()).then(|| {
             let mut reason = "too few voters write the log".to_string();
             for MemberState { id, report, .. } in self.members() {
                 if let Some(why) = report
@@ -237,6 +235,7 @@ impl HealthMonitor {
         &self,
         member: &Member,
         index_due: Option<u64>,
+        last_logged: Option<u64>,
     ) -> Result<Arc<MemberReport>, String> {
         let previous = self
             .context
@@ -254,7 +253,7 @@ impl HealthMonitor {
         .await?;
         let (reached, due) = match status.flushed_index {
             // If the majority depends on this member, the entries that it fails to flush are never committed.
-            Some(flushed) if Some(status.applied_index) >= index_due => (flushed, self.last_logged()),
+            Some(flushed) if Some(status.applied_index) >= index_due => (flushed, last_logged),
             flushed => (status.applied_index.min(flushed.unwrap_or(u64::MAX)), index_due),
         };
         let stuck_for = self.context.placement.view.update(member.id, |known| {

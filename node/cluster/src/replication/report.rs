@@ -41,9 +41,7 @@ impl MemberState {
 
     /// Whether the member is reachable, and is the leader or follows it.
     pub fn participates(&self) -> bool {
-        self.report
-            .as_ref()
-            .is_some_and(|report| report.not_participating.is_none())
+        self.report.as_ref().is_some_and(|report| report.participates())
     }
 
     /// Whether the member participates, and is not in the first seconds of catching up after an outage.
@@ -81,6 +79,11 @@ pub struct MemberReport {
 }
 
 impl MemberReport {
+    /// Whether the node is the leader or follows it.
+    pub fn participates(&self) -> bool {
+        self.not_participating.is_none()
+    }
+
     /// Whether the node lacks chunks for which it has no space.
     pub fn is_too_full_to_heal(&self) -> bool {
         !self.space.has_content_space && self.said.chunks_missing > 0

@@ -188,7 +188,7 @@ fn obstacle(
         ));
     };
     Some(match reports.get(slot) {
-        Some(Some(report)) if report.space.has_space() && report.not_participating.is_some() => {
+        Some(Some(report)) if report.space.has_space() && !report.participates() => {
             format!("node {slot} does not follow the log yet")
         }
         Some(Some(_)) => format!(
