@@ -190,9 +190,7 @@ impl LeaderCalls {
                 }
                 let (trees, view) = (trees(), self.context.view());
                 leases.needed_for_trees(&[], |holder| {
-                    trees
-                        .iter()
-                        .all(|tree| footprint::is_confined_elsewhere(&view, holder, *tree, &[]))
+                    footprint::is_confined_outside(&view, holder, trees.iter().copied())
                 })
             };
             Some(leases.admit(SessionId(0), admission, needed).await)
@@ -330,9 +328,7 @@ impl LeaderCalls {
         }
         self.leases.needed_for_trees(&inodes, |holder| {
             holder == session
-                || trees
-                    .iter()
-                    .all(|tree| footprint::is_confined_elsewhere(&view, holder, tree.inode, &[]))
+                || footprint::is_confined_outside(&view, holder, trees.iter().map(|tree| tree.inode))
         })
     }
 

@@ -79,9 +79,10 @@ pub fn trees_with_outdated_allowances(view: &View, command: &Command) -> Vec<Ino
                 ..
             } if held.is_none() && from != to && innermost(*from) != innermost(*to) => {
                 let directories = found_by(view, operation).filter(|found| found.kind == FileKind::Directory);
-                for moved in directories {
-                    trees.push(moved.inode);
-                    // Its usage may still grow before the move, so no claim could cover it.
+                let moved = Vec::from_iter(directories.map(|found| found.inode));
+                if !moved.is_empty() {
+                    trees.extend(moved);
+                    // Their usage may still grow before the move, so no claim could cover it.
                     trees.extend(limits_between(view, *from, *to));
                 }
             }
@@ -102,6 +103,17 @@ fn limits_between(view: &View, one: InodeNumber, other: InodeNumber) -> Vec<Inod
 
 fn has_limit(space: &QuotaSpace) -> bool {
     space.left.bytes.min(space.left.inodes) < u64::MAX
+}
+
+/// Whether `session` is confined to a tree that overlaps none of `trees`.
+pub fn is_confined_outside(
+    view: &View,
+    session: SessionId,
+    trees: impl IntoIterator<Item = InodeNumber>,
+) -> bool {
+    trees
+        .into_iter()
+        .all(|tree| is_confined_elsewhere(view, session, tree, &[]))
 }
 
 /// Whether `session` is confined to a tree that neither contains `path`, below the directory `from`, nor lies inside it.
