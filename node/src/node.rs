@@ -375,12 +375,10 @@ impl Node {
             return Some(Obstacle::Full(reason.to_string()));
         }
         // A follower with a full disk does not prevent writes.
-        parts
-            .context
-            .consensus
-            .why_no_space()
-            .filter(|_| parts.context.consensus.is_leader())
-            .map(Obstacle::Full)
+        if !parts.context.consensus.is_leader() {
+            return None;
+        }
+        parts.context.consensus.why_no_space().map(Obstacle::Full)
     }
 
     /// Returns a warning for each certificate of this node or its mounts that needs renewal, with the facts behind it.

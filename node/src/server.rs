@@ -96,7 +96,9 @@ async fn serve_with(
     // Check the TLS files before upgrading the data directory, because the previous version cannot use it afterwards.
     let tls = config.tls.as_ref().map(Certificates::read).transpose()?;
     let identity = config.tls.as_ref().and_then(|files| files.identity.as_ref());
-    if let Some(identity) = identity.filter(|_| has_others(&config)) {
+    if let Some(identity) = identity
+        && has_others(&config)
+    {
         require_role_of_node(identity, &config.data)?;
     }
     let directory = open_directory(&config).await?;

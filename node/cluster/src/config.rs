@@ -454,7 +454,10 @@ impl Settings {
         let open = self.open.unwrap_or(false);
         let mut for_files = s3.iter().map(|s3| s3.listen).chain([listen_http]);
         let public = for_files.find(|address| !address.ip().is_loopback());
-        if let Some(address) = public.filter(|_| open && !plaintext_allowed) {
+        if open
+            && !plaintext_allowed
+            && let Some(address) = public
+        {
             let reason = format!(
                 "{address} can be reached from other machines; without tokens anyone there could read and modify every \
                  file. If that is intended, also pass --insecure-plaintext"

@@ -66,7 +66,10 @@ impl Consensus {
         let is_deposed = log
             .vote
             .is_some_and(|own| own.leader_id.term > vote.leader_id.term);
-        let Some(committed) = applied.max(log.committed).max(log.purged).filter(|_| !is_deposed) else {
+        if is_deposed {
+            return Ok(());
+        }
+        let Some(committed) = applied.max(log.committed).max(log.purged) else {
             return Ok(());
         };
         for id in ids {

@@ -207,9 +207,8 @@ impl Consensus {
             self.0.log.is_out_of_reserve() || !self.has_metadata_reserve() || requests.displaces_data;
         let grown = self.0.log.index().bytes_after(taken.map(|id| id.index));
         // A new burst ends the quiet state immediately.
-        let quiet_keep_bytes = requests
-            .quiet_keep_bytes
-            .filter(|_| self.0.log.status().bytes < requests.checked_bytes + QUIET_GROWTH_BYTES);
+        let is_quiet = self.0.log.status().bytes < requests.checked_bytes + QUIET_GROWTH_BYTES;
+        let quiet_keep_bytes = if is_quiet { requests.quiet_keep_bytes } else { None };
         let allowed_bytes = quiet_keep_bytes.map_or(self.0.options.snapshot_log_bytes, |_| 0);
         let is_large = grown > allowed_bytes + self.0.options.wal.file_bytes;
         let gives_space = is_out_of_reserve

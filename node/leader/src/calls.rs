@@ -250,8 +250,10 @@ impl LeaderCalls {
         {
             outcome.results.insert(0, OperationResult::Unfinished(unfinished));
         }
-        let wanted = wanted.filter(|_| work.has_succeeded);
-        let offer = wanted.and_then(|wanted| self.offer(session, &wanted, Some(as_of), holding));
+        let offer = match wanted {
+            Some(wanted) if work.has_succeeded => self.offer(session, &wanted, Some(as_of), holding),
+            _ => None,
+        };
         Ok((reply, call.map(|call| leases.grant(&call, &shown, as_of, offer))))
     }
 
@@ -519,7 +521,8 @@ impl LeaderCalls {
         }
         self.leases.settle(session, &shown, as_of).await;
         if let (Query::Locks { inode }, Ok(Reply::Locks(file))) = (query, &answer)
-            && let Some(decider) = file.decider.filter(|_| !file.queue.is_empty())
+            && !file.queue.is_empty()
+            && let Some(decider) = file.decider
         {
             // The caller is waiting for the session that manages these locks. Notify that session again, in case it missed the
             // notice.

@@ -140,12 +140,10 @@ fn may_contain(view: &View, outer: InodeNumber, inner: InodeNumber) -> bool {
 /// Returns `directory` and its ancestors. The list is complete only if it ends with the root.
 pub fn ancestors(view: &View, directory: InodeNumber) -> Vec<InodeNumber> {
     let parent = |at: &InodeNumber| {
-        Some(
-            view.attributes(*at)
-                .ok()
-                .filter(|_| *at != InodeNumber::ROOT)?
-                .parent,
-        )
+        if *at == InodeNumber::ROOT {
+            return None;
+        }
+        Some(view.attributes(*at).ok()?.parent)
     };
     std::iter::successors(Some(directory), parent)
         .take(ANCESTORS_MAX)

@@ -128,10 +128,13 @@ impl Leadership {
         };
         let term = consensus.term();
         let (own, mut others) = self.candidates(members);
-        let Some(own) = own.filter(|_| consensus.is_leader()) else {
-            self.policy.lock().interrupt();
-            consensus.rank_successors(BTreeMap::new());
-            return;
+        let own = match own {
+            Some(own) if consensus.is_leader() => own,
+            _ => {
+                self.policy.lock().interrupt();
+                consensus.rank_successors(BTreeMap::new());
+                return;
+            }
         };
         consensus.rank_successors(policy::ranks(&others));
         let is_blocked = |view: &&MemberState| {

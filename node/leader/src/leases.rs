@@ -427,7 +427,7 @@ impl Leases {
             covers,
             ..LeaseGrant::default()
         };
-        if let Some(offer) = offer.filter(|_| has_lease) {
+        if has_lease && let Some(offer) = offer {
             offer.grant(&mut state.table, call.session, &mut grant, now);
         }
         grant

@@ -164,11 +164,11 @@ impl Rebalancer {
 
     async fn watch(self: Arc<Self>, idle_since: &mut Option<Instant>) -> StepResult {
         let reports = self.reports();
-        let led_since = idle_since.filter(|_| self.health.why_no_leader().is_none());
-        self.observe(
-            &reports,
-            led_since.map_or(Duration::ZERO, |since| since.elapsed()),
-        );
+        let led = match idle_since {
+            Some(since) if self.health.why_no_leader().is_none() => since.elapsed(),
+            _ => Duration::ZERO,
+        };
+        self.observe(&reports, led);
         self.refresh().await;
         // The estimate needs samples even while nobody asks for it.
         let progress = self.progress();

@@ -354,8 +354,9 @@ impl SnapshotKeeper {
             return Ok(None);
         }
         let found = retention.all.into_iter().find(|snapshot| snapshot.id == id);
-        let Some(snapshot) = found.filter(|_| !self.is_being_restored(id)) else {
-            return Ok(None);
+        let snapshot = match found {
+            Some(snapshot) if !self.is_being_restored(id) => snapshot,
+            _ => return Ok(None),
         };
         self.change(SnapshotAction::Delete(snapshot.name.clone())).await?;
         tracing::debug!(snapshot = %snapshot.name, ?permit, "a snapshot was deleted");

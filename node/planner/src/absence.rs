@@ -95,10 +95,10 @@ impl Absences {
             .rebuild_after_s()
             .map_or(Duration::MAX, |seconds| Duration::from_secs(seconds.into()));
         table.members.iter().find_map(|(&slot, old)| {
-            let counters = self
-                .0
-                .get(&slot)
-                .filter(|_| old.participation != Participation::Leaving)?;
+            if old.participation == Participation::Leaving {
+                return None;
+            }
+            let counters = self.0.get(&slot)?;
             let mut new = old.clone();
             new.maintenance_until_s.take_if(|until_s| *until_s <= now_s);
             let is_excused = new.maintenance_until_s.is_some();

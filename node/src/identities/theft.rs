@@ -44,7 +44,11 @@ pub(crate) fn expose(credentials: &mut Credentials, since: Option<Timestamp>) {
 
 /// Returns the certificates that the nodes must reject.
 pub(super) fn rejections(identities: &Identities, credentials: &Credentials) -> Rejections {
-    let exposure = credentials.exposure.filter(|_| holds_authority(identities));
+    let exposure = if holds_authority(identities) {
+        credentials.exposure
+    } else {
+        None
+    };
     let allowlist = exposure.map(|exposure| {
         let members = identities.nodes.values().flat_map(rules::keys_in_use);
         let earlier = credentials.certificates.iter().filter(|known| {

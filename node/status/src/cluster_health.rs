@@ -108,7 +108,11 @@ pub fn assess(mut facts: Facts) -> Assessment {
         (None, false) => ClusterState::Degraded,
         (None, true) => ClusterState::Healthy,
     };
-    let hardware = facts.hardware.as_ref().filter(|_| is_informed);
+    let hardware = if is_informed {
+        facts.hardware.as_ref()
+    } else {
+        None
+    };
     let low_space =
         hardware.and_then(|hardware| hardware.low_space(&facts.members, facts.space_advice.as_deref()));
     alerts.extend(

@@ -465,9 +465,10 @@ impl Disks {
                 Err(_) => {}
             }
         }
-        failure
-            .filter(|_| all == Rewritten::default())
-            .map_or(Ok((all, rest)), Err)
+        match failure {
+            Some(error) if all == Rewritten::default() => Err(error),
+            _ => Ok((all, rest)),
+        }
     }
 
     /// Returns the number of chunks and the bytes of their payloads.

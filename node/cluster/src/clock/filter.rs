@@ -131,9 +131,11 @@ impl ClockFilter {
 
     /// Returns the result of the last successful round; `None` if it is too old.
     pub fn estimate(&self) -> Option<&Sample> {
-        self.selected
-            .as_ref()
-            .filter(|_| self.state != ClockState::Unsynchronized)
+        if self.state == ClockState::Unsynchronized {
+            None
+        } else {
+            self.selected.as_ref()
+        }
     }
 
     /// Returns the pause before the next round: `interval`, or up to four times that while the servers do not respond.

@@ -120,8 +120,13 @@ impl NtpServers {
                 .iter()
                 .min_by_key(|sample| sample.uncertainty_us(now))
         });
-        let best = best_estimate(estimates.cloned().collect()).filter(|_| is_new);
-        best.ok_or_else(|| format!("no NTP server responds: {}", without_errno(&reasons.join("; "))))
+        if is_new && let Some(best) = best_estimate(estimates.cloned().collect()) {
+            return Ok(best);
+        }
+        Err(format!(
+            "no NTP server responds: {}",
+            without_errno(&reasons.join("; "))
+        ))
     }
 
     /// Resolves the names that have no server yet. Returns the errors.

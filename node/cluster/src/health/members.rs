@@ -111,12 +111,12 @@ impl HealthMonitor {
 
     /// Returns an index that every working follower has applied by now; `None` until this node has followed long enough to know one.
     fn index_due(&self) -> Option<u64> {
-        let now = self
-            .context
-            .consensus
-            .status()
-            .committed
-            .filter(|_| self.context.consensus.why_not_participating().is_none());
+        let consensus = &self.context.consensus;
+        let now = if consensus.why_not_participating().is_none() {
+            consensus.status().committed
+        } else {
+            None
+        };
         let mut committed = self.committed.lock();
         if committed
             .next
@@ -133,10 +133,11 @@ impl HealthMonitor {
     /// Returns the last index in this node's log, committed or not, if this node follows the leader.
     fn last_logged(&self) -> Option<u64> {
         let consensus = &self.context.consensus;
-        consensus
-            .status()
-            .last_log
-            .filter(|_| consensus.why_not_participating().is_none())
+        if consensus.why_not_participating().is_none() {
+            consensus.status().last_log
+        } else {
+            None
+        }
     }
 
     /// Records the commit index, and returns for how long entries have waited for a majority.

@@ -184,8 +184,14 @@ async fn poll_members(
         answer.cluster.is_none() && !is_member
     };
     let is_forming = heard().any(is_joining);
-    let outdated = relocations.outdated_settings().filter(|_| !is_forming);
-    if let Some(reason) = outdated.as_ref().filter(|_| outdated != last.outdated) {
+    let outdated = if is_forming {
+        None
+    } else {
+        relocations.outdated_settings()
+    };
+    if outdated != last.outdated
+        && let Some(reason) = &outdated
+    {
         warn!("the settings of this node are outdated: {reason}");
     }
     let knows_us = |answer: &Reply| answer.cluster == Some(cluster) && answer.knows_us != Some(false);
@@ -208,7 +214,10 @@ fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId)
     let strange: Vec<&Reply> = others()
         .filter(|answer| answer.cluster.is_some_and(|other| other != cluster))
         .collect();
-    let first = strange.first().filter(|_| strange.len() > same)?;
+    if strange.len() <= same {
+        return None;
+    }
+    let first = strange.first()?;
     let other = first.cluster?;
     Some(format!(
         "this node's data directory belongs to cluster {cluster}, but {} belongs to cluster {other}. If one of the two was made \

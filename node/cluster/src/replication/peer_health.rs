@@ -127,9 +127,11 @@ impl ResponseTimes {
     /// Returns the shortest of the recent times, which has the least queueing delay in it; `None` until there are
     /// `MINIMUM_PROBES_MIN` samples.
     pub fn recent_minimum(&self) -> Option<Duration> {
+        if self.count() < MINIMUM_PROBES_MIN {
+            return None;
+        }
         let recent = self.latest_us.iter().rev().take(MINIMUM_WINDOW_PROBES);
-        let minimum = recent.min().filter(|_| self.count() >= MINIMUM_PROBES_MIN)?;
-        Some(Duration::from_micros(*minimum))
+        recent.min().copied().map(Duration::from_micros)
     }
 
     /// Returns the mean, in microseconds.

@@ -196,12 +196,11 @@ impl Surveyor {
             .transport
             .member(&member.ok_or("it is not a member")?, Purpose::Control);
         let request = ContentCompleteRequest {
-            voters: layout
-                .nodes()
-                .iter()
-                .filter(|_| table_epoch == 0)
-                .map(|node| (*node).into())
-                .collect(),
+            voters: if table_epoch == 0 {
+                layout.nodes().iter().map(|node| (*node).into()).collect()
+            } else {
+                Vec::new()
+            },
             through_index: self.context.metadata.position().index,
             table_epoch,
         };

@@ -31,8 +31,9 @@ impl LeaderCalls {
         call: Option<LeaseCall>,
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
-        let Some(mut call) = call.filter(|_| guesses.len() <= GUESSES_MAX) else {
-            return Ok((ClientResponse::Reply(Err(FsError::InvalidArgument)), None));
+        let mut call = match call {
+            Some(call) if guesses.len() <= GUESSES_MAX => call,
+            _ => return Ok((ClientResponse::Reply(Err(FsError::InvalidArgument)), None)),
         };
         if !call.skip_confirmation(request) {
             self.read_path.barrier().await?;

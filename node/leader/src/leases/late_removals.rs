@@ -129,7 +129,7 @@ impl LateRemoval<'_> {
             for (request, (session, files)) in requests.iter().zip(&self.others) {
                 let has_ended = sessions.has_ended(*session);
                 let state = &mut *leases.state.lock();
-                if let Some(question) = state.questions.get_mut(&request.number).filter(|_| has_ended) {
+                if has_ended && let Some(question) = state.questions.get_mut(&request.number) {
                     question.is_used.get_or_insert(false);
                 }
                 if state.questions[&request.number].is_used.is_none() {
@@ -192,7 +192,8 @@ fn removed_late(view: &View, session: SessionId, command: &Command) -> Result<Ve
             Operation::Rename { mode, .. } if mode != RenameMode::Exchange => other,
             _ => None,
         };
-        if let Some(removed) = removed.filter(|_| tenure != current)
+        if tenure != current
+            && let Some(removed) = removed
             && Failure::split(view.attributes(removed))?.is_ok_and(|found| found.kind == FileKind::File)
         {
             files.push(removed);

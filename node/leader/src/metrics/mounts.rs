@@ -112,7 +112,11 @@ impl Mounts {
         heard.retain(|_, mount| mount.at.elapsed() < SILENCE_MAX);
         let mut rows = Vec::from_iter(heard.values().map(|Heard { at, row, .. }| MountRow {
             age_ms: at.elapsed().as_millis() as u64,
-            rates: row.rates.filter(|_| at.elapsed() < RATES_AGE_MAX),
+            rates: if at.elapsed() < RATES_AGE_MAX {
+                row.rates
+            } else {
+                None
+            },
             ..row.clone()
         }));
         rows.sort_by(|a, b| (&a.description, &a.session).cmp(&(&b.description, &b.session)));

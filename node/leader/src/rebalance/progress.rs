@@ -182,7 +182,10 @@ fn obstacle(
 ) -> Option<String> {
     let blocked = conditions.blocked(&outlook.table);
     let Some(slot) = receivers.intersection(&blocked).next() else {
-        let slot = outlook.stranded.first().filter(|_| outlook.is_at_rest)?;
+        if !outlook.is_at_rest {
+            return None;
+        }
+        let slot = outlook.stranded.first()?;
         return Some(format!(
             "no other member can take the data of node {slot}: add a node, or start or remove the nodes that are out"
         ));

@@ -243,9 +243,11 @@ impl SnapshotKeeper {
         let attainable_bytes =
             self.space.cluster_bytes().1 + figures.freed_by(|id| all.contains(&id)).data_bytes();
         let waiting = demand.largest_within(attainable_bytes);
-        let permit = self
-            .shortage(waiting)
-            .filter(|_| ages == Ages::Observed || waiting.is_some());
+        let permit = if ages == Ages::Observed || waiting.is_some() {
+            self.shortage(waiting)
+        } else {
+            None
+        };
         select(figures, candidates, permit).await
     }
 

@@ -34,12 +34,12 @@ impl SnapshotKeeper {
     pub(super) async fn follow_schedule(self: Arc<Self>, done: &mut Done) -> StepResult {
         let now = self.now();
         let level = self.context.feature_level();
-        let Some(led_for) = self
-            .led_for()
-            .filter(|_| level >= level::SNAPSHOTS && self.context.stamps.is_compared())
-        else {
-            *done = Done::default();
-            return Ok(Step::Idle);
+        let led_for = match self.led_for() {
+            Some(led_for) if level >= level::SNAPSHOTS && self.context.stamps.is_compared() => led_for,
+            _ => {
+                *done = Done::default();
+                return Ok(Step::Idle);
+            }
         };
         if self.begins_schedule && self.context.view().schedule()?.is_none() {
             self.change(SnapshotAction::BeginSchedule(Schedule::USUAL))
@@ -126,8 +126,10 @@ impl SnapshotKeeper {
         let since = |known: Option<ClockReading>, applies: bool| {
             if applies && has_automatic {
                 known.or(Some(now))
+            } else if self.knows_space() {
+                None
             } else {
-                known.filter(|_| !self.knows_space())
+                known
             }
         };
         let is_stalled =
@@ -146,9 +148,9 @@ impl SnapshotKeeper {
     async fn lock_daily(&self, minute: i64) -> anyhow::Result<()> {
         let days = self.context.view().snapshot_settings().lock_days;
         let retention = self.retention()?;
-        let Some((snapshot, midnight_s)) = retention.daily().filter(|_| retention.now.date_s / 60 == minute)
-        else {
-            return Ok(());
+        let (snapshot, midnight_s) = match retention.daily() {
+            Some(daily) if retention.now.date_s / 60 == minute => daily,
+            _ => return Ok(()),
         };
         let until = Timestamp {
             seconds: midnight_s + i64::from(days) * DAY_S,

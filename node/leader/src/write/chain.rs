@@ -163,7 +163,11 @@ impl Replicator {
                 self.suspect(node);
             }
         }
-        let layout = snapshot.newest().filter(|_| !snapshot.is_everywhere());
+        let layout = if snapshot.is_everywhere() {
+            None
+        } else {
+            snapshot.newest()
+        };
         let mut targets = match layout {
             Some(layout) => Targets::new(
                 &quorum,

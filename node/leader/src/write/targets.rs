@@ -124,8 +124,11 @@ impl<'a> Targets<'a> {
     fn next_spare(&self) -> Option<usize> {
         let is_short = self.promising.len() < self.copies;
         if self.are_enough() {
+            if !is_short {
+                return None;
+            }
             let stores_data = |(kind, _): &(Spare, NodeId)| matches!(kind, Spare::Sound | Spare::Suspect);
-            return self.spares.iter().position(stores_data).filter(|_| is_short);
+            return self.spares.iter().position(stores_data);
         }
         // The better spares form no quorum without this one, so it is not chosen in vain.
         let needed = (0..self.spares.len()).find(|at| self.are_enough_with(&self.spares[..=*at]));

@@ -108,12 +108,9 @@ pub fn next_step(
     let mut room = BTreeMap::from_iter(conditions.room.iter().map(|(slot, room)| (*slot, *room as f64)));
     let mut plan = BTreeMap::new();
     for ((_, Reverse(danger), _), id, old, new) in moves {
-        let kept = |slot| {
-            conditions
-                .repair_room
-                .get(&slot)
-                .filter(|_| danger == 0)
-                .map_or(0.0, |room| *room as f64)
+        let kept = |slot| match conditions.repair_room.get(&slot) {
+            Some(room) if danger == 0 => *room as f64,
+            _ => 0.0,
         };
         if plan.len() < STEP_GROUPS_MAX
             && receivers(table, old, new)

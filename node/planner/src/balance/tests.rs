@@ -218,15 +218,17 @@ impl Cluster {
         let mut necessary: f64 = takers.iter().map(gain).sum();
         // A group that is left in one zone must go to another, which must then shed whatever exceeds its share.
         let zones = BTreeSet::from_iter(takers.iter().map(zone_of));
-        for zone in zones.iter().filter(|_| zones.len() > 1) {
-            let is_outside = |slot: &Slot| takers.contains(slot) && zone_of(slot) != *zone;
-            let confined = self
-                .table
-                .groups
-                .iter()
-                .filter(|group| !group.slots.iter().any(is_outside));
-            let welcome: f64 = takers.iter().filter(|slot| is_outside(slot)).map(gain).sum();
-            necessary += (confined.count() as f64 - welcome).max(0.0);
+        if zones.len() > 1 {
+            for zone in &zones {
+                let is_outside = |slot: &Slot| takers.contains(slot) && zone_of(slot) != *zone;
+                let confined = self
+                    .table
+                    .groups
+                    .iter()
+                    .filter(|group| !group.slots.iter().any(is_outside));
+                let welcome: f64 = takers.iter().filter(|slot| is_outside(slot)).map(gain).sum();
+                necessary += (confined.count() as f64 - welcome).max(0.0);
+            }
         }
         let copied = self.settle();
         assert!(

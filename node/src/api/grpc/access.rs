@@ -59,7 +59,7 @@ pub(super) fn admit<T>(
     let connection = connection_of(request.extensions());
     async move {
         let Some(header) = header else {
-            if let Some(connection) = connection.filter(|_| is_revoked) {
+            if is_revoked && let Some(connection) = connection {
                 return Err(refuse_revoked(&node, &connection).await);
             }
             let role = role.ok_or_else(|| {

@@ -50,7 +50,11 @@ struct ClientState {
 impl ClientState {
     fn update(&mut self, parts: &Components, allows_stand_ins: bool, notices: &Sender<Notice>) {
         let placement = parts.context.placement.snapshot();
-        let table = placement.table().filter(|_| !placement.is_everywhere());
+        let table = if placement.is_everywhere() {
+            None
+        } else {
+            placement.table()
+        };
         if table.is_some_and(|table| !self.update_groups(table, notices)) {
             return;
         }

@@ -128,7 +128,10 @@ pub fn connection_of(extensions: &Extensions) -> Option<Connection> {
 /// Returns the progress reports for the stream that `request` opens, if its client wants them. `work` tracks the progress of the
 /// work that the stream's calls are waiting for.
 pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -> Option<Reports<A>> {
-    let connection = connection_of(request.extensions()).filter(|_| wants_notices(request))?;
+    if !wants_notices(request) {
+        return None;
+    }
+    let connection = connection_of(request.extensions())?;
     Some(Reports::new(connection.arrivals, work))
 }
 
@@ -138,10 +141,10 @@ pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
     let Some(tls) = extensions.get::<TlsConnectInfo<Connection>>() else {
         return Some(Role::Node);
     };
-    tls.peer_certs()
-        .filter(|_| tls.get_ref().revoked.is_none())?
-        .first()
-        .map(role_of)
+    if tls.get_ref().revoked.is_some() {
+        return None;
+    }
+    tls.peer_certs()?.first().map(role_of)
 }
 
 /// Whether the client of a request has presented a revoked certificate.

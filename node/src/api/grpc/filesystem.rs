@@ -184,7 +184,9 @@ impl FileSystem for FileSystemService {
                 && !consensus.is_leader()
                 && !consensus.voter_sets().contains(&consensus.id());
             answer.cluster_id = Bytes::copy_from_slice(&consensus.cluster().0);
-            answer.leader = consensus.leader().filter(|_| !answer.abstains).map(Into::into);
+            if !answer.abstains {
+                answer.leader = consensus.leader().map(Into::into);
+            }
             answer.members = consensus.members().into_iter().map(Into::into).collect();
             answer.filesystem = filesystem_id(&context.view()).unwrap_or_default();
         }

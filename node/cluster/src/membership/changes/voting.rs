@@ -130,7 +130,9 @@ impl MembershipChanges {
             }
             // Only a voter can take over, so this node keeps its vote for one more step.
             let spare = next.iter().copied().min_by_key(|node| ready.contains(node));
-            if let Some(spare) = spare.filter(|_| next.len() > 1) {
+            if next.len() > 1
+                && let Some(spare) = spare
+            {
                 next.remove(&spare);
             }
             next.insert(own);

@@ -198,8 +198,10 @@ impl Recovery {
             anyhow::bail!("the members are changing");
         };
         let permit = |id, holders: &BTreeSet<NodeId>| {
+            if holders.len() < layout.copies() || *holders != layout.holders(id) {
+                return None;
+            }
             gate::drop_replica(&placement.quorum(), placement.replicas(), id, holders.clone())
-                .filter(|_| holders.len() >= layout.copies() && *holders == layout.holders(id))
         };
         let is_leaving = snapshot.is_leaving(own);
         let are_enough = |id, holders: &BTreeSet<NodeId>| {
