@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_length_has_its_place_and_back() {
+    fn length_mapping_round_trips() {
         let mut last = None;
         for blocks in 0..3_000 {
             let logical = blocks * BLOCK_BYTES;

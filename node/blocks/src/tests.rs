@@ -72,7 +72,7 @@ fn flip(path: &Path, bit: u64) {
 }
 
 #[test]
-fn a_database_is_found_again() {
+fn database_survives_reopening() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("database");
     make(&path);
@@ -259,7 +259,7 @@ fn a_plain_database_is_taken_over() {
 }
 
 #[test]
-fn what_disks_and_filesystems_say_of_data_that_they_cannot_give_is_damage() {
+fn media_errors_count_as_corruption() {
     // EIO, EUCLEAN, EBADMSG, ENODATA, EILSEQ, EREMOTEIO.
     for errno in [5, 117, 74, 61, 84, 121] {
         let folder = tempfile::tempdir().unwrap();
@@ -276,7 +276,7 @@ fn what_disks_and_filesystems_say_of_data_that_they_cannot_give_is_damage() {
 }
 
 #[test]
-fn what_a_killed_process_wrote_last_is_synced_before_it_counts_as_synced() {
+fn reopening_syncs_last_writes() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("blocks");
     make(&path);

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leap_is_not_stamped_from_the_first_command_on_nor_after_the_comparison() {
+    fn local_clock_jump_is_ignored() {
         let story = Trace::begin();
         assert_eq!(
             story.stamp(SECOND, SECOND),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leap_that_the_others_made_too_is_trusted_after_the_comparison() {
+    fn shared_clock_jump_is_trusted() {
         let story = Trace::begin();
         let leapt = story.wall + HOUR;
         assert!(!story.clock.compare(leapt, story.now, vec![leapt, story.wall]));
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_clock_behind_what_was_applied_goes_on_from_there() {
+    async fn slow_clock_continues_from_applied_time() {
         let ahead = Timestamp::from(SystemTime::now() + HOUR);
         let clock = CommandClock::new(move || ahead);
         assert_eq!(clock.told(), None, "nobody vouches for it");
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_far_behind_does_not_draw_the_others_back() {
+    fn lagging_clock_does_not_affect_peers() {
         let Trace { clock, wall, now } = Trace::begin();
         for pairs in [1, 2] {
             assert!(!clock.compare(wall, now, [wall - HOUR, wall].repeat(pairs)));

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_is_said_once_a_minute_and_not_too_much_else() {
+    fn repeated_messages_are_limited() {
         let mut recent = RecentMessages::default();
         let start = Instant::now();
         assert!(recent.is_new_at("node 2 does not respond", start));

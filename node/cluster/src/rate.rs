@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_of_the_last_seconds() {
+    fn rate_covers_recent_seconds() {
         let mut meter = RateMeter::default();
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_without_entries_goes_alone_only_if_none_follows() {
+    async fn empty_append_waits_for_next_entries() {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut sent = Box::pin(merged(UnboundedReceiverStream::new(receiver)));
         for entries in [0, 1, 0, 0] {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commits_are_told_together_and_none_is_forgotten() {
+    async fn commit_notifications_are_batched() {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut sent = Box::pin(merged(UnboundedReceiverStream::new(receiver)));
         let committed = |index| Some(LogId::new_term_index(1, index));

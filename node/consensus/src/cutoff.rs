@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_ends_when_the_log_goes_beyond_what_its_follower_has() {
+    fn stream_ends_when_follower_falls_behind() {
         let cutoff = Cutoff::default();
         let stream = cutoff.position();
         stream.sends(&request(10, 40));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_question_has_time_for_its_answer() {
+    async fn request_gets_time_for_response() {
         let cutoff = Cutoff::default();
         let stream = cutoff.position();
         stream.sends(&request(10, 0));

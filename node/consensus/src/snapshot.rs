@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_survive_a_piece_and_a_cut_piece_is_seen() {
+    fn pieces_round_trip_and_detect_truncation() {
         let row = |table, key: &'static [u8], value: &'static [u8]| Row {
             table,
             key: Bytes::from_static(key),

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_listed_in_the_order_of_the_log() {
+    fn chunks_are_listed_in_log_order() {
         let mut unstored = Unstored::default();
         for (index, counter) in [(5, 1), (4, 2), (5, 3), (6, 0)] {
             unstored.add(index, id(counter));

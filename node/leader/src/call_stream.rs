@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_shown_by_its_secret_whatever_its_certificate_was() {
+    fn session_is_authenticated_by_secret() {
         let certificate = Some(Sha256::of(b"certificate"));
         let (opened, _) = CallStream::new(None, None);
         let key = opened.key_of_new(SESSION, &SECRET);

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_moves_directories_has_its_names_for_itself() {
+    async fn directory_move_locks_names_exclusively() {
         let used = NamesInUse::default();
         let (one, other) = (
             used.take(names(&["a"]), false).await,

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_programs_can_do_without_is_refused_while_members_are_replaced() {
+    fn optional_features_are_refused_during_upgrade() {
         let inode = InodeNumber(7);
         let allocate = Command::single(Operation::Allocate {
             inode: Target::Inode(inode),

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn full_members_may_keep_what_they_have() {
+    fn full_members_keep_their_replicas() {
         assert_eq!(shortfall(&[("a", 1000); 3], 2), 0);
     }
 }

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_and_its_end_are_told() {
+    fn failure_and_recovery_are_recorded() {
         let failed = Situation {
             leader: Some(2),
             term: 5,

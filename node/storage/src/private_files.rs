@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_could_read_is_taken_back() {
+    fn loose_permissions_are_tightened() {
         let parent = tempfile::tempdir().unwrap();
         let directory = parent.path().join("data");
         let elsewhere = parent.path().join("other-disk");

@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_told_once_and_only_after_eight_rounds_if_there_was_an_answer() {
+    fn server_silence_is_reported_once() {
         let mut silent = ClockFilter::new(false);
         assert!(
             silent.record(Err("nobody".to_string())),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_answer_is_asked_less_and_less() {
+    fn polling_backs_off_without_responses() {
         let interval = Duration::from_secs(64);
         let mut filter = ClockFilter::new(false);
         assert_eq!(filter.pause(interval), interval);

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_denies_service_is_never_asked_again_and_who_is_asked_too_often_half_as_often() {
+    async fn deny_and_rate_responses_are_obeyed() {
         for code in [b"DENY", b"RSTR"] {
             let (asked, reason) = asked_in(code, 50).await;
             assert_eq!(asked, [1]);
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_port_and_a_name_without_address_are_told_in_words() {
+    async fn unreachable_servers_have_readable_errors() {
         let closed = {
             let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
             socket.local_addr().unwrap()

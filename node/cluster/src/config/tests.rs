@@ -20,14 +20,14 @@ const GOOD: [&str; 8] = [
 ];
 
 #[test]
-fn a_whole_set_is_taken() {
+fn complete_settings_are_accepted() {
     let config = resolve(&GOOD).unwrap();
     assert_eq!(config.grpc, "127.0.0.1:3031");
     assert_eq!(config.listen_http, "127.0.0.1:8082".parse().unwrap());
 }
 
 #[test]
-fn errors_name_the_field_and_what_would_be_right() {
+fn errors_name_field_and_remedy() {
     let with = |at: usize, value: &'static str| {
         let mut args = GOOD;
         args[at] = value;

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_view_is_the_same_after_the_journey() {
+    fn view_encoding_round_trips() {
         let node = |slot| NodeId {
             slot,
             incarnation: 7 + u64::from(slot),

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn all_well_is_nothing_to_tell() {
+    fn healthy_cluster_has_no_findings() {
         let all = merged(&[
             (1, 0, &[(2, '+', 99), (3, '+', 99)]),
             (2, 3, &[(1, '+', 99), (3, '+', 99)]),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_do_not_reach_each_other_are_parted_only_if_a_third_reaches_both() {
+    fn partition_needs_third_observer() {
         let parted = merged(&[
             (1, 0, &[(2, '-', 30), (3, '+', 99)]),
             (2, 3, &[(1, '-', 30), (3, '+', 99)]),
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_reaches_nobody_says_so_of_itself() {
+    fn isolated_node_reports_itself() {
         let alone = merged(&[
             (1, 0, &[(2, '-', 30), (3, '-', 30)]),
             (2, 40, &[(1, '+', 99), (3, '+', 99)]),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_decided_says_nothing() {
+    fn undecided_peers_are_not_reported() {
         let early = merged(&[(1, 0, &[(2, '?', 1), (3, '-', 30)]), (2, 0, &[(1, '-', 1)])]);
         for state in [HealthState::Healthy, HealthState::Unhealthy] {
             assert!(early.observers(node(2), state).is_empty());

@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_folder_is_told_from_a_foreign_neighbour() {
+    fn foreign_directory_differs_from_foreign_peer() {
         let of = |slot, cluster| {
             let cluster = Some(ClusterId([cluster; 16]));
             let node = member(slot, 10 + u64::from(slot));
@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_node_asks_and_a_founder_belongs() {
+    fn wiped_node_must_rejoin() {
         let initial_members = vec![member(1, 11), member(2, 12), member(3, 13)];
         let made = Ok(Reply {
             node: member(2, 12),

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answers_elsewhere_has_moved_until_that_is_recorded() {
+    fn new_address_is_pending_until_recorded() {
         let mut moved = BTreeMap::new();
         let recorded = [member(1, 1), member(2, 2)];
         let strange = member(3, 3);

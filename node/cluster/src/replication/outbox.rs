@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_place_is_freed_once_by_a_push_or_by_the_end_of_its_put() {
+    async fn outbox_entry_is_freed_once() {
         let id = |counter| ChunkId {
             session: SessionId(1),
             counter,

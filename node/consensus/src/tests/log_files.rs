@@ -75,7 +75,7 @@ async fn three_batches(folder: &Path) -> (PathBuf, Vec<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_flushed_is_found_again() {
+async fn flushed_entries_survive_reopening() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = open(folder.path(), &small()).unwrap();
     assert!(log.is_empty());
@@ -195,7 +195,7 @@ async fn damage_below_the_watermark_is_never_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_was_closed_has_no_byte_that_may_be_cut() {
+async fn closed_log_is_never_truncated() {
     let folder = tempfile::tempdir().unwrap();
     let log = open(folder.path(), &small()).unwrap();
     append(&log, vec![entry(1, 0, "only")]).await;
@@ -265,7 +265,7 @@ async fn a_log_with_a_later_feature_level_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_that_is_missing_or_too_short_is_told() {
+async fn missing_or_short_file_is_reported() {
     let folder = tempfile::tempdir().unwrap();
     let log = open(folder.path(), &small()).unwrap();
     for index in 0..100 {
@@ -300,7 +300,7 @@ async fn a_file_that_is_missing_or_too_short_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_whose_making_was_cut_short_is_made_again() {
+async fn half_created_file_is_recreated() {
     let folder = tempfile::tempdir().unwrap();
     let log = open(folder.path(), &small()).unwrap();
     append(&log, vec![entry(1, 0, "kept")]).await;
@@ -462,7 +462,7 @@ async fn a_full_disk_costs_the_reserve_then_waits_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_a_full_disk_a_purge_makes_room_for_what_waits_before_it() {
+async fn purge_unblocks_appends_on_full_disk() {
     let disk = SmallDisk::mount();
     let folder = disk.0.path().join("log");
     let options = WalOptions {
@@ -561,7 +561,7 @@ fn btrfs(folder: &std::path::Path) -> Option<SmallDisk> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_full_btrfs_has_given_to_the_log_it_can_write() {
+async fn allocated_log_is_writable_on_full_btrfs() {
     let outside = tempfile::tempdir().unwrap();
     let Some(disk) = btrfs(outside.path()) else {
         println!("not tested: there is no btrfs here");

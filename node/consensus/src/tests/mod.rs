@@ -49,6 +49,6 @@ async fn append(log: &LogStore, entries: Vec<Entry>) {
 }
 
 #[test]
-fn who_comes_anew_can_delete_on_a_full_disk() {
+fn opening_session_needs_no_space() {
     assert!(!open_session(1, "a mount").takes_space());
 }

@@ -20,7 +20,7 @@ fn entry_of(index: u64, command: LogCommand) -> Entry {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_what_the_state_names_is_saved_and_only_with_its_digest() {
+async fn only_referenced_matching_chunks_are_rescued() {
     let folder = tempfile::tempdir().unwrap();
     let payload = |byte: u8| Bytes::from(vec![byte; 5000]);
     let (named, named_id) = create_inline(1, 1, "named", payload(1));

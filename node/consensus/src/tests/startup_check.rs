@@ -28,7 +28,7 @@ async fn log_of(folder: &tempfile::TempDir, last: u64) -> LogStore {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_state_before_a_purged_log_is_not_applied_to() {
+async fn state_behind_purged_log_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = log_of(&folder, 9).await;
     log.purge(log_id(3, 4)).await.unwrap();
@@ -52,7 +52,7 @@ async fn a_state_before_a_purged_log_is_not_applied_to() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_purged_is_not_answered_by_what_follows() {
+async fn purged_range_returns_no_later_entries() {
     use futures::StreamExt as _;
     let folder = tempfile::tempdir().unwrap();
     let mut log = log_of(&folder, 9).await;
@@ -67,7 +67,7 @@ async fn what_is_purged_is_not_answered_by_what_follows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_was_not_cut_behind_a_snapshot_is_cut() {
+async fn interrupted_purge_after_snapshot_is_completed() {
     // A deposed leader has uncommitted entries where the snapshot has others.
     for applied in [log_id(5, 9), log_id(5, 7), log_id(5, 0)] {
         let folder = tempfile::tempdir().unwrap();
@@ -89,7 +89,7 @@ async fn a_log_that_was_not_cut_behind_a_snapshot_is_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_knows_better_than_the_state_costs_the_incarnation() {
+async fn log_contradicting_state_ends_incarnation() {
     let folder = tempfile::tempdir().unwrap();
     let log = log_of(&folder, 9).await;
     for applied in [log_id(2, 5), log_id(2, 12)] {

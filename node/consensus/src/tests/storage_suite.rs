@@ -80,6 +80,6 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for OnDisk {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_and_state_machine_are_what_openraft_expects() {
+async fn storage_passes_openraft_suite() {
     Suite::test_all(OnDisk).await.unwrap();
 }

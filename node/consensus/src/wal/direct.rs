@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_written_in_pieces_is_there_and_nothing_else() {
+    async fn piecewise_writes_read_back_exactly() {
         // Not in the directory for temporary files, which may be in memory.
         let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let path = folder.path().join("file");

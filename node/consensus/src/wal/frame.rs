@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_found() {
+    fn frames_round_trip() {
         let mut bytes = file(&[&[b"one", b""], &[b"three"]]);
         let end = bytes.len();
         bytes.resize(end + 1000, 0);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_with_a_batch_after_it_is_told_from_a_torn_end() {
+    fn corruption_differs_from_torn_tail() {
         let whole = file(&[&[b"first"], &[b"second", b"third"], &[b"fourth"]]);
         let ends: Vec<usize> = {
             let one = file(&[&[b"first"]]).len();

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_of_small_entries_counts_what_they_take_in_memory() {
+    fn cache_counts_entry_overhead() {
         const CACHE_BYTES_MAX: u64 = 1 << 20;
         const ENTRIES: u64 = 20_000;
         const ENCODED_BYTES: u32 = 200;

@@ -65,7 +65,7 @@ fn sealed(folder: &Path, count: u64) -> (Vec<Chunk>, PathBuf) {
 }
 
 #[test]
-fn a_segment_that_cannot_be_read_whole_is_set_aside_and_what_can_be_is_kept() {
+fn unreadable_segment_is_quarantined_and_salvaged() {
     const PAGE: u64 = 4096;
     let end_of = |segment: &Path| std::fs::metadata(segment).unwrap().len();
     // Each case gives an unreadable range of the segment, and the number of chunks that may be lost.
@@ -113,7 +113,7 @@ fn a_segment_that_cannot_be_read_whole_is_set_aside_and_what_can_be_is_kept() {
 }
 
 #[test]
-fn a_segment_with_too_much_that_is_unreadable_is_said_not_to_be_looked_at_to_the_end() {
+fn incomplete_salvage_is_reported() {
     const PAGE: u64 = 4096;
     const BAD_PAGES: u64 = 300;
     let folder = tempfile::tempdir().unwrap();
@@ -140,7 +140,7 @@ fn a_segment_with_too_much_that_is_unreadable_is_said_not_to_be_looked_at_to_the
 }
 
 #[test]
-fn what_was_discarded_does_not_come_back_from_an_unreadable_segment() {
+fn salvage_skips_discarded_chunks() {
     let folder = tempfile::tempdir().unwrap();
     let (chunks, segment) = sealed(folder.path(), 40);
     let (store, _) = open(folder.path());

@@ -356,7 +356,7 @@ fn writable_new(path: &Path, length: u64) {
 }
 
 #[test]
-fn what_no_flush_has_reached_is_not_taken_for_sealed() {
+fn unflushed_segment_is_not_sealed() {
     let folder = tempfile::tempdir().unwrap();
     let chunks: Vec<Chunk> = (0..9).map(|counter| chunk(counter, 900_000)).collect();
     {

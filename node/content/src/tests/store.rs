@@ -23,7 +23,7 @@ const SIZES: [usize; 9] = [
 ];
 
 #[tokio::test]
-async fn what_was_put_is_read_and_still_there_after_reopening() {
+async fn chunks_survive_reopening() {
     let folder = tempfile::tempdir().unwrap();
     let chunks: Vec<Chunk> = (0..60)
         .map(|counter| chunk(counter, SIZES[counter as usize % SIZES.len()]))
@@ -105,7 +105,7 @@ fn ranges_are_widened_to_blocks_and_end_with_the_chunk() {
 }
 
 #[test]
-fn what_is_appended_is_held_once_it_is_synced() {
+fn appended_chunk_is_held_after_sync() {
     let folder = tempfile::tempdir().unwrap();
     let (store, _) = open(folder.path());
     let chunks: Vec<Chunk> = (0..12).map(|counter| chunk(counter, 900_000)).collect();
@@ -148,7 +148,7 @@ async fn many_puts_share_a_flush() {
 }
 
 #[tokio::test]
-async fn what_is_put_after_the_files_were_taken_away_is_not_acknowledged() {
+async fn put_fails_after_files_are_removed() {
     let folder = tempfile::tempdir().unwrap();
     let (store, _) = open(folder.path());
     store.put(chunk(1, 1000)).await.unwrap();
@@ -171,7 +171,7 @@ async fn what_is_put_after_the_files_were_taken_away_is_not_acknowledged() {
 }
 
 #[test]
-fn only_what_the_medium_says_of_a_copy_makes_it_a_bad_one() {
+fn only_media_errors_mark_replica_bad() {
     let failed = |errno| {
         ContentError::io(
             "read",
@@ -461,7 +461,7 @@ async fn readers_are_not_disturbed_by_discards_and_rewriting() {
 }
 
 #[tokio::test]
-async fn opening_does_not_read_what_is_only_preallocated() {
+async fn opening_skips_preallocated_space() {
     let read_bytes = || {
         let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
         let count = counts.lines().find_map(|line| line.strip_prefix("rchar: "));

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn http_requests_are_told_by_their_hundreds() {
+    fn http_requests_are_counted_by_status_class() {
         let metrics = Metrics::new();
         for status in [200, 206, 304, 404, 409, 503] {
             metrics.http(Endpoint::Download, status, 10, Duration::from_millis(1));

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_of_each_counts_and_there_is_a_bound() {
+    fn latest_reports_are_kept_within_limit() {
         let mounts = Mounts::default();
         for uptime_s in [1, 2] {
             let statistics = ClientStatistics {

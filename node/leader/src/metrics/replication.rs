@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_is_when_the_last_copy_is_there_and_none_failed() {
+    fn full_replication_needs_every_replica() {
         let replication = Arc::new(Replication::default());
         let span = replication.begin(1000, 3);
         span.copied(ReplicaPlace::Own, Ending::Done);

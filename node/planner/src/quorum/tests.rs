@@ -32,7 +32,7 @@ fn node(slot: Slot, incarnation: u64) -> NodeId {
 }
 
 #[test]
-fn p2_a_chunk_survives_what_the_metadata_survives_and_any_majority_can_write() {
+fn p2_chunks_are_as_durable_as_metadata() {
     for (table, voters) in clusters() {
         let is_majority = |is_in: &dyn Fn(&Slot) -> bool| {
             voters.iter().filter(|slot| is_in(slot)).count() > voters.len() / 2

@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_gives_no_role() {
+    fn invalid_certificate_counts_as_mount() {
         assert_eq!(
             role_of(&CertificateDer::from(&b"no certificate"[..])),
             Role::Mount

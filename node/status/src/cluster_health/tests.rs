@@ -102,7 +102,7 @@ fn only_nodes_that_take_part_may_fail() {
 }
 
 #[test]
-fn a_node_that_is_rebuilt_counts_once_and_not_yet() {
+fn rebuilding_node_counts_once() {
     let mut facts = facts("ppsp");
     facts.voters = self::facts("pps").voters;
     facts.hardware = self::facts("pps").hardware;
@@ -120,7 +120,7 @@ fn a_node_that_is_rebuilt_counts_once_and_not_yet() {
 }
 
 #[test]
-fn an_obstacle_stops_whoever_answers() {
+fn obstacle_makes_cluster_unavailable() {
     let undecided = || Obstacle::NoLeader("no quorum".to_string());
     for (letters, obstacle, words) in [
         (
@@ -173,7 +173,7 @@ fn a_lost_majority_is_reported_with_its_remedy() {
 }
 
 #[test]
-fn what_is_on_its_way_to_a_node_is_no_reason() {
+fn chunks_in_transit_are_no_problem() {
     for (seconds, state) in [(0, ClusterState::Healthy), (6, ClusterState::Degraded)] {
         let mut facts = facts("ppp");
         let report = report_of(&mut facts.members[1]);

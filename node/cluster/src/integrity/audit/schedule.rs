@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_begins_asks_unless_it_was_compared() {
+    fn starting_node_requests_audit() {
         let start = Instant::now();
         let follows = state(None, None);
         let mut schedule = Schedule::new(INTERVAL, start);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn contradicting_rows_are_a_reason_that_leaves_time_for_other_work() {
+    fn audits_for_inconsistent_rows_are_paced() {
         let start = Instant::now();
         let mut schedule = Schedule::new(INTERVAL, start);
         let compared = state(None, Some((7, 10_000)));

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_coverage_survives_a_restart_and_no_damage() {
+    fn pass_is_restored_unless_corrupt() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("scrub");
         assert_eq!(ScrubPass::load(&path), ScrubPass::default());

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_mark_has_passed_is_looked_at_once_a_pass_later() {
+    fn passed_range_is_swept_once() {
         let mut progress = Progress::default();
         progress.all_looked(marks(&[(7, 10)]));
         assert_eq!(pass(&mut progress, &[(7, 10)]), []);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_ended_session_left_is_looked_at_twice_and_what_it_had_passed_not_again() {
+    fn ended_session_remainder_is_swept_twice() {
         let mut progress = Progress::default();
         progress.all_looked(marks(&[(7, 10)]));
         assert_eq!(pass(&mut progress, &[(7, 12)]), []);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_that_came_and_went_between_two_passes_is_looked_at() {
+    fn short_lived_session_is_swept() {
         let mut progress = Progress::default();
         progress.all_looked(marks(&[]));
         let all = [Stretch::of(SESSION, 0, ENDED)];
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_that_failed_is_made_up_for() {
+    fn failed_pass_is_repeated() {
         let mut progress = Progress::default();
         progress.all_looked(marks(&[(7, 10)]));
         pass(&mut progress, &[(7, 20)]);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stretch_begins_and_ends_where_it_says() {
+    fn stretch_bounds_are_exact() {
         let id = |session, counter| ChunkId {
             session: SessionId(session),
             counter,

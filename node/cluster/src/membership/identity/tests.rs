@@ -38,7 +38,7 @@ fn a_folder_keeps_its_identity_and_refuses_another_slot() {
 }
 
 #[test]
-fn what_a_majority_contradicts_is_known_after_a_restart_until_the_node_is_made_anew() {
+fn failed_audit_persists_until_rebuild() {
     let dir = tempfile::tempdir().unwrap();
     let directory = DataDirectory::open(dir.path(), 1).unwrap();
     assert_eq!(directory.contradicted_at(), None);
@@ -56,7 +56,7 @@ fn what_a_majority_contradicts_is_known_after_a_restart_until_the_node_is_made_a
 }
 
 #[test]
-fn who_renounces_is_another_and_keeps_what_is_not_lost() {
+fn discarding_state_starts_new_incarnation() {
     let dir = tempfile::tempdir().unwrap();
     let directory = DataDirectory::open(dir.path(), 1).unwrap();
     assert!(directory.is_fresh());

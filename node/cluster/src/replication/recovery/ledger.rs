@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_that_is_nowhere_is_not_waited_for_until_conditions_change() {
+    fn lost_chunk_is_not_awaited() {
         let (now, mut ledger) = (Instant::now(), Ledger::new());
         for (counter, whereabouts) in [(1, Whereabouts::Nowhere), (2, Whereabouts::Unknown)] {
             ledger.add(id(counter), 10, FetchTime::Normal);
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_that_are_nowhere_do_not_keep_others_from_being_fetched() {
+    fn lost_chunks_do_not_block_fetches() {
         let (now, mut ledger) = (Instant::now(), Ledger::new());
         let last = MISSING_CHUNKS_MAX as u64;
         ledger.begin_walk();
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_named_follows_the_changes_since_the_walk() {
+    fn referenced_totals_follow_changes() {
         let mut ledger = Ledger::new();
         let change = |generation, chunks, bytes| NamedChange {
             generation,

@@ -427,7 +427,7 @@ async fn chunks_are_pushed_held_and_fetched() {
 }
 
 #[tokio::test]
-async fn what_does_not_match_is_not_returned() {
+async fn mismatched_chunk_is_not_returned() {
     let pair = Pair::new(Manner::Damaging).await;
     let chunk = chunk(1, 30_000);
     pair.store.put(chunk.clone()).await.unwrap();

@@ -302,7 +302,7 @@ pub fn create_inline(session: u64, sequence: u64, name: &str, payload: Bytes) ->
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn a_command_is_not_proposed_when_what_it_relies_on_has_changed_while_it_waited() {
+async fn outdated_command_is_not_proposed() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.open_sessions(1..2).await;
     let (command, _) = create_inline(1, 1, "file", Bytes::from_static(b"x"));
@@ -425,7 +425,7 @@ async fn a_snapshot_leaves_the_content_that_the_log_alone_had() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn many_readers_share_few_rounds_and_see_what_was_acknowledged() {
+async fn readers_share_barrier_rounds() {
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
     let consensus = cluster.node(leader).consensus();
@@ -495,7 +495,7 @@ async fn a_leader_without_a_quorum_says_so_and_serves_no_reads() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn leadership_goes_to_who_is_asked() {
+async fn leadership_moves_to_chosen_node() {
     // With these settings, only a transfer changes the leader.
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
@@ -535,7 +535,7 @@ async fn a_node_without_its_log_does_not_start_under_its_old_name() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn what_takes_more_than_may_be_under_way_waits_its_turn() {
+async fn oversized_command_waits_its_turn() {
     let cluster = Cluster::start(3, |options| options.admission_bytes_max = 64 << 10).await;
     let proposals = (0..64).map(|number| cluster.propose(open_session(1000 + number, "d".repeat(30 << 10))));
     for decided in futures::future::join_all(proposals).await {

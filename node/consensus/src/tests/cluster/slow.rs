@@ -108,7 +108,7 @@ async fn p8_a_slow_follower_does_not_keep_the_log_and_catches_up_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_that_was_without_its_reserve_has_it_as_soon_as_there_is_room_and_while_it_is_written() {
+async fn log_regains_reserve_under_load() {
     const FILE_BYTES: u64 = 256 << 10;
     const COMMANDS_MAX: u64 = 600;
     let disk = SmallDisk::of_kibibytes(2048);

@@ -72,7 +72,7 @@ async fn a_node_that_has_stood_down_refuses_leadership_that_comes_to_it_all_the_
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn p1_a_node_is_not_let_go_while_the_others_lack_what_was_acknowledged() {
+async fn p1_node_stays_until_entries_are_replicated() {
     const COMMANDS: u64 = 1_000;
     const COMMAND_BYTES: usize = 16 << 10;
     let mut cluster = Cluster::start(3, steady).await;

@@ -66,7 +66,7 @@ fn time_to_a_quorum_is_an_order_statistic_of_the_copies() {
 }
 
 #[test]
-fn the_present_is_measured_and_the_others_are_estimated() {
+fn only_current_configuration_is_measured() {
     let tradeoffs = analyse(&inputs());
     let present = &tradeoffs.present;
     assert_eq!(present.small_write.source, Source::Measured);
@@ -159,7 +159,7 @@ fn inline_content_saves_a_trip_and_is_written_twice() {
 }
 
 #[test]
-fn what_was_not_measured_is_unknown() {
+fn unmeasured_values_are_unknown() {
     let empty = micros([]);
     let inputs = Inputs {
         commits: empty.clone(),
@@ -190,7 +190,7 @@ fn what_was_not_measured_is_unknown() {
 }
 
 #[test]
-fn advice_says_what_dominates() {
+fn advice_names_dominant_cost() {
     let report = |inputs: &Inputs| {
         let advice = analyse(inputs).advice;
         let faster = advice
