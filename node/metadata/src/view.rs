@@ -22,11 +22,8 @@ use super::tables::{
     Tokens, Xattrs,
 };
 use super::tokens::{Token, TokenId};
-use crate::identities::tables::Provenances;
-use crate::identities::{Credentials, Identities, Provenance};
 use crate::store::overlay::{KeyRange, Layers};
 use crate::store::summary::{NamedChange, Summary};
-use crate::tokens::ClusterKey;
 use crate::tokens::tables::TokenOwners;
 
 /// Bytes of an entry in a reply, without its name and attributes.
@@ -45,29 +42,6 @@ pub struct View {
 }
 
 impl View {
-    /// Returns the CA, the nodes' keys and the invitations.
-    pub fn identities(&self) -> std::sync::Arc<Identities> {
-        self.summary.identities.clone()
-    }
-
-    /// Returns the record of certificates and thefts.
-    pub fn credentials(&self) -> std::sync::Arc<Credentials> {
-        self.summary.credentials.clone()
-    }
-
-    /// Returns who has created the token, invitation or backup job `id`. The chain is empty if that is not known.
-    pub fn provenance(&self, id: TokenId) -> Result<Provenance, Failure> {
-        Ok(self.get::<Provenances>(&id)?.unwrap_or_default())
-    }
-
-    /// Returns the key from which S3 keys and share links are derived.
-    pub fn signing_key(&self) -> Option<ClusterKey> {
-        self.summary
-            .identities
-            .signing_key
-            .or(self.summary.scopes.cluster_key)
-    }
-
     /// Executes a query. [`Query::Space`] and [`Query::SpaceAdvice`] depend on the disks, and [`Query::Prefetch`] on the leases, so
     /// they fail here with [`FsError::NotSupported`].
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
@@ -304,7 +278,7 @@ impl View {
     /// Returns the locks on a file, except dormant ones; none if it does not exist.
     pub fn locks(&self, inode: InodeNumber) -> Result<FileLocks, Failure> {
         let mut file = self.get::<Locks>(&inode)?.unwrap_or_default();
-        file.retain_sessions(|session| self.summary.living.contains_key(&session));
+        file.retain_sessions(|session| self.is_living(session));
         Ok(file)
     }
 
@@ -356,7 +330,7 @@ impl View {
         let mut count = 0;
         for row in self.layers.scan::<Locks>(KeyRange::ALL)? {
             let (_, mut file) = row?;
-            file.retain_sessions(|session| self.summary.living.contains_key(&session));
+            file.retain_sessions(|session| self.is_living(session));
             count += usize::from(file != FileLocks::default());
         }
         Ok(count)
@@ -417,11 +391,6 @@ impl View {
     /// Returns the effective time of the last command.
     pub fn last_stamp(&self) -> Timestamp {
         self.summary.last_stamp
-    }
-
-    /// Returns the observed time and the state of the schedule.
-    pub fn retention(&self) -> &crate::snapshots::retention::RetentionRecord {
-        &self.summary.retention
     }
 
     /// Returns the feature level: it determines what `apply` does and is raised once all members support it.

@@ -62,7 +62,7 @@ impl Transaction<'_> {
         if self.reserved_change != 0 {
             let before = self.writer.summary.reserved_bytes;
             let bytes = before.saturating_add_signed(self.reserved_change);
-            self.writer.summary.reserved_bytes = bytes;
+            self.writer.view.summary.reserved_bytes = bytes;
             self.writer.put::<ReservedBytes>(&(), &bytes);
         }
         for saved in std::mem::take(&mut self.writer.saved_extents) {
@@ -75,7 +75,7 @@ impl Transaction<'_> {
                 self.count(chunk, change, &mut effects)?;
             }
             let is_partial = !is_fresh && effects.dead.last() != Some(&chunk);
-            self.writer.summary.partial_releases += u64::from(is_partial);
+            self.writer.view.summary.partial_releases += u64::from(is_partial);
             if is_partial
                 && change < 0
                 && let Some(file) = self.oldest_reclaimed
@@ -133,7 +133,7 @@ impl Transaction<'_> {
         record.references = u32::try_from(references).map_err(|_| {
             StorageFault::inconsistent(format!("chunk {id} would have {references} references"))
         })?;
-        let change_of_named = &mut self.writer.summary.named_change;
+        let change_of_named = &mut self.writer.view.summary.named_change;
         if record.references == 0 {
             if fresh.is_none() {
                 change_of_named.chunks -= 1;

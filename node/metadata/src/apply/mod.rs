@@ -38,7 +38,7 @@ impl RowWriter {
     pub(super) fn apply(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
         self.index = index;
         self.now = entry.stamp.max(self.summary.last_stamp.plus_nanoseconds(1));
-        self.summary.last_stamp = self.now;
+        self.view.summary.last_stamp = self.now;
         self.kept_for = KeptFor::All;
         self.saved_extents.clear();
         let result = self.apply_body(entry);
@@ -80,7 +80,7 @@ impl RowWriter {
                 return Err(FsError::AccessDenied.into());
             }
             LogBody::OpenSession { session, .. } | LogBody::OpenSessionWithKey { session, .. }
-                if self.summary.scopes.sessions.contains_key(session) =>
+                if self.session_token(*session).is_some() =>
             {
                 return Ok(ApplyResult::WrongKey);
             }
@@ -133,7 +133,7 @@ impl RowWriter {
             LogBody::SetReplicas { replicas } => {
                 // Below this level some nodes may not support the entry, so all nodes ignore it.
                 if self.summary.feature_level >= level::AUDITS {
-                    self.summary.replicas = Replicas {
+                    self.view.summary.replicas = Replicas {
                         count: *replicas,
                         since_index: self.index,
                     };
@@ -177,7 +177,7 @@ impl RowWriter {
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {
                 if self.summary.feature_level >= level::SPACE {
-                    self.summary.last_stamp = entry.stamp;
+                    self.view.summary.last_stamp = entry.stamp;
                 }
             }
             LogBody::PruneHistory { rows } => prune_history(self, rows)?,
@@ -188,7 +188,7 @@ impl RowWriter {
     fn raise_feature_level(&mut self, level: u32) -> Result<(), StorageFault> {
         check_feature_level(level)?;
         let before = self.summary.feature_level;
-        self.summary.feature_level = before.max(level);
+        self.view.summary.feature_level = before.max(level);
         // Clients of a cluster that predates tokens must keep working without one. A new cluster is raised from level 1, so it
         // requires tokens from the start.
         if (level::AUDITS..level::TOKENS).contains(&before) && level >= level::CONDITIONS {
@@ -237,7 +237,7 @@ impl RowWriter {
         }
         let next = LayoutTable::changed(table, change, self.index).ok_or(FsError::InvalidArgument)?;
         self.put::<LayoutRow>(&(), &next);
-        self.summary.layout = Some(Arc::new(next));
+        self.view.summary.layout = Some(Arc::new(next));
         Ok(())
     }
 
@@ -256,7 +256,7 @@ impl RowWriter {
             return Ok(ApplyResult::Outcome(record.result));
         }
         // An ended session can still fetch stored results, but its new mutations are not applied.
-        let Some(&low_water) = self.summary.living.get(&request.session) else {
+        let Some(low_water) = self.summary.sessions.low_water(request.session) else {
             // The lanes of an ended session stay complete until it is forgotten, and it can never be reopened. This proves that the
             // next mutation of a lane was never applied, however often it was sent.
             let is_remembered = is_next && self.get::<Sessions>(&request.session)?.is_some();

@@ -168,7 +168,7 @@ impl<'w> Transaction<'w> {
 
     /// Takes `count` inode numbers that were never used; returns the first.
     pub(crate) fn take_numbers(&mut self, count: u32) -> Result<InodeNumber, StorageFault> {
-        let summary = &mut self.writer.summary;
+        let summary = &mut self.writer.view.summary;
         let first = InodeNumber(summary.next_inode);
         if InodeNumber(first.0 + u64::from(count) - 1).is_past() {
             return Err(StorageFault::inconsistent("inode numbers are used up"));
@@ -180,7 +180,7 @@ impl<'w> Transaction<'w> {
     /// Adds an inode with an unused number.
     pub(crate) fn add_record(&mut self, attributes: Attributes) {
         let inode = attributes.inode;
-        self.writer.summary.inode_count += 1;
+        self.writer.view.summary.inode_count += 1;
         let loaded = Loaded {
             record: InodeRecord::new(attributes),
             state: LoadedState::Changed,
@@ -196,7 +196,7 @@ impl<'w> Transaction<'w> {
     /// Removes the inode. The caller must already have removed all other rows that belong to it.
     pub(crate) fn drop_inode(&mut self, inode: InodeNumber) -> Result<(), Failure> {
         self.load(inode)?.state = LoadedState::Gone;
-        self.writer.summary.inode_count -= 1;
+        self.writer.view.summary.inode_count -= 1;
         Ok(())
     }
 

@@ -1,14 +1,25 @@
 //! Reads and writes rows for a batch, and keeps the undo log that rolls back a rejected mutation.
+//!
+//! Invariant: only `apply` has the view mutably. A feature writes rows through the undo log, and changes its own part of the summary.
 
-use std::ops::{Deref, DerefMut};
+use std::ops::Deref;
 use std::sync::Arc;
 
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
+use crate::backups::state::BackupState;
 use crate::command::{Effects, TooFragmented};
 use crate::fault::{Failure, StorageFault};
+use crate::identities::state::IdentityState;
+use crate::objects::state::ObjectState;
+use crate::omissions::index::OmissionIndex;
+use crate::quotas::state::QuotaState;
+use crate::sessions::state::SessionState;
+use crate::snapshots::state::SnapshotCatalog;
 use crate::store::overlay::Cell;
-use crate::tables::{ExtentRecord, Record as _, RowKey, Rows, Table};
+use crate::tables::{ExtentRecord, Meta, Position, Record as _, RowKey, Rows, Table};
+use crate::tokens::scope_index::ScopeIndex;
+use crate::unlinked::state::UnlinkedState;
 use crate::view::View;
 
 /// A row that was written, and its previous cell in the active overlay.
@@ -30,7 +41,7 @@ pub(crate) enum KeptFor {
 
 /// A batch's private, writable copy of the state. It dereferences to a view that includes its writes.
 pub(crate) struct RowWriter {
-    pub(crate) view: View,
+    pub(super) view: View,
     /// The index of the entry that is being applied.
     pub(crate) index: u64,
     /// The effective time of that entry.
@@ -38,9 +49,9 @@ pub(crate) struct RowWriter {
     /// The side effects of that entry.
     pub(crate) effects: Effects,
     /// All writes since the batch began, in order.
-    pub(crate) undo_log: Vec<Change>,
+    undo_log: Vec<Change>,
     /// Set by a mutation that stopped because it would replace too many extents.
-    pub(crate) too_fragmented: Option<TooFragmented>,
+    pub(super) too_fragmented: Option<TooFragmented>,
     /// The sessions to notify about a file's locks, because their request was granted or dropped, or another session wants a lock.
     pub(crate) lock_news: Vec<(SessionId, InodeNumber)>,
     /// The snapshots that must not see the current changes.
@@ -56,12 +67,6 @@ impl Deref for RowWriter {
 
     fn deref(&self) -> &View {
         &self.view
-    }
-}
-
-impl DerefMut for RowWriter {
-    fn deref_mut(&mut self) -> &mut View {
-        &mut self.view
     }
 }
 
@@ -114,7 +119,7 @@ impl RowWriter {
 
     fn set(&mut self, table: Table, key: RowKey, cell: Cell) {
         if table.has_history()
-            && !self.summary.snapshots.is_empty()
+            && self.summary.snapshots.count() > 0
             && let Err(fault) = self.save_for_snapshots(table, &key, &cell)
         {
             self.fault = Some(fault);
@@ -124,7 +129,7 @@ impl RowWriter {
         {
             self.fault = Some(fault);
         }
-        let previous = Arc::make_mut(&mut self.layers.active).set(table, key.clone(), cell);
+        let previous = Arc::make_mut(&mut self.view.layers.active).set(table, key.clone(), cell);
         if matches!(table, Table::Inodes | Table::Xattrs)
             && let Err(fault) = self.keep_summarized(&key)
         {
@@ -147,8 +152,59 @@ impl RowWriter {
                 active.restore(change.table, change.key, change.previous);
             }
             self.lock_news.truncate(lock_news_length);
-            self.summary = summary;
+            self.view.summary = summary;
         }
         result
+    }
+
+    /// Returns the number of rows that the batch has written so far, counting repeated writes.
+    pub(crate) fn write_count(&self) -> usize {
+        self.undo_log.len()
+    }
+
+    /// Ends the batch at `position`. Returns the new state, and the writes that led to it.
+    pub(crate) fn finish(mut self, position: Position) -> (View, Vec<Change>) {
+        self.view.summary.position = position;
+        self.put::<Meta>(&(), &self.summary.meta());
+        (self.view, self.undo_log)
+    }
+}
+
+/// The features' parts of the summary. Their fields and mutating methods are private to each feature.
+impl RowWriter {
+    pub(crate) fn backups_mut(&mut self) -> &mut BackupState {
+        &mut self.view.summary.backups
+    }
+
+    pub(crate) fn identities_mut(&mut self) -> &mut IdentityState {
+        &mut self.view.summary.identities
+    }
+
+    pub(crate) fn objects_mut(&mut self) -> &mut ObjectState {
+        &mut self.view.summary.objects
+    }
+
+    pub(crate) fn omissions_mut(&mut self) -> &mut OmissionIndex {
+        &mut self.view.summary.omissions
+    }
+
+    pub(crate) fn quotas_mut(&mut self) -> &mut QuotaState {
+        &mut self.view.summary.quotas
+    }
+
+    pub(crate) fn scopes_mut(&mut self) -> &mut ScopeIndex {
+        Arc::make_mut(&mut self.view.summary.scopes)
+    }
+
+    pub(crate) fn sessions_mut(&mut self) -> &mut SessionState {
+        &mut self.view.summary.sessions
+    }
+
+    pub(crate) fn snapshots_mut(&mut self) -> &mut SnapshotCatalog {
+        &mut self.view.summary.snapshots
+    }
+
+    pub(crate) fn unlinked_mut(&mut self) -> &mut UnlinkedState {
+        &mut self.view.summary.unlinked
     }
 }

@@ -28,7 +28,7 @@ impl RowWriter {
                 self.release_snapshot(job.base)?;
                 self.release_snapshot(job.run.map(|run| run.snapshot))?;
                 self.remove::<BackupJobs>(&id);
-                self.summary.backup_jobs.remove(&id);
+                self.backups_mut().jobs.remove(&id);
                 self.drop_unused_provenance(id)?;
                 return Ok(self.remove_mount_token(id)?);
             }
@@ -66,7 +66,7 @@ impl RowWriter {
                 job.last_error = error.clone().map(|text| (self.now, text));
                 if error.is_none() {
                     job.last_success = Some(self.now);
-                    job.waiting_since_s = self.summary.retention.clock.at(self.now);
+                    job.waiting_since_s = self.retention().clock.at(self.now);
                 }
                 job
             }
@@ -80,7 +80,7 @@ impl RowWriter {
             },
         };
         self.put::<BackupJobs>(&id, &job);
-        self.summary.backup_jobs.insert(id, job);
+        self.backups_mut().jobs.insert(id, job);
         Ok(())
     }
 
@@ -91,7 +91,7 @@ impl RowWriter {
         {
             return Err(FsError::Exists.into());
         }
-        if self.summary.backup_jobs.len() >= JOBS_MAX {
+        if self.summary.backups.jobs.len() >= JOBS_MAX {
             return Err(FsError::NoSpace.into());
         }
         if self.resolve(InodeNumber::ROOT, &settings.directory)?.kind != FileKind::Directory {
@@ -105,7 +105,7 @@ impl RowWriter {
             run: None,
             finished_run: None,
             last_success: None,
-            waiting_since_s: self.summary.retention.clock.at(self.now),
+            waiting_since_s: self.retention().clock.at(self.now),
             last_verification: None,
             last_error: None,
         })
@@ -113,13 +113,13 @@ impl RowWriter {
 
     /// Creates a manual snapshot, because older mounts could not decode another kind. Its name has its ID, and is never used again.
     fn take_pending_snapshot(&mut self, job: &str) -> Result<SnapshotId, Failure> {
-        let id = SnapshotId(self.summary.snapshot_counter.last.0 + 1);
+        let id = SnapshotId(self.summary.snapshots.last_id().0 + 1);
         // Like a mount, a job must not use up the IDs.
         if id.0 > SnapshotId::LIST.0 / 2 {
             return Err(FsError::Range.into());
         }
         let first = format!("backup-{job}-{}", id.0);
-        let numbered = (2..=self.summary.snapshots.len() + 1).map(|number| format!("{first}.{number}"));
+        let numbered = (2..=self.summary.snapshots.count() + 1).map(|number| format!("{first}.{number}"));
         let name = std::iter::once(first.clone())
             .chain(numbered)
             .filter_map(|text| Name::new(text).ok())
@@ -130,7 +130,7 @@ impl RowWriter {
     }
 
     fn release_snapshot(&mut self, id: Option<SnapshotId>) -> Result<(), Failure> {
-        match id.and_then(|id| self.summary.snapshots.get(&id)).cloned() {
+        match id.and_then(|id| self.summary.snapshots.get(id)).cloned() {
             Some(snapshot) if self.locked_until(snapshot.id).is_none() => {
                 self.change_and_recall(snapshot.id, &SnapshotAction::Delete(snapshot.name))
             }

@@ -4,6 +4,7 @@
 
 pub(crate) mod apply;
 mod queries;
+pub(crate) mod state;
 pub(crate) mod tables;
 
 use quorumfs_proto::snapshot::SnapshotId;

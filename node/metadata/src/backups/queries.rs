@@ -7,11 +7,11 @@ use crate::view::View;
 impl View {
     /// Returns the backup jobs.
     pub fn backup_jobs(&self) -> impl Iterator<Item = (TokenId, &Job)> {
-        self.summary.backup_jobs.iter().map(|(id, job)| (*id, job))
+        self.summary.backups.jobs.iter().map(|(id, job)| (*id, job))
     }
 
     /// Returns the job whose token has this ID.
     pub fn backup_job(&self, id: TokenId) -> Option<&Job> {
-        self.summary.backup_jobs.get(&id)
+        self.summary.backups.jobs.get(&id)
     }
 }

@@ -28,7 +28,7 @@ pub(crate) fn step_with_chunk(
     run: impl FnOnce(&mut Transaction<'_>) -> Result<Vec<ChangedInode>, Failure>,
 ) -> Result<ApplyResult, Failure> {
     writer.require_level(level::BOUNDED_WORK)?;
-    let Some(&low_water) = writer.summary.living.get(&chunk.id.session) else {
+    let Some(low_water) = writer.summary.sessions.low_water(chunk.id.session) else {
         return Ok(ApplyResult::UnknownSession);
     };
     writer.atomically(|writer| {

@@ -144,7 +144,7 @@ impl Redirection<'_> {
         }
         let mut readers = Vec::new();
         for snapshot in view.snapshots() {
-            self.spend(if snapshot.id > view.summary.omissions.through {
+            self.spend(if snapshot.id > view.summary.omissions.through() {
                 1
             } else {
                 READ_COST

@@ -355,8 +355,8 @@ impl Survey {
     /// Distributes `parts` over new chunks, in file order.
     fn pack(&self, mut parts: Vec<Part>, moves: &mut Vec<Move>) {
         for part in parts.iter_mut().filter(|part| part.until != LIVE) {
-            let newest = self.view.summary.snapshots.get_prev(&part.until);
-            part.until = newest.map_or(SnapshotId(0), |(id, _)| *id);
+            let newest = self.view.summary.snapshots.newest_through(part.until);
+            part.until = newest.map_or(SnapshotId(0), |newest| newest.id);
         }
         parts.sort_by_key(|part| (part.inode, part.until, part.extent.file_offset));
         let (mut group, mut bytes) = (None, 0);

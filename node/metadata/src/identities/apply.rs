@@ -12,32 +12,21 @@ use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::tables::Tokens;
 use crate::tokens::TokenId;
-use crate::tokens::tables::MountTokens;
 
 impl RowWriter {
     /// Applies [`crate::LogBody::ChangeIdentities`].
     pub(crate) fn change_identities(&mut self, next: &Identities) -> Result<(), Failure> {
         self.require_level(level::IDENTITIES)?;
-        if next.epoch != self.summary.identities.epoch + 1 {
+        if next.epoch != self.summary.identities.current.epoch + 1 {
             return Err(FsError::Stale.into());
         }
         for (id, invitation) in &next.invitations {
-            if let (None, Some(secret)) = (&invitation.node, invitation.redeemed_by.map(Sha256))
-                && let Some(mut token) = self
-                    .summary
-                    .scopes
-                    .tokens
-                    .get(id)
-                    .filter(|token| token.secret != secret)
-                    .cloned()
-            {
-                token.secret = secret;
-                self.put::<MountTokens>(id, &token);
-                Arc::make_mut(&mut self.summary.scopes).tokens.insert(*id, token);
+            if let (None, Some(secret)) = (&invitation.node, invitation.redeemed_by.map(Sha256)) {
+                self.set_mount_token_secret(*id, secret);
             }
         }
         self.put::<IdentitiesRow>(&(), next);
-        let before = std::mem::replace(&mut self.summary.identities, Arc::new(next.clone()));
+        let before = std::mem::replace(&mut self.identities_mut().current, Arc::new(next.clone()));
         for id in before.invitations.keys() {
             self.drop_unused_provenance(*id)?;
         }
@@ -53,7 +42,7 @@ impl RowWriter {
         self.require_level(level::THEFT)?;
         self.change_identities(identities)?;
         self.put::<CredentialsRow>(&(), credentials);
-        self.summary.credentials = Arc::new(credentials.clone());
+        self.identities_mut().credentials = Arc::new(credentials.clone());
         Ok(())
     }
 
@@ -75,9 +64,9 @@ impl RowWriter {
     }
 
     fn is_credential(&self, id: TokenId) -> Result<bool, StorageFault> {
-        Ok(self.summary.identities.invitations.contains_key(&id)
-            || self.summary.scopes.tokens.contains_key(&id)
-            || self.summary.backup_jobs.contains_key(&id)
+        Ok(self.summary.identities.current.invitations.contains_key(&id)
+            || self.mount_token(id).is_some()
+            || self.backup_job(id).is_some()
             || self.get::<Tokens>(&id)?.is_some())
     }
 }

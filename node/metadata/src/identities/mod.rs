@@ -5,6 +5,8 @@
 
 pub(crate) mod apply;
 mod credentials;
+mod queries;
+pub(crate) mod state;
 pub(crate) mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -322,7 +322,7 @@ impl RowWriter {
     /// Replaces the dormant locks in `file` with marks, as far as those leave room for the locks of living sessions.
     fn mark_dormant(&self, file: &mut FileLocks) {
         let mut dormant = sessions(file);
-        dormant.retain(|session| !self.summary.living.contains_key(session));
+        dormant.retain(|session| !self.is_living(*session));
         self.remove_dormant(file);
         // A new lock may also split an old one.
         let room = FILE_LOCKS_MAX.saturating_sub(file.held.len() + file.queue.len() + 2);
@@ -334,7 +334,7 @@ impl RowWriter {
     /// Removes the dormant locks from `file`.
     fn remove_dormant(&self, file: &mut FileLocks) {
         if self.summary.feature_level >= level::ABSENCES {
-            file.retain_sessions(|session| self.summary.living.contains_key(&session));
+            file.retain_sessions(|session| self.is_living(session));
         }
     }
 
@@ -421,10 +421,10 @@ pub(crate) fn reclaim_shared_locks(
 
 /// Returns the sending session, if it may reclaim the locks of `from`.
 fn successor_of(transaction: &Transaction, from: SessionId) -> Result<SessionId, Failure> {
-    let (session, summary) = (transaction.session()?, &transaction.writer.summary);
+    let (session, writer) = (transaction.session()?, &*transaction.writer);
     // With another token, the sender might get an exclusive lock that it could not have taken.
-    if summary.living.contains_key(&from)
-        || summary.scopes.sessions.get(&from) != summary.scopes.sessions.get(&session)
+    if writer.is_living(from)
+        || writer.session_token(from) != writer.session_token(session)
         || transaction.writer.contains::<Departed>(&from)?
     {
         return Err(FsError::Stale.into());

@@ -238,7 +238,7 @@ impl Level {
     fn read(&mut self, view: &View, first: &[u8], may_scan: bool) -> Result<Option<usize>, Failure> {
         let directory = self.directory.inode;
         let mut rows = 1;
-        if view.summary.sorted_directories.get(&directory) == Some(&None) {
+        if view.summary.objects.sorted_directories.get(&directory) == Some(&None) {
             let range = KeyRange::prefix(&directory).starting_at(&(directory, first.to_vec()));
             for row in view.layers.scan::<SortedNames>(range)?.take(INDEX_BATCH_ROWS) {
                 let ((_, segment), entry) = row?;

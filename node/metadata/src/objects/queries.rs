@@ -46,7 +46,7 @@ impl Summary {
     /// Whether the directory is public, or has a quota, a mount token or an exclusion from snapshots. Pruning it would discard that.
     pub(crate) fn has_settings(&self, directory: InodeNumber) -> bool {
         self.has_quota(directory)
-            || self.public_buckets.contains_key(&directory)
+            || self.objects.public_buckets.contains_key(&directory)
             || self.scopes.has_tokens(directory)
             || self.omissions.exclusion_of(directory, OPEN_END).is_some()
     }
@@ -112,7 +112,7 @@ impl View {
 
     /// Returns the directories that were made public, each with the path at which it is served if it is still there.
     pub fn public_buckets(&self) -> impl Iterator<Item = (InodeNumber, &[Name])> {
-        let public = self.summary.public_buckets.iter();
+        let public = self.summary.objects.public_buckets.iter();
         public.map(|(directory, path)| (*directory, path.as_slice()))
     }
 

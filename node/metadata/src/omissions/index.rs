@@ -4,23 +4,45 @@ use imbl::OrdMap;
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::snapshot::SnapshotId;
 
+use super::tables::Omissions;
+use crate::fault::StorageFault;
+use crate::store::overlay::Layers;
 use crate::tables::{OPEN_END, OmissionKey, OmissionRecord};
 
 /// All exclusions and purges that still matter.
 #[derive(Clone)]
 pub(crate) struct OmissionIndex {
-    pub(crate) records: OrdMap<OmissionKey, OmissionRecord>,
+    pub(super) records: OrdMap<OmissionKey, OmissionRecord>,
     /// Snapshots with a higher number omit nothing. This never drops below an existing snapshot that it has covered.
-    pub(crate) through: SnapshotId,
+    through: SnapshotId,
 }
 
 impl OmissionIndex {
-    pub(crate) fn new(records: OrdMap<OmissionKey, OmissionRecord>) -> OmissionIndex {
+    pub(crate) fn load(layers: &Layers) -> Result<OmissionIndex, StorageFault> {
+        Ok(OmissionIndex::new(layers.all::<Omissions, _>()?))
+    }
+
+    pub(super) fn new(records: OrdMap<OmissionKey, OmissionRecord>) -> OmissionIndex {
         let ends = records.values().map(|record| record.snapshots.end());
         OmissionIndex {
             through: ends.max().unwrap_or_default(),
             records,
         }
+    }
+
+    pub(super) fn insert(&mut self, key: OmissionKey, record: OmissionRecord) {
+        self.through = self.through.max(record.snapshots.end());
+        self.records.insert(key, record);
+    }
+
+    /// Returns the number of exclusions and purges.
+    pub(crate) fn count(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Returns the ID above which snapshots omit nothing.
+    pub(crate) fn through(&self) -> SnapshotId {
+        self.through
     }
 
     /// Whether any exclusion is in force.

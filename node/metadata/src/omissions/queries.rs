@@ -49,7 +49,7 @@ impl View {
     /// Returns the omissions of a snapshot, or the exclusions that are in force if `id` is `None`.
     pub(crate) fn omissions(&self, id: Option<SnapshotId>) -> Result<OmissionList, Failure> {
         let snapshot = id
-            .map(|id| self.summary.snapshots.get(&id).ok_or(FsError::Stale))
+            .map(|id| self.summary.snapshots.get(id).ok_or(FsError::Stale))
             .transpose()?;
         let mut list = OmissionList {
             is_marking: self.is_walking(WalkKind::Mark)?,
@@ -126,7 +126,7 @@ impl View {
             if is_live || newest.is_some() {
                 let snapshot = newest
                     .filter(|_| !is_live)
-                    .and_then(|id| self.summary.snapshots.get(&id));
+                    .and_then(|id| self.summary.snapshots.get(id));
                 preview.other_names.extend(
                     self.path_of_entry(snapshot, &key, &mut BTreeMap::new(), &mut budget)?
                         .map(Bytes::from),
@@ -149,7 +149,7 @@ impl View {
             .iter()
             .map(|(directory, set)| (DirentKey::new(*directory, name), set.clone()));
         let (mut left, mut inodes) = (Vec::from_iter(tops), BTreeSet::new());
-        let mut entries_left = SEARCHED_ROWS_MAX / (32 + self.summary.snapshots.len());
+        let mut entries_left = SEARCHED_ROWS_MAX / (32 + self.summary.snapshots.count());
         while let Some((key, among)) = left.pop() {
             for (inode, set) in self.occupants(&key, &among)? {
                 inodes.insert(inode);

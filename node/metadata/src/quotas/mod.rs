@@ -2,4 +2,5 @@
 
 pub(crate) mod apply;
 pub(crate) mod queries;
+pub(crate) mod state;
 pub(crate) mod tables;

@@ -58,7 +58,7 @@ impl Summary {
     ) -> Result<InodeNumber, StorageFault> {
         let mut at = directory;
         for _ in 0..ANCESTORS_MAX {
-            if self.quotas.is_empty() || self.is_boundary(at) {
+            if self.quotas.records.is_empty() || self.is_boundary(at) {
                 break;
             }
             if let Some(towards) = known.get(&at) {
@@ -68,7 +68,7 @@ impl Summary {
             let Some(record) = record(at)? else {
                 return Ok(NO_DIRECTORY);
             };
-            if !self.counts_for_quotas {
+            if !self.quotas.is_counting {
                 return Ok(record.quota_directory);
             }
             // During a recount the record may be stale, so continue towards the root.
@@ -82,12 +82,12 @@ impl Summary {
 
     /// Whether the directory has a quota or is a scope, so that the inodes below it record it.
     pub(crate) fn is_boundary(&self, directory: InodeNumber) -> bool {
-        self.has_quota(directory) || self.scopes.roots.contains_key(&directory)
+        self.has_quota(directory) || self.scopes.is_root(directory)
     }
 
     /// Returns the first scope among `boundary` and the boundaries around it.
     pub(crate) fn innermost_scope(&self, boundary: InodeNumber) -> Option<InodeNumber> {
-        self.chain(boundary).find(|at| self.scopes.roots.contains_key(at))
+        self.chain(boundary).find(|at| self.scopes.is_root(*at))
     }
 
     /// Whether an inode would leave the scope of a mount token if it recorded the boundary `to` instead of `from`.
@@ -98,22 +98,20 @@ impl Summary {
 
     /// Whether an inode that records the boundary `from` is certainly outside a scope that contains `to`, even during a recount.
     pub(crate) fn enters_counted_scope(&self, from: InodeNumber, to: InodeNumber) -> bool {
-        let is_counted = |at: &InodeNumber| {
-            let scope = self.scopes.roots.get(at);
-            scope.is_some_and(|scope| scope.hidden_through.is_some())
-        };
-        let root = self.chain(to).find(is_counted);
+        let root = self.chain(to).find(|at| self.scopes.is_counted(*at));
         root.is_some_and(|root| self.chain(from).all(|at| at != root))
     }
 
     /// Returns `boundary` and the boundaries around it, innermost first.
     pub(crate) fn chain(&self, boundary: InodeNumber) -> impl Iterator<Item = InodeNumber> {
-        std::iter::successors(Some(boundary), |at| self.quotas.get(at).map(|quota| quota.around))
+        std::iter::successors(Some(boundary), |at| {
+            self.quotas.get(*at).map(|quota| quota.around)
+        })
     }
 
     /// Whether the directory has a quota of its own.
     pub(crate) fn has_quota(&self, directory: InodeNumber) -> bool {
-        let quota = self.quotas.get(&directory);
+        let quota = self.quotas.get(directory);
         quota.is_some_and(|quota| quota.limits.is_some())
     }
 }
@@ -142,7 +140,7 @@ impl View {
         }
         let mut quotas = Vec::new();
         for directory in boundaries {
-            if let Some(quota) = self.summary.quotas.get(&directory)
+            if let Some(quota) = self.summary.quotas.get(directory)
                 && self.summary.is_boundary(directory)
             {
                 let mut used = quota.used;
@@ -153,7 +151,7 @@ impl View {
                     directory,
                     limits: quota.limits.unwrap_or_default(),
                     used,
-                    is_counting: self.summary.counts_for_quotas,
+                    is_counting: self.summary.quotas.is_counting,
                 });
             }
         }
@@ -165,7 +163,7 @@ impl View {
     pub fn quotas_for_leases(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
         let mut quotas = self.quotas(inode)?;
         for quota in quotas.iter_mut().filter(|quota| quota.limits.bytes.is_some()) {
-            let named_bytes = self.summary.quotas[&quota.directory].used.bytes;
+            let named_bytes = self.summary.quotas.records[&quota.directory].used.bytes;
             quota.used.bytes = named_bytes.max(self.unnamed_bytes(quota.directory)?);
         }
         Ok(quotas)
@@ -195,7 +193,7 @@ impl View {
     ) -> Result<Vec<(Vec<Name>, Quota)>, Failure> {
         // A directory does not record its name. Going down reads each parent once, however many quotas it contains.
         let mut parents = BTreeSet::new();
-        for mut at in self.summary.quotas.keys().copied() {
+        for mut at in self.summary.quotas.records.keys().copied() {
             while at != top
                 && let Some(record) = self.get::<Inodes>(&at)?
                 && parents.insert(record.attributes.parent)
@@ -214,14 +212,14 @@ impl View {
                     }
                 }
             }
-            if let Some(quota) = self.summary.quotas.get(&directory)
+            if let Some(quota) = self.summary.quotas.get(directory)
                 && self.summary.is_boundary(directory)
             {
                 let quota = Quota {
                     directory,
                     limits: quota.limits.unwrap_or_default(),
                     used: quota.used,
-                    is_counting: self.summary.counts_for_quotas,
+                    is_counting: self.summary.quotas.is_counting,
                 };
                 found.push((path, quota));
             }
@@ -239,17 +237,18 @@ impl View {
     pub fn has_byte_quotas(&self) -> bool {
         self.summary
             .quotas
+            .records
             .values()
             .any(|quota| quota.limits.is_some_and(|limits| limits.bytes.is_some()))
     }
 
     /// Whether there are any quotas.
     pub fn has_quotas(&self) -> bool {
-        !self.summary.quotas.is_empty()
+        !self.summary.quotas.records.is_empty()
     }
 
     /// Whether a [`crate::LogBody::CountForQuotas`] has work to do.
     pub fn counts_for_quotas(&self) -> bool {
-        self.summary.counts_for_quotas
+        self.summary.quotas.is_counting
     }
 }

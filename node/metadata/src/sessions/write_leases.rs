@@ -28,7 +28,7 @@ impl View {
 
     /// Whether `session` is open.
     pub fn is_living(&self, session: SessionId) -> bool {
-        self.summary.living.contains_key(&session)
+        self.summary.sessions.living.contains_key(&session)
     }
 
     /// Returns the current tenure of a live session: its ID and the number of times that it was evicted.

@@ -33,14 +33,14 @@ impl View {
         if self.summary.feature_level < level::SNAPSHOTS {
             return Err(FsError::Stale.into());
         }
-        let newest = self.summary.snapshots.get_max().map(|(_, newest)| newest);
+        let newest = self.summary.snapshots.by_id.get_max().map(|(_, newest)| newest);
         let mut listed = None;
         // Inode numbers are never reused, so a live directory that is missing from a snapshot without omissions is missing from all
         // older ones.
         let candidates = self.snapshots().rev();
         for snapshot in candidates.take_while(|snapshot| list.in_present().0 < snapshot.next_inode) {
             listed = self.listed(list, snapshot)?;
-            if listed.is_some() || snapshot.id > self.summary.omissions.through {
+            if listed.is_some() || snapshot.id > self.summary.omissions.through() {
                 break;
             }
         }
@@ -53,8 +53,8 @@ impl View {
             } else {
                 EMPTY_LIST_LINKS
             },
-            content_version: 2 * u64::from(self.summary.snapshot_counter.last.0)
-                - self.summary.snapshots.len() as u64,
+            content_version: 2 * u64::from(self.summary.snapshots.last_id().0)
+                - self.summary.snapshots.count() as u64,
             ..LIST.attributes(list, None, time)
         })
     }

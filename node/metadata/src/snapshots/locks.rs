@@ -6,6 +6,7 @@
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::snapshot::{SnapshotDetails, SnapshotId, SnapshotSettings, SnapshotStatus};
 
+use super::retention::RetentionRecord;
 use crate::view::View;
 
 impl View {
@@ -13,8 +14,8 @@ impl View {
     /// records follows small jumps of the date. The leader logs a record as soon as the returned date has come.
     pub fn locked_until(&self, id: SnapshotId) -> Option<Timestamp> {
         let (ends_s, clock) = (
-            self.summary.snapshot_locks.get(&id)?.ends_s,
-            self.summary.retention.clock,
+            self.summary.snapshots.locks.get(&id)?.ends_s,
+            self.summary.snapshots.retention.clock,
         );
         let has_ended = clock
             .recorded
@@ -27,7 +28,7 @@ impl View {
 
     /// Returns the snapshot settings.
     pub fn snapshot_settings(&self) -> SnapshotSettings {
-        self.summary.snapshot_settings
+        self.summary.snapshots.settings
     }
 
     /// Returns the settings and the locks. The leader adds its time, protection and space.
@@ -42,9 +43,15 @@ impl View {
             states: self
                 .summary
                 .snapshots
+                .by_id
                 .keys()
                 .map(|id| (*id, status(*id)))
                 .collect(),
         }
+    }
+
+    /// Returns the observed time and the state of the schedule.
+    pub fn retention(&self) -> &RetentionRecord {
+        &self.summary.snapshots.retention
     }
 }

@@ -8,5 +8,6 @@ pub(crate) mod presence;
 pub(crate) mod pruning;
 pub(crate) mod retained;
 pub(crate) mod retention;
+pub(crate) mod state;
 pub(crate) mod tables;
 mod versions;

@@ -53,15 +53,16 @@ impl Summary {
     /// # Errors
     /// [`FsError::Stale`] if its snapshot is deleted.
     pub(crate) fn snapshot_of(&self, inode: InodeNumber) -> Result<Option<&Snapshot>, FsError> {
-        let living = |id| self.snapshots.get(&id).ok_or(FsError::Stale);
+        let living = |id| self.snapshots.get(id).ok_or(FsError::Stale);
         inode.snapshot().map(living).transpose()
     }
 
     /// Returns the newest snapshot that reads the history entry with the ID `until`, given that the previous entry has the ID
     /// `after`.
     pub(crate) fn newest_between(&self, after: SnapshotId, until: SnapshotId) -> Option<&Snapshot> {
-        let (id, newest) = self.snapshots.get_prev(&until)?;
-        (*id > after).then_some(newest)
+        self.snapshots
+            .newest_through(until)
+            .filter(|newest| newest.id > after)
     }
 }
 

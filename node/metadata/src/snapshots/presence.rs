@@ -67,7 +67,7 @@ impl Summary {
     /// Returns the set of the existing snapshots for which `is_member` is true.
     pub(crate) fn snapshots_where(&self, is_member: impl Fn(SnapshotId) -> bool) -> SnapshotSet {
         let (mut set, mut previous) = (SnapshotSet::default(), SnapshotId(0));
-        for &id in self.snapshots.keys() {
+        for &id in self.snapshots.by_id.keys() {
             if is_member(id) {
                 append(&mut set, previous, id);
             }
@@ -102,7 +102,7 @@ impl RowVersions {
 impl View {
     /// Whether a snapshot contains an inode to which one of its rows refers.
     pub(crate) fn has_inode(&self, snapshot: &Snapshot, inode: InodeNumber) -> Result<bool, StorageFault> {
-        if snapshot.id > self.summary.omissions.through {
+        if snapshot.id > self.summary.omissions.through() {
             return Ok(true);
         }
         let record = self.get_at::<Inodes>(Some(snapshot), &inode)?;
@@ -150,7 +150,7 @@ impl View {
             return Ok(None);
         };
         let found = match table {
-            _ if newest.id > self.summary.omissions.through => Some(newest),
+            _ if newest.id > self.summary.omissions.through() => Some(newest),
             Table::Inodes => self
                 .summary
                 .is_present(&decode(value)?, newest.id)
@@ -200,7 +200,7 @@ impl View {
         snapshot: &Snapshot,
         directory: InodeNumber,
     ) -> Result<bool, StorageFault> {
-        if snapshot.id > self.summary.omissions.through {
+        if snapshot.id > self.summary.omissions.through() {
             return Ok(false);
         }
         let above = ancestors(directory, |inode| self.get_at::<Inodes>(Some(snapshot), &inode))?;
@@ -228,7 +228,7 @@ impl View {
     ) -> Result<Occurrences, StorageFault> {
         let entries = self.versions_of(Table::Dirents, &Dirents::key(key))?;
         let (mut found, mut records, mut last) = (Occurrences::new(), BTreeMap::new(), SnapshotId(0));
-        for (&id, snapshot) in &self.summary.snapshots {
+        for (&id, snapshot) in &self.summary.snapshots.by_id {
             let previous = std::mem::replace(&mut last, id);
             let Some(entry) = entries.at(id).as_ref().filter(|_| among.contains(id)) else {
                 continue;

@@ -94,6 +94,6 @@ impl View {
 
     /// Returns how many snapshots were ever deleted.
     pub fn snapshots_deleted(&self) -> usize {
-        self.summary.snapshot_counter.last.0 as usize - self.summary.snapshots.len()
+        self.summary.snapshots.last_id().0 as usize - self.summary.snapshots.count()
     }
 }

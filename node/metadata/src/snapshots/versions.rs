@@ -38,7 +38,7 @@ impl View {
 
     /// Returns the snapshots, oldest first.
     pub fn snapshots(&self) -> impl DoubleEndedIterator<Item = &Snapshot> {
-        self.summary.snapshots.values()
+        self.summary.snapshots.by_id.values()
     }
 
     /// Returns the schedule of automatic snapshots, if one was ever set.
@@ -48,8 +48,9 @@ impl View {
 
     /// Whether an automatic snapshot would show something that the last one does not.
     pub fn has_changed_since_snapshot(&self) -> Result<bool, Failure> {
-        let is_blank = self.summary.snapshots.is_empty() && self.attributes(InodeNumber::ROOT)?.size == 0;
-        Ok(self.summary.snapshot_counter.unchanged_since.is_none() && !is_blank)
+        let is_blank =
+            self.summary.snapshots.by_id.is_empty() && self.attributes(InodeNumber::ROOT)?.size == 0;
+        Ok(self.summary.snapshots.counter.unchanged_since.is_none() && !is_blank)
     }
 
     /// Looks up `path` in every snapshot. Where the same path did not exist, an ancestor may have been renamed since, so the rest

@@ -43,7 +43,7 @@ use super::tables::{
     FORMAT, Format, InodeRecord, Inodes, Meta, MetaRecord, Position, Record as _, Replicas, Rows, Table,
 };
 use super::view::View;
-use crate::apply::writer::RowWriter;
+use crate::apply::writer::{Change, RowWriter};
 
 /// Minimum number of bytes that redb writes for a changed row.
 const PAGE_BYTES: u64 = 4096;
@@ -280,22 +280,22 @@ impl MetadataStore {
     }
 
     /// Makes a batch visible.
-    fn publish(&self, writer: RowWriter, freezes_at_begin: u64) {
+    fn publish(&self, view: View, changes: &[Change], freezes_at_begin: u64) {
         let mut state = self.state.lock();
         let replaced = if state.freezes == freezes_at_begin {
-            std::mem::replace(&mut state.view.layers.active, writer.view.layers.active)
+            std::mem::replace(&mut state.view.layers.active, view.layers.active)
         } else {
             // The rows that existed when the batch began are in the frozen overlay (or the database) by now: only the
             // rows that the batch wrote belong in the new active overlay.
             let mut active = Overlay::clone(&state.view.layers.active);
-            for change in &writer.undo_log {
-                if let Some(cell) = writer.layers.active.get(change.table, &change.key) {
+            for change in changes {
+                if let Some(cell) = view.layers.active.get(change.table, &change.key) {
                     active.set(change.table, change.key.clone(), cell.clone());
                 }
             }
             std::mem::replace(&mut state.view.layers.active, Arc::new(active))
         };
-        state.view.summary = writer.view.summary;
+        state.view.summary = view.summary;
         drop(state);
         drop(replaced);
     }
@@ -394,11 +394,9 @@ impl Batch<'_> {
     }
 
     /// Makes the batch's changes visible to views atomically. `position` is that of the last entry, even if it had no command.
-    pub fn publish(mut self, position: Position) {
-        self.writer.summary.position = position;
-        let meta = self.writer.summary.meta();
-        self.writer.put::<Meta>(&(), &meta);
-        self.store.publish(self.writer, self.freezes_at_begin);
+    pub fn publish(self, position: Position) {
+        let (view, changes) = self.writer.finish(position);
+        self.store.publish(view, &changes, self.freezes_at_begin);
     }
 }
 

@@ -123,8 +123,8 @@ fn list(node: &mut Node, mut query: KeyQuery) -> Listed {
 }
 
 fn check_indexes(view: &View) {
-    let indexed = &view.summary.sorted_directories;
-    assert_eq!(*indexed, Summary::load(&view.layers).unwrap().sorted_directories);
+    let indexed = view.summary.objects.sorted_directories();
+    assert_eq!(view.summary.objects, Summary::load(&view.layers).unwrap().objects);
     let mut rows = BTreeMap::from_iter(
         view.layers
             .scan::<SortedNames>(KeyRange::ALL)

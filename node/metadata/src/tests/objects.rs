@@ -343,7 +343,9 @@ fn public_names_are_unique() {
     let stored = |node: &Node| {
         crate::store::summary::Summary::load(&node.view().layers)
             .unwrap()
-            .public_buckets
+            .objects
+            .public_buckets()
+            .clone()
     };
     assert_eq!(Vec::from_iter(stored(&node).keys().copied()), [inner]);
     node.operate(Operation::RemoveDirectory {

@@ -258,10 +258,7 @@ fn run_against_model(steps: Vec<(u8, usize, usize)>) {
         .for_each(|snapshot| node.delete_snapshot(&snapshot.name));
     node.free_all();
     assert_eq!(
-        (
-            node.history_entries(),
-            node.view().summary.omissions.records.len()
-        ),
+        (node.history_entries(), node.view().summary.omissions.count()),
         (0, 0)
     );
 }

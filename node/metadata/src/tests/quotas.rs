@@ -67,7 +67,7 @@ fn used(node: &Node, directory: InodeNumber) -> QuotaUse {
 /// location of any one of them.
 pub(super) fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
     let all = || KeyRange::ALL;
-    let quotas = &view.summary.quotas;
+    let quotas = view.summary.quotas.records();
     let mut counted: BTreeMap<InodeNumber, QuotaUse> = BTreeMap::new();
     for row in view.layers.scan::<Inodes>(all()).unwrap() {
         let (_, record) = row.unwrap();
@@ -201,8 +201,8 @@ proptest! {
         check_quotas(&node.view(), &linked);
         check_invariants(&node.view());
         // What was loaded from disk is the same.
-        let quotas = node.view().summary.quotas.clone();
-        prop_assert_eq!(crate::store::summary::Summary::load(&node.view().layers).unwrap().quotas, quotas);
+        let quotas = node.view().summary.quotas.records().clone();
+        prop_assert_eq!(crate::store::summary::Summary::load(&node.view().layers).unwrap().quotas.records().clone(), quotas);
     }
 }
 
@@ -376,7 +376,7 @@ fn quotas_never_enclose_each_other_during_a_recount() {
     );
     node.operate(rename((ROOT, "former"), (new, "former"))).unwrap();
     node.operate(set_quota(new, limits(None, None))).unwrap();
-    assert_eq!(node.view().summary.quotas[&new].around, NO_DIRECTORY);
+    assert_eq!(node.view().summary.quotas.records()[&new].around, NO_DIRECTORY);
     count_all(&mut node, 1);
     check_quotas(&node.view(), &BTreeSet::new());
 }

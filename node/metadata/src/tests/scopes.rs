@@ -105,7 +105,7 @@ fn snapshot(node: &mut Node, text: &str) -> SnapshotId {
         name(text),
         SnapshotKind::Manual,
     )));
-    node.view().summary.snapshot_counter.last
+    node.view().summary.snapshots.last_id()
 }
 
 fn lock(inode: InodeNumber, mode: LockMode) -> Operation {

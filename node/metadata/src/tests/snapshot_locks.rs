@@ -79,7 +79,7 @@ fn a_lock_binds_everybody_and_can_only_be_extended() {
     );
     observe(&mut node, 9 * DAY_S, 9 * DAY_S);
     as_admin(&mut node, Delete(name("kept"))).unwrap();
-    assert!(node.view().summary.snapshot_locks.is_empty());
+    assert!(!node.view().summary.snapshots.has_locks());
 }
 
 #[test]

@@ -15,11 +15,11 @@ use crate::tables::{Rows as _, ScopeRecord};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ScopeIndex {
-    pub(crate) tokens: OrdMap<TokenId, MountToken>,
-    pub(crate) roots: OrdMap<InodeNumber, ScopeRecord>,
-    pub(crate) origins: OrdMap<InodeNumber, ScopeOrigin>,
-    pub(crate) sessions: OrdMap<SessionId, TokenId>,
-    pub(crate) cluster_key: Option<ClusterKey>,
+    pub(super) tokens: OrdMap<TokenId, MountToken>,
+    pub(super) roots: OrdMap<InodeNumber, ScopeRecord>,
+    pub(super) origins: OrdMap<InodeNumber, ScopeOrigin>,
+    pub(super) sessions: OrdMap<SessionId, TokenId>,
+    pub(super) cluster_key: Option<ClusterKey>,
 }
 
 /// The rights of a mount token that is ready for use.
@@ -45,11 +45,7 @@ impl ScopeIndex {
     /// Returns the rights of a token, or [`FsError::AccessDenied`] if it is unknown or its directory is still being counted.
     pub(crate) fn confinement(&self, token: TokenId) -> Result<Confinement, FsError> {
         let scope = self.tokens.get(&token).ok_or(FsError::AccessDenied)?.scope;
-        let is_ready = scope.root == InodeNumber::ROOT
-            || self
-                .roots
-                .get(&scope.root)
-                .is_some_and(|root| root.hidden_through.is_some());
+        let is_ready = scope.root == InodeNumber::ROOT || self.is_counted(scope.root);
         is_ready
             .then_some(Confinement { token, scope })
             .ok_or(FsError::AccessDenied)
@@ -113,5 +109,17 @@ impl ScopeIndex {
         self.roots
             .keys()
             .any(|root| self.root_in(*root, snapshot).is_some())
+    }
+
+    /// Whether the directory is the root of a scope, with or without tokens.
+    pub(crate) fn is_root(&self, directory: InodeNumber) -> bool {
+        self.roots.contains_key(&directory)
+    }
+
+    /// Whether the directory is the root of a scope whose tree has been counted.
+    pub(crate) fn is_counted(&self, directory: InodeNumber) -> bool {
+        self.roots
+            .get(&directory)
+            .is_some_and(|scope| scope.hidden_through.is_some())
     }
 }

@@ -55,7 +55,7 @@ impl View {
             if boundary == NO_DIRECTORY {
                 break;
             }
-            boundary = match self.summary.quotas.get(&boundary).filter(|_| snapshot.is_none()) {
+            boundary = match self.summary.quotas.get(boundary).filter(|_| snapshot.is_none()) {
                 Some(quota) => quota.around,
                 // Quotas have no history, and an unlinked inode may record a directory that is no longer a boundary.
                 None => self
@@ -174,7 +174,7 @@ impl View {
 
     /// Returns the live sessions whose mount token has been removed or has expired.
     pub fn revoked_sessions(&self, now: Timestamp) -> Vec<SessionId> {
-        let living = self.summary.living.keys().copied();
+        let living = self.living_sessions();
         living
             .filter(|session| self.summary.scopes.of_session(*session, now).is_err())
             .collect()

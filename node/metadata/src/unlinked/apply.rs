@@ -40,7 +40,7 @@ use crate::namespace::apply::entries::empty;
 use crate::quotas::apply::unnamed::quotas_for_unnamed;
 use crate::store::overlay::KeyRange;
 use crate::tables::{
-    Departed, Extents, Holds, Marks, OrphanRecord, Orphans, Pins, Reclaimable, Silences, Symlinks, Unlinked,
+    Departed, Extents, Holds, Marks, OrphanRecord, Orphans, Pins, Reclaimable, Symlinks, Unlinked,
     UnlinkedQueue, UnlinkedRecord, Xattrs,
 };
 use crate::tokens::apply::confinement::{is_outside, keep_in_scope};
@@ -60,7 +60,7 @@ fn make_unlinked(transaction: &mut Transaction, inode: InodeNumber, held: Held) 
         quotas,
         charged_bytes: 0,
     };
-    for session in transaction.writer.summary.marks.unmarked() {
+    for session in transaction.writer.summary.unlinked.marks.unmarked() {
         if held == Held::Open || Some(session) != sender {
             transaction.writer.put::<Holds>(&(session, inode), &());
             record.holds += 1;
@@ -117,7 +117,7 @@ impl RowWriter {
 
     pub(crate) fn put_reclaimable(&mut self, inode: InodeNumber) {
         self.put::<Reclaimable>(&inode, &());
-        let from = &mut self.summary.reclaimable_from;
+        let from = &mut self.unlinked_mut().reclaimable_from;
         *from = inode.min(*from);
     }
 
@@ -152,14 +152,14 @@ impl RowWriter {
     pub(crate) fn apply_unlinked_replies(&mut self, answers: &[UnlinkedReply]) -> Result<(), StorageFault> {
         for answer in answers {
             let session = answer.session;
-            if !self.summary.living.contains_key(&session) {
+            if !self.is_living(session) {
                 continue;
             }
             // A reply that does not start at the mark has already been applied.
             // The leader's reply for a confined session counts anyway, or the session could outdate each one by a tiny step.
-            let may_overlap = self.summary.feature_level >= level::IDENTITIES
-                && self.summary.scopes.sessions.contains_key(&session);
-            if let Some(mark) = self.summary.marks.of(session)
+            let may_overlap =
+                self.summary.feature_level >= level::IDENTITIES && self.session_token(session).is_some();
+            if let Some(mark) = self.summary.unlinked.marks.of(session)
                 && (mark == answer.from || (may_overlap && mark > answer.from))
                 && answer.through > mark
             {
@@ -190,30 +190,20 @@ impl RowWriter {
 
     pub(crate) fn put_mark(&mut self, session: SessionId, mark: u64) {
         self.put::<Marks>(&session, &mark);
-        self.summary.marks.set(session, mark);
+        self.unlinked_mut().marks.set(session, mark);
     }
 
-    /// Applies [`crate::LogBody::NoteSilences`].
-    pub(crate) fn note_silences(&mut self, silences: &[(SessionId, u64)]) {
-        for &(session, silent_ms) in silences {
-            if !self.summary.living.contains_key(&session) {
-                continue;
-            }
-            match silent_ms {
-                0 => self.forget_silence(session),
-                _ => {
-                    self.put::<Silences>(&session, &silent_ms);
-                    self.summary.silences.insert(session, silent_ms);
-                }
-            }
-        }
+    /// Makes each unlink add a hold for a new session, until that gets a mark.
+    pub(crate) fn add_unmarked(&mut self, session: SessionId) {
+        self.unlinked_mut().marks.opened(session, None);
     }
 
-    /// Clears the recorded silence of a session that has sent a message or has ended.
-    pub(crate) fn forget_silence(&mut self, session: SessionId) {
-        if self.summary.silences.remove(&session).is_some() {
-            self.remove::<Silences>(&session);
+    /// Stops waiting for the replies of a session that has ended.
+    pub(crate) fn remove_mark(&mut self, session: SessionId) {
+        if self.summary.unlinked.marks.of(session).is_some() {
+            self.remove::<Marks>(&session);
         }
+        self.unlinked_mut().marks.remove(session);
     }
 
     /// Drops at most `max` pins of this session. Returns how many were dropped.
@@ -367,11 +357,10 @@ fn reclaim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Fail
 
 /// Removes ended sessions from the orphan, and returns whether another session may hold it.
 fn still_held(transaction: &mut Transaction, inode: InodeNumber, mut orphan: OrphanRecord) -> bool {
-    let living = &transaction.writer.summary.living;
     let (held_by, ended): (Vec<SessionId>, Vec<SessionId>) = orphan
         .waiting_for
         .iter()
-        .partition(|session| living.contains_key(*session));
+        .partition(|session| transaction.writer.is_living(**session));
     if !ended.is_empty() {
         for session in ended {
             transaction.writer.remove::<Pins>(&(session, inode));
@@ -490,13 +479,13 @@ pub(crate) fn reclaim_some(writer: &mut RowWriter, work_max: u32) -> Result<(), 
 /// Frees inodes in `Reclaimable`.
 fn reclaim_ready(transaction: &mut Transaction) -> Result<(), Failure> {
     let max = transaction.extents_left as usize;
-    let range = transaction.writer.summary.reclaimable();
+    let range = transaction.writer.summary.unlinked.reclaimable();
     let ready = transaction.writer.collect::<Reclaimable>(range, max)?;
     // The next scan can start at the first row found, or after the newest inode if there was none.
     if max > 0 {
         let first = ready.first().map(|(inode, ())| *inode);
         let newest = InodeNumber(transaction.writer.summary.next_inode);
-        transaction.writer.summary.reclaimable_from = first.unwrap_or(newest);
+        transaction.writer.unlinked_mut().reclaimable_from = first.unwrap_or(newest);
     }
     for (inode, ()) in ready {
         if transaction.extents_left == 0 {
@@ -510,8 +499,8 @@ fn reclaim_ready(transaction: &mut Transaction) -> Result<(), Failure> {
 
 /// Removes from the queue the inodes for which all sessions have replied, and frees those that no session holds.
 fn reclaim_answered(transaction: &mut Transaction) -> Result<(), Failure> {
-    let lowest = transaction.writer.summary.marks.lowest();
-    let mut answered = transaction.writer.summary.queued();
+    let lowest = transaction.writer.summary.unlinked.marks.lowest();
+    let mut answered = transaction.writer.summary.unlinked.queued();
     if let Some(next) = lowest.checked_add(1) {
         answered = answered.before(&(next, InodeNumber(0)));
     }
@@ -522,7 +511,7 @@ fn reclaim_answered(transaction: &mut Transaction) -> Result<(), Failure> {
         }
         transaction.writer.remove::<UnlinkedQueue>(&(since, inode));
         // Entries leave the queue in order, and new ones are added at its end.
-        transaction.writer.summary.queue_from = (since, inode);
+        transaction.writer.unlinked_mut().queue_from = (since, inode);
         let record = transaction.writer.unlinked(inode)?;
         if record.holds == 0 {
             // The row is removed again when the inode has been freed.

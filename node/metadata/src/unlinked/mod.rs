@@ -1,4 +1,6 @@
 //! Inodes without a name, until their data is freed.
 
 pub(crate) mod apply;
+mod marks;
 pub(crate) mod queries;
+pub(crate) mod state;

@@ -6,7 +6,6 @@ use quorumfs_proto::{FileKind, InodeNumber, SessionId};
 use crate::command::UnlinkedReply;
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
-use crate::store::summary::Summary;
 use crate::tables::{Departed, Holds, Inodes, Orphans, Pins, Reclaimable, UnlinkedQueue};
 use crate::tokens::TokenId;
 use crate::tokens::tables::RemovedTokens;
@@ -26,18 +25,6 @@ pub struct UnlinkedPage {
     pub inodes: Vec<InodeNumber>,
 }
 
-impl Summary {
-    /// Returns the key range of `UnlinkedQueue` that may still contain rows.
-    pub(crate) fn queued(&self) -> KeyRange {
-        KeyRange::ALL.starting_at(&self.queue_from)
-    }
-
-    /// Returns the key range of `Reclaimable` that may still contain rows.
-    pub(crate) fn reclaimable(&self) -> KeyRange {
-        KeyRange::ALL.starting_at(&self.reclaimable_from)
-    }
-}
-
 /// The progress of freeing unlinked inodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freeing {
@@ -53,7 +40,7 @@ impl View {
     /// Returns the next inodes to poll a live session about: up to `max`, plus any others unlinked by the same command as the last.
     /// Returns `None` if there are none, or if the session has no mark.
     pub fn unlinked_page(&self, session: SessionId, max: usize) -> Result<Option<UnlinkedPage>, Failure> {
-        let Some(mark) = self.summary.marks.of(session) else {
+        let Some(mark) = self.summary.unlinked.marks.of(session) else {
             return Ok(None);
         };
         let mut page = UnlinkedPage {
@@ -119,7 +106,7 @@ impl View {
 
     /// Whether a silent confined session holds unlinked inodes, possibly only by a [`View::presumed_reply`].
     pub fn has_silent_holder(&self) -> Result<bool, Failure> {
-        for &session in self.summary.silences.keys() {
+        for &session in self.silences().keys() {
             if self.session_token(session).is_some()
                 && !self.unlinked_held_by(session, InodeNumber(0), 1)?.is_empty()
             {
@@ -131,11 +118,13 @@ impl View {
 
     /// Returns the live sessions that have not replied about all inodes unlinked so far.
     pub fn sessions_to_ask(&self) -> Result<Vec<SessionId>, Failure> {
-        let last = self.layers.last::<UnlinkedQueue>(self.summary.queued())?;
+        let last = self
+            .layers
+            .last::<UnlinkedQueue>(self.summary.unlinked.queued())?;
         let Some(((newest, _), ())) = last else {
             return Ok(Vec::new());
         };
-        Ok(self.summary.marks.below(newest).collect())
+        Ok(self.summary.unlinked.marks.below(newest).collect())
     }
 
     /// Returns up to `max` unlinked inodes above `after` that this session pins or holds, in order. The leader keeps polling the
@@ -157,10 +146,10 @@ impl View {
 
     /// Whether a [`crate::LogBody::Reclaim`] has work to do.
     pub fn has_reclaimable(&self) -> Result<bool, Failure> {
-        Ok(self.has_queued(self.summary.marks.lowest())?
+        Ok(self.has_queued(self.summary.unlinked.marks.lowest())?
             || self
                 .layers
-                .scan::<Reclaimable>(self.summary.reclaimable())?
+                .scan::<Reclaimable>(self.summary.unlinked.reclaimable())?
                 .next()
                 .is_some()
             || self.contains::<RemovedTokens>(&())?
@@ -169,14 +158,18 @@ impl View {
 
     /// Whether the queue has an inode that was unlinked up to the log index `through`.
     fn has_queued(&self, through: u64) -> Result<bool, StorageFault> {
-        let oldest = self.layers.first::<UnlinkedQueue>(self.summary.queued())?;
+        let oldest = self
+            .layers
+            .first::<UnlinkedQueue>(self.summary.unlinked.queued())?;
         Ok(oldest.is_some_and(|((since, _), ())| since <= through))
     }
 
     /// Whether a removed tree is being freed, which keeps producing unlinked inodes. Checks only the first
     /// `REMOVED_TREES_SOUGHT_MAX` reclaimable inodes.
     pub fn is_removing_tree(&self) -> Result<bool, Failure> {
-        let reclaimable = self.layers.scan_keys::<Reclaimable>(self.summary.reclaimable())?;
+        let reclaimable = self
+            .layers
+            .scan_keys::<Reclaimable>(self.summary.unlinked.reclaimable())?;
         for inode in reclaimable.take(REMOVED_TREES_SOUGHT_MAX) {
             let record = self.get::<Inodes>(&inode?)?;
             let attributes = record.map(|record| record.attributes);
@@ -203,33 +196,8 @@ impl View {
         Ok(self.layers.first::<Orphans>(KeyRange::ALL)?.is_some())
     }
 
-    /// Returns the live sessions.
-    pub fn living_sessions(&self) -> impl ExactSizeIterator<Item = SessionId> + '_ {
-        self.summary.living.keys().copied()
-    }
-
     /// Whether this is an internal session that only creates chunks, and has no open files or leases.
     pub fn only_makes_content(&self, session: SessionId) -> bool {
-        self.summary.marks.of(session) == Some(u64::MAX)
-    }
-
-    /// Returns the number of live sessions.
-    pub fn living_count(&self) -> usize {
-        self.summary.living.len()
-    }
-
-    /// Returns how long a live session was silent at the leader's last check, in milliseconds; 0 if it was not.
-    pub fn silence_ms(&self, session: SessionId) -> u64 {
-        self.summary.silences.get(&session).copied().unwrap_or(0)
-    }
-
-    /// Returns the sessions that were silent at the leader's last check, each with the duration in milliseconds.
-    pub fn silences(&self) -> imbl::OrdMap<SessionId, u64> {
-        self.summary.silences.clone()
-    }
-
-    /// Returns the key of a session; `None` if its ID alone identifies it.
-    pub fn session_key(&self, session: SessionId) -> Result<Option<crate::SessionKey>, Failure> {
-        Ok(self.get::<crate::tables::SessionKeys>(&session)?)
+        self.summary.unlinked.marks.of(session) == Some(u64::MAX)
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn require(
             overdraws_quotas,
         } => {
             transaction.is_within_allowance |= *overdraws_quotas && transaction.fresh.is_empty();
-            transaction.writer.summary.snapshots.contains_key(source)
+            transaction.writer.summary.snapshots.get(*source).is_some()
         }
         Condition::Implicit { directory } => {
             let attributes = transaction.inode(*directory)?.attributes.clone();

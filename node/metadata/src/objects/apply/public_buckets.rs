@@ -42,7 +42,7 @@ impl RowWriter {
         {
             return Err(FsError::Exists.into());
         }
-        if self.summary.public_buckets.len() >= PUBLIC_BUCKETS_MAX
+        if self.summary.objects.public_buckets.len() >= PUBLIC_BUCKETS_MAX
             && !self.end_deleted_publication(|_| true)?
         {
             return Err(FsError::TooBig.into());
@@ -61,7 +61,7 @@ impl RowWriter {
         &mut self,
         copies: &[(InodeNumber, InodeNumber)],
     ) -> Result<OperationResult, Failure> {
-        for (directory, path) in self.summary.public_buckets.clone() {
+        for (directory, path) in self.summary.objects.public_buckets.clone() {
             if !self.is_deleted(directory)? {
                 continue;
             }
@@ -86,8 +86,8 @@ impl RowWriter {
 
     /// Removes the setting of `inode`, if it has one.
     pub(crate) fn end_publication(&mut self, inode: InodeNumber) -> Result<(), StorageFault> {
-        if self.summary.public_buckets.contains_key(&inode) {
-            self.summary.public_buckets.remove(&inode);
+        if self.summary.objects.public_buckets.contains_key(&inode) {
+            self.objects_mut().public_buckets.remove(&inode);
             self.remove::<PublicBuckets>(&inode);
             self.remove_existing::<FormerPublicBuckets>(&inode)?;
         }
@@ -99,7 +99,7 @@ impl RowWriter {
         if self.summary.feature_level < level::THEFT {
             return Ok(false);
         }
-        for (directory, path) in self.summary.public_buckets.clone() {
+        for (directory, path) in self.summary.objects.public_buckets.clone() {
             if matches(&path) && self.is_deleted(directory)? {
                 self.end_publication(directory)?;
                 return Ok(true);
@@ -110,7 +110,7 @@ impl RowWriter {
 
     fn put_publication(&mut self, directory: InodeNumber, path: Vec<Name>) {
         self.put::<PublicBuckets>(&directory, &path);
-        self.summary.public_buckets.insert(directory, path);
+        self.objects_mut().public_buckets.insert(directory, path);
     }
 
     fn published_at(&self, path: &[Name]) -> Option<InodeNumber> {

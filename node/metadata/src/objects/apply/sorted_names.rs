@@ -29,7 +29,7 @@ impl RowWriter {
                 && record.attributes.size > UNSORTED_ENTRIES_MAX as u64
         });
         let entries = KeyRange::prefix(&directory);
-        let remaining = match self.summary.sorted_directories.get(&directory) {
+        let remaining = match self.summary.objects.sorted_directories.get(&directory) {
             Some(Some(cursor)) => entries.after(&cursor[..]),
             None if is_large => entries,
             _ => return Ok(OperationResult::Done),
@@ -41,13 +41,14 @@ impl RowWriter {
         let last = rows.last().filter(|_| rows.len() == SORTED_PER_STEP);
         let cursor = last.map(|(key, _)| Bytes::from(key.to_key()));
         self.put::<SortedDirectories>(&directory, &cursor);
-        self.summary.sorted_directories.insert(directory, cursor);
+        self.objects_mut().sorted_directories.insert(directory, cursor);
         Ok(OperationResult::Done)
     }
 
     /// Updates the indexes before a row of `dirents` or `inodes` gets the value `cell`.
     pub(crate) fn keep_sorted(&mut self, table: Table, key: &[u8], cell: &Cell) -> Result<(), StorageFault> {
-        let Some(directory) = owner(key).filter(|inode| self.summary.sorted_directories.contains_key(inode))
+        let Some(directory) =
+            owner(key).filter(|inode| self.summary.objects.sorted_directories.contains_key(inode))
         else {
             return Ok(());
         };
@@ -66,14 +67,14 @@ impl RowWriter {
         } else if cell.is_none() {
             // Only an empty directory is freed, so its index has no rows left.
             self.remove::<SortedDirectories>(&directory);
-            self.summary.sorted_directories.remove(&directory);
+            self.objects_mut().sorted_directories.remove(&directory);
         }
         Ok(())
     }
 
     /// Updates the summary of a file after a row of `inodes` or `xattrs` has changed.
     pub(crate) fn keep_summarized(&mut self, key: &[u8]) -> Result<(), StorageFault> {
-        if !self.summary.sorted_directories.is_empty()
+        if !self.summary.objects.sorted_directories.is_empty()
             && let Some(inode) = owner(key)
             && let Some(row) = self.get::<SummarizedFiles>(&inode)?
         {

@@ -36,7 +36,7 @@ impl RowWriter {
         }
         if self.summary.omissions.exclusion_of(directory, OPEN_END).is_none() {
             self.require_room_for_omissions(1)?;
-            let next = SnapshotId(self.summary.snapshot_counter.last.0 + 1);
+            let next = SnapshotId(self.summary.snapshots.last_id().0 + 1);
             let record = OmissionRecord {
                 name: None,
                 snapshots: SnapshotSet(vec![(next, OPEN_END)]),
@@ -75,7 +75,7 @@ impl RowWriter {
         };
         let mut record = self.summary.omissions.records[&key].clone();
         for (_, end) in &mut record.snapshots.0 {
-            *end = self.summary.snapshot_counter.last;
+            *end = self.summary.snapshots.last_id();
         }
         self.put_omission(key, record);
         self.forget_omissions();
@@ -83,7 +83,7 @@ impl RowWriter {
     }
 
     pub(crate) fn require_room_for_omissions(&self, count: usize) -> Result<(), FsError> {
-        if self.summary.omissions.records.len() + count > OMISSIONS_MAX {
+        if self.summary.omissions.count() + count > OMISSIONS_MAX {
             return Err(FsError::TooManyLinks);
         }
         Ok(())
@@ -91,15 +91,13 @@ impl RowWriter {
 
     pub(crate) fn put_omission(&mut self, key: OmissionKey, record: OmissionRecord) {
         self.put::<Omissions>(&key, &record);
-        let omissions = &mut self.summary.omissions;
-        omissions.through = omissions.through.max(record.snapshots.end());
-        omissions.records.insert(key, record);
+        self.omissions_mut().insert(key, record);
     }
 
     /// Removes the records that ended before the oldest snapshot. Snapshots from before an omission still need its record, because
     /// the rows of inodes that are absent from them were not saved while the record existed.
     pub(crate) fn forget_omissions(&mut self) {
-        let oldest = self.summary.snapshots.get_min().map_or(OPEN_END, |(id, _)| *id);
+        let oldest = self.summary.snapshots.ids().next().unwrap_or(OPEN_END);
         let mut records = self.summary.omissions.records.clone();
         for (key, record) in &records.clone() {
             if record.snapshots.end() < oldest {
@@ -107,7 +105,7 @@ impl RowWriter {
                 records.remove(key);
             }
         }
-        self.summary.omissions = OmissionIndex::new(records);
+        *self.omissions_mut() = OmissionIndex::new(records);
     }
 
     fn begin_marking(&mut self, directory: InodeNumber) {

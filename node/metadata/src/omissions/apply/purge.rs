@@ -38,9 +38,9 @@ impl RowWriter {
         let found = self
             .summary
             .snapshots
-            .keys()
-            .filter(|id| places.values().any(|set| set.contains(**id)));
-        let (locked, purged): (Vec<SnapshotId>, _) = found.partition(|id| is_locked(**id));
+            .ids()
+            .filter(|id| places.values().any(|set| set.contains(*id)));
+        let (locked, purged): (Vec<SnapshotId>, _) = found.partition(|id| is_locked(*id));
         if !locked.is_empty() && !skips_locked {
             return Err(FsError::NotPermitted.into());
         }
@@ -134,7 +134,7 @@ impl RowWriter {
         let (row, level) = (R::key(key), self.summary.feature_level);
         let before = self.versions_of(R::TABLE, &row)?;
         let mut after: Vec<(SnapshotId, Option<Bytes>)> = Vec::new();
-        for &id in self.summary.snapshots.keys() {
+        for id in self.summary.snapshots.ids() {
             let value = match before.at(id) {
                 Some(value) if set.contains(id) => edit(id, decode(value)?).map(|value| value.encode(level)),
                 value => value.clone(),
@@ -207,10 +207,9 @@ impl RowWriter {
             self.remove::<PendingPurge>(&());
             self.remove_existing::<PurgeHorizon>(&())?;
             // The walk has changed link counts, and a process inside the tree may have cached parts of it again.
-            let leased = self.view.summary.snapshots.keys().chain([&SnapshotId::LIST]);
-            self.effects
-                .changed
-                .extend(leased.map(|id| ChangedInode::without_names(id.leased_as())));
+            let leased = self.summary.snapshots.ids().chain([SnapshotId::LIST]);
+            let changed = Vec::from_iter(leased.map(|id| ChangedInode::without_names(id.leased_as())));
+            self.effects.changed.extend(changed);
         }
         Ok(())
     }

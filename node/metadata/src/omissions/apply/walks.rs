@@ -51,14 +51,14 @@ impl RowWriter {
         };
         let mut work = 0;
         for entry in entries {
-            let written = self.undo_log.len();
+            let written = self.write_count();
             if let Some(mark) = mark {
                 self.mark_entry(&entry, mark)?;
             } else {
                 self.purge_entry(&entry, &walk.snapshots)?;
-                work += self.summary.snapshots.len() / SNAPSHOTS_PER_UNIT;
+                work += self.summary.snapshots.count() / SNAPSHOTS_PER_UNIT;
             }
-            work += 1 + self.undo_log.len() - written;
+            work += 1 + self.write_count() - written;
             if work >= work_max {
                 walk.after = Some(Bytes::from(entry.to_key()));
                 self.put::<Walks>(&key, &walk);

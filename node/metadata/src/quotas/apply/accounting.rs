@@ -62,8 +62,8 @@ pub(crate) fn put_boundary(
 ) -> Result<(), Failure> {
     let record = transaction.inode(directory)?;
     let (parent, around) = (record.attributes.parent, record.quota_directory);
-    let known = transaction.writer.summary.quotas.get(&directory);
-    if known.is_none() && transaction.writer.summary.quotas.len() >= QUOTAS_MAX {
+    let known = transaction.writer.summary.quotas.get(directory);
+    if known.is_none() && transaction.writer.summary.quotas.records.len() >= QUOTAS_MAX {
         return Err(FsError::NoSpace.into());
     }
     let used = known.map(|quota| quota.used).unwrap_or_default();
@@ -72,7 +72,7 @@ pub(crate) fn put_boundary(
         .put_quota(directory, QuotaRecord { limits, used, around });
     let summary = &transaction.writer.summary;
     if summary.feature_level >= level::MOUNT_TOKENS
-        && summary.counts_for_quotas
+        && summary.quotas.is_counting
         && directory != InodeNumber::ROOT
     {
         // A stale record may name a former boundary that is now below this directory, which would close a cycle.
@@ -98,7 +98,7 @@ pub(crate) fn count_in(
     directory: InodeNumber,
     names_left: u32,
 ) -> Result<(), Failure> {
-    if transaction.writer.summary.quotas.is_empty() {
+    if transaction.writer.summary.quotas.records.is_empty() {
         return Ok(());
     }
     let towards = quota_within(transaction, directory)?;
@@ -111,8 +111,8 @@ pub(crate) fn count_in(
     // Until a recount ends, the inodes that record a directory need not be the ones below it, so they cannot move with it.
     let is_unsettled = || {
         summary.feature_level >= level::MOUNT_TOKENS
-            && (summary.quotas.contains_key(&inode) || has_stale_names)
-            && (summary.counts_for_quotas || !summary.is_boundary(inode))
+            && (summary.quotas.records.contains_key(&inode) || has_stale_names)
+            && (summary.quotas.is_counting || !summary.is_boundary(inode))
     };
     let is_tracked =
         kind != FileKind::Directory && names_left > 0 && summary.feature_level >= level::IDENTITIES;
@@ -135,7 +135,7 @@ pub(crate) fn count_in(
         _ => {
             names_left > 0
                 && !is_known
-                && (!summary.counts_for_quotas
+                && (!summary.quotas.is_counting
                     || summary.leaves_scope(before, towards)
                     || summary.enters_counted_scope(before, towards))
         }
@@ -144,7 +144,7 @@ pub(crate) fn count_in(
         return Err(FsError::CrossesQuota.into());
     }
     // A detached tree that was begun before the boundary existed does not record it yet.
-    if takes_stale_entries && !summary.counts_for_quotas && summary.innermost_scope(towards).is_some() {
+    if takes_stale_entries && !summary.quotas.is_counting && summary.innermost_scope(towards).is_some() {
         transaction.writer.begin_recount();
     }
     if is_tracked {
@@ -179,11 +179,11 @@ fn removed_parts(transaction: &Transaction) -> BTreeMap<InodeNumber, u64> {
 /// is the temporary excess of a restore. The excess of a confined session is limited. Steps without a session, such as a
 /// recount, are never rejected.
 pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure> {
-    if transaction.writer.summary.quotas.is_empty() {
+    if transaction.writer.summary.quotas.records.is_empty() {
         return Ok(());
     }
     // This clone is cheap, because the maps share their nodes.
-    let before = transaction.writer.summary.quotas.clone();
+    let before = transaction.writer.summary.quotas.records.clone();
     let mut ledger = Ledger {
         before: &before,
         changed: BTreeMap::new(),
@@ -244,8 +244,8 @@ pub(crate) fn count_for_quotas(writer: &mut RowWriter, entries_max: u32) -> Resu
         return Ok(());
     };
     // Directories may have moved since a snapshot, so today's boundaries would put its files into the wrong scopes.
-    let newest = writer.summary.snapshots.get_max();
-    if !newest.is_some_and(|(id, _)| writer.summary.scopes.depends_on(*id)) {
+    let newest = writer.snapshots().next_back();
+    if !newest.is_some_and(|newest| writer.summary.scopes.depends_on(newest.id)) {
         writer.kept_for = KeptFor::None;
     }
     let mut step = Transaction::new(writer, 0);
@@ -307,7 +307,7 @@ fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -
         Some(last) => transaction.writer.put::<QuotaCount>(&(), &last),
         None => {
             transaction.writer.remove::<QuotaCount>(&());
-            transaction.writer.summary.counts_for_quotas = false;
+            transaction.writer.quotas_mut().is_counting = false;
             transaction.writer.finish_scopes();
         }
     }
@@ -318,20 +318,41 @@ impl RowWriter {
     /// Starts a recount from the first entry, even if one is already in progress.
     pub(crate) fn begin_recount(&mut self) {
         self.put::<QuotaCount>(&(), &Bytes::new());
-        self.summary.counts_for_quotas = true;
+        self.quotas_mut().is_counting = true;
     }
 
     /// Writes a quota, or removes it if its directory is not a boundary and nothing counts towards it.
     pub(crate) fn put_quota(&mut self, directory: InodeNumber, quota: QuotaRecord) {
         if quota.limits.is_none()
             && quota.used == QuotaUse::default()
-            && !self.summary.scopes.roots.contains_key(&directory)
+            && !self.summary.scopes.is_root(directory)
         {
             self.remove::<Quotas>(&directory);
-            self.summary.quotas.remove(&directory);
+            self.quotas_mut().records.remove(&directory);
         } else {
             self.put::<Quotas>(&directory, &quota);
-            self.summary.quotas.insert(directory, quota);
+            self.quotas_mut().records.insert(directory, quota);
         }
+    }
+
+    /// Gives a restored boundary the limits of its original.
+    pub(crate) fn restore_limits(&mut self, directory: InodeNumber, limits: Option<QuotaLimits>) {
+        if let Some(mut quota) = self.summary.quotas.get(directory).cloned() {
+            quota.limits = limits;
+            self.put_quota(directory, quota);
+        }
+    }
+
+    /// Ends the boundary of a former scope, unless its directory has a quota.
+    pub(crate) fn end_boundary(&mut self, root: InodeNumber) -> Result<(), StorageFault> {
+        let quota = self.summary.quotas.get(root);
+        if let Some(quota) = quota.filter(|quota| quota.limits.is_none()).cloned() {
+            self.put_quota(root, quota);
+            let directory = self.get::<Inodes>(&root)?.map(|record| record.attributes);
+            if directory.is_some_and(|directory| directory.links > 0 && directory.size > 0) {
+                self.begin_recount();
+            }
+        }
+        Ok(())
     }
 }

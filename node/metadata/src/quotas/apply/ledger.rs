@@ -62,7 +62,7 @@ pub(super) fn move_charge(
     towards: InodeNumber,
 ) -> Result<(), Failure> {
     transaction.inode_mut(file)?.quota_directory = towards;
-    let before = transaction.writer.summary.quotas.clone();
+    let before = transaction.writer.summary.quotas.records.clone();
     let mut ledger = Ledger {
         before: &before,
         changed: BTreeMap::new(),

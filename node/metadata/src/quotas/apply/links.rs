@@ -70,7 +70,7 @@ pub(crate) fn may_have_stale_names(
 ) -> Result<bool, Failure> {
     let summary = &transaction.writer.summary;
     Ok(summary.feature_level >= level::IDENTITIES
-        && summary.counts_for_quotas
+        && summary.quotas.is_counting
         && transaction.inode(directory)?.attributes.content_version > 1)
 }
 
@@ -95,7 +95,7 @@ pub(super) fn follow_names(transaction: &mut Transaction, file: InodeNumber) -> 
     }
     transaction.writer.put_name_counts(file, &counts);
     // The boundary may have ended since the name was visited.
-    let is_charged = |at| transaction.writer.summary.quotas.contains_key(&at);
+    let is_charged = |at| transaction.writer.summary.quotas.records.contains_key(&at);
     let towards = transaction.writer.find_boundary(None, chosen, is_charged)?;
     move_charge(transaction, file, towards)?;
     Ok(links)

@@ -24,7 +24,7 @@ pub(crate) fn quotas_for_unnamed(
 ) -> Result<Vec<InodeNumber>, StorageFault> {
     let summary = &transaction.writer.summary;
     if summary.feature_level >= level::UNNAMED_QUOTAS
-        && !summary.quotas.is_empty()
+        && !summary.quotas.records.is_empty()
         && let Some(record) = transaction.peek(inode)?
         && record.attributes.kind == FileKind::File
         && summary
@@ -97,7 +97,7 @@ impl RowWriter {
             let limit = self
                 .summary
                 .quotas
-                .get(directory)
+                .get(*directory)
                 .and_then(|quota| quota.limits?.bytes);
             fits &= limit.is_none_or(|limit| total <= limit);
         }

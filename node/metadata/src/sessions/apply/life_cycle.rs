@@ -7,7 +7,7 @@ use crate::command::{ApplyResult, SessionKey};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
 use crate::store::overlay::KeyRange;
-use crate::tables::{Departed, Lanes, Marks, SessionKeys, SessionRecord, Sessions};
+use crate::tables::{Departed, Lanes, SessionKeys, SessionRecord, Sessions, Silences};
 
 impl RowWriter {
     pub(crate) fn open_session(
@@ -26,8 +26,8 @@ impl RowWriter {
                     chunk_low_water: 0,
                 };
                 self.put::<Sessions>(&session, &record);
-                self.summary.living.insert(session, 0);
-                self.summary.marks.opened(session, None);
+                self.sessions_mut().living.insert(session, 0);
+                self.add_unmarked(session);
                 Ok(ApplyResult::Done)
             }
         }
@@ -81,13 +81,10 @@ impl RowWriter {
         if record.ended.is_none() {
             record.ended = Some(self.now);
             self.put::<Sessions>(&session, &record);
-            self.summary.living.remove(&session);
+            self.sessions_mut().living.remove(&session);
             self.note_absence(session)?;
             self.forget_silence(session);
-            if self.summary.marks.of(session).is_some() {
-                self.remove::<Marks>(&session);
-            }
-            self.summary.marks.remove(session);
+            self.remove_mark(session);
             self.end_write_leases(session)?;
             let pins = self.drop_pins(session, COMMAND_FREED_EXTENTS_MAX)?;
             let holds = self.drop_holds(session, COMMAND_FREED_EXTENTS_MAX)?;
@@ -143,7 +140,30 @@ impl RowWriter {
         self.drop_dead_chunks(session, record.chunk_low_water..=to - 1)?;
         record.chunk_low_water = to;
         self.put::<Sessions>(&session, &record);
-        self.summary.living.insert(session, to);
+        self.sessions_mut().living.insert(session, to);
         Ok(())
+    }
+
+    /// Applies [`crate::LogBody::NoteSilences`].
+    pub(crate) fn note_silences(&mut self, silences: &[(SessionId, u64)]) {
+        for &(session, silent_ms) in silences {
+            if !self.is_living(session) {
+                continue;
+            }
+            match silent_ms {
+                0 => self.forget_silence(session),
+                _ => {
+                    self.put::<Silences>(&session, &silent_ms);
+                    self.sessions_mut().silences.insert(session, silent_ms);
+                }
+            }
+        }
+    }
+
+    /// Clears the recorded silence of a session that has sent a message or has ended.
+    pub(crate) fn forget_silence(&mut self, session: SessionId) {
+        if self.sessions_mut().silences.remove(&session).is_some() {
+            self.remove::<Silences>(&session);
+        }
     }
 }

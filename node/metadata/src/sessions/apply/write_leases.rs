@@ -25,7 +25,7 @@ impl RowWriter {
         session: SessionId,
         change: &LeaseRecordChange,
     ) -> Result<ApplyResult, Failure> {
-        if !self.summary.living.contains_key(&session) {
+        if !self.is_living(session) {
             return Ok(ApplyResult::UnknownSession);
         }
         match change {

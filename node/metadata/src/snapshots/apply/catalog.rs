@@ -34,7 +34,7 @@ impl RowWriter {
             SnapshotAction::SetSchedule(_) | SnapshotAction::BeginSchedule(_) => false,
             _ => return Err(FsError::NotPermitted),
         };
-        if self.summary.snapshot_settings.mounts_may_delete {
+        if self.summary.snapshots.settings.mounts_may_delete {
             return Ok(());
         }
         if !is_manual {
@@ -45,7 +45,7 @@ impl RowWriter {
             .filter(|snapshot| snapshot.kind == SnapshotKind::Manual);
         if matches!(action, SnapshotAction::Create(..))
             && (manual.count() >= MOUNT_SNAPSHOTS_MAX
-                || self.summary.snapshot_counter.last.0 >= SnapshotId::LIST.0 / 2)
+                || self.summary.snapshots.last_id().0 >= SnapshotId::LIST.0 / 2)
         {
             return Err(FsError::TooManyLinks);
         }
@@ -61,7 +61,7 @@ impl RowWriter {
             SnapshotAction::Delete(name) => return described(self.delete_snapshot(name)?),
             SnapshotAction::Lock { name, until } => self.lock_snapshot(name, *until)?,
             SnapshotAction::ChangeSettings(change) => {
-                self.put_snapshot_settings(self.summary.snapshot_settings.changed_by(*change)?)
+                self.put_snapshot_settings(self.summary.snapshots.settings.changed_by(*change)?)
             }
             SnapshotAction::Omit(action) => match action {
                 OmitAction::Exclude(directory) => self.exclude(*directory)?,
@@ -81,12 +81,12 @@ impl RowWriter {
 
     fn create_snapshot(&mut self, name: &Name, kind: SnapshotKind) -> Result<Snapshot, FsError> {
         name.require_fit_for_snapshot()?;
-        let counter = self.summary.snapshot_counter;
+        let counter = self.summary.snapshots.counter;
         let id = SnapshotId(counter.last.0 + 1);
         if self.snapshot_named(name).is_ok() {
             return Err(FsError::Exists);
         }
-        if self.summary.snapshots.len() >= SNAPSHOTS_MAX || id == SnapshotId::LIST {
+        if self.summary.snapshots.count() >= SNAPSHOTS_MAX || id == SnapshotId::LIST {
             return Err(FsError::TooManyLinks);
         }
         let snapshot = Snapshot {
@@ -99,7 +99,7 @@ impl RowWriter {
         };
         self.note_snapshot_time(id);
         self.put::<Snapshots>(&id, &snapshot);
-        self.summary.snapshots.insert(id, snapshot.clone());
+        self.snapshots_mut().by_id.insert(id, snapshot.clone());
         self.put_counter(SnapshotCounter {
             last: id,
             unchanged_since: (kind == SnapshotKind::Automatic)
@@ -114,13 +114,13 @@ impl RowWriter {
         if self.locked_until(snapshot.id).is_some() {
             return Err(FsError::NotPermitted);
         }
-        if self.summary.snapshot_locks.remove(&snapshot.id).is_some() {
+        if self.snapshots_mut().locks.remove(&snapshot.id).is_some() {
             self.remove::<SnapshotLocks>(&snapshot.id);
         }
         self.remove::<Snapshots>(&snapshot.id);
-        self.summary.snapshots.remove(&snapshot.id);
+        self.snapshots_mut().by_id.remove(&snapshot.id);
         self.forget_omissions();
-        if self.summary.snapshot_counter.unchanged_since == Some(snapshot.id) {
+        if self.summary.snapshots.counter.unchanged_since == Some(snapshot.id) {
             self.note_change();
         }
         Ok(snapshot)
@@ -137,24 +137,25 @@ impl RowWriter {
         }
         let ends_s = self
             .summary
+            .snapshots
             .retention
             .clock
             .at(self.now)
             .saturating_add(duration_s);
         let lock = SnapshotLock { ends_s };
         self.put::<SnapshotLocks>(&id, &lock);
-        self.summary.snapshot_locks.insert(id, lock);
+        self.snapshots_mut().locks.insert(id, lock);
         Ok(())
     }
 
     pub(crate) fn put_snapshot_settings(&mut self, settings: SnapshotSettings) {
         self.put::<SnapshotSettingsRow>(&(), &settings);
-        self.summary.snapshot_settings = settings;
+        self.snapshots_mut().settings = settings;
     }
 
     /// Records that the live filesystem differs from every automatic snapshot.
     pub(crate) fn note_change(&mut self) {
-        let mut counter = self.summary.snapshot_counter;
+        let mut counter = self.summary.snapshots.counter;
         if counter.unchanged_since.take().is_some() {
             self.put_counter(counter);
         }
@@ -162,7 +163,7 @@ impl RowWriter {
 
     fn put_counter(&mut self, counter: SnapshotCounter) {
         self.put::<SnapshotState>(&(), &counter);
-        self.summary.snapshot_counter = counter;
+        self.snapshots_mut().counter = counter;
     }
 
     /// Applies [`crate::LogBody::ObserveTime`].
@@ -175,17 +176,17 @@ impl RowWriter {
 
     /// Records the observed time of a snapshot that is about to be created.
     fn note_snapshot_time(&mut self, id: SnapshotId) {
-        let skew_s = self.summary.retention.clock.skew_s(self.now);
-        if skew_s != self.summary.retention.skew_of(id) {
-            let older = self.summary.snapshots.clone();
+        let skew_s = self.summary.snapshots.retention.clock.skew_s(self.now);
+        if skew_s != self.summary.snapshots.retention.skew_of(id) {
+            let older = self.summary.snapshots.by_id.clone();
             self.change_retention(|record| record.note_snapshot(older.keys().copied(), id, skew_s));
         }
     }
 
     fn change_retention(&mut self, change: impl FnOnce(&mut RetentionRecord)) {
         if self.summary.feature_level >= level::SPACE {
-            change(Arc::make_mut(&mut self.summary.retention));
-            let record = self.summary.retention.clone();
+            change(Arc::make_mut(&mut self.snapshots_mut().retention));
+            let record = self.summary.snapshots.retention.clone();
             self.put::<Retention>(&(), &record);
         }
     }

@@ -23,7 +23,7 @@ impl RowWriter {
         row: &RowKey,
         new: &Cell,
     ) -> Result<(), StorageFault> {
-        let newest = self.summary.snapshots.get_max().map(|(_, newest)| newest);
+        let newest = self.summary.snapshots.by_id.get_max().map(|(_, newest)| newest);
         let newest = match self.kept_for {
             KeptFor::Before(index) if newest.is_some_and(|newest| newest.index >= index) => {
                 self.snapshots().rev().find(|snapshot| snapshot.index < index)
@@ -50,7 +50,7 @@ impl RowWriter {
         };
         // The entry of a later snapshot also serves this one, even if the later snapshot was deleted. Usually there is no later
         // snapshot, and a point lookup is cheaper than a scan.
-        let is_saved = match until == self.summary.snapshot_counter.last {
+        let is_saved = match until == self.summary.snapshots.last_id() {
             true => self.contains::<History>(&key)?,
             false => self.saved(&key)?.is_some(),
         };

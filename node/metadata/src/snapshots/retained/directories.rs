@@ -93,7 +93,7 @@ impl View {
         id: SnapshotId,
         count_max: usize,
     ) -> Result<Vec<RetainingDirectory>, Failure> {
-        let snapshot = self.summary.snapshots.get(&id).ok_or(FsError::NotFound)?;
+        let snapshot = self.summary.snapshots.get(id).ok_or(FsError::NotFound)?;
         let (mut sums, mut outcome) = (Sums::default(), Ok(()));
         Scan::new(self).data_of(id, |file, bytes, holders| {
             if outcome.is_err() {

@@ -80,7 +80,7 @@ impl HolderSearch<'_> {
             .snapshots
             .partition_point(|snapshot| snapshot.next_inode <= owner.0.max(inode.0));
         let first = readers.start.max(too_old as u32);
-        if first >= self.count_through(self.view.summary.omissions.through) {
+        if first >= self.count_through(self.view.summary.omissions.through()) {
             return Ok(Ranges::from(first..readers.end));
         }
         if self.last.0 != inode {
@@ -96,7 +96,7 @@ impl HolderSearch<'_> {
     /// Returns the snapshots from which an inode was neither excluded nor purged.
     fn containing(&self, inode: InodeNumber) -> Result<Ranges, StorageFault> {
         let summary = &self.view.summary;
-        let through = summary.omissions.through;
+        let through = summary.omissions.through();
         let mut found = Ranges::from(self.count_through(through)..self.snapshots.len() as u32);
         let versions = self.view.versions_of(Table::Inodes, &Inodes::key(&inode))?;
         let mut readers = 0..0;

@@ -8,10 +8,8 @@
 //! A mount token works only after its tree has been counted, and snapshots from before the count are hidden from it. A session cannot take
 //! an ID that another session or an existing chunk has. A reserved inode number works once, and only with the token that reserved it.
 
-use std::sync::Arc;
-
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{FsError, InodeNumber, SessionId, Timestamp};
+use quorumfs_proto::{FsError, InodeNumber, SessionId, Sha256, Timestamp};
 
 use super::scopes::add_scope;
 use crate::apply::transaction::Transaction;
@@ -21,7 +19,6 @@ use crate::fault::{Failure, StorageFault};
 use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Chunks, OpenUntilToken, SessionKeys, Sessions, Tokens};
-use crate::tokens::scope_index::ScopeIndex;
 use crate::tokens::tables::{
     ClusterKeyRow, MountTokens, RemovedTokens, Reservations, ReservedUntil, SessionTokens, TokenOwners,
 };
@@ -100,8 +97,7 @@ impl RowWriter {
             created: self.now,
             ..token.clone()
         };
-        self.put::<MountTokens>(&id, &token);
-        self.scopes_mut().tokens.insert(id, token);
+        self.put_mount_token(id, token);
         Ok(())
     }
 
@@ -172,8 +168,8 @@ impl RowWriter {
             return Ok(ApplyResult::WrongKey);
         }
         if !scopes.sessions.contains_key(&session) {
-            let living = self.summary.living.keys();
-            let tokens = Vec::from_iter(living.filter_map(|other| scopes.sessions.get(other).copied()));
+            let living = self.living_sessions();
+            let tokens = Vec::from_iter(living.filter_map(|other| self.session_token(other)));
             let own = tokens.iter().filter(|other| **other == token).count();
             if own >= TOKEN_SESSIONS_MAX || tokens.len() >= CONFINED_SESSIONS_MAX {
                 return Err(FsError::NoSpace.into());
@@ -191,7 +187,23 @@ impl RowWriter {
         }
     }
 
-    pub(super) fn scopes_mut(&mut self) -> &mut ScopeIndex {
-        Arc::make_mut(&mut self.summary.scopes)
+    /// Replaces the secret of the mount token `id`, if there is one.
+    pub(crate) fn set_mount_token_secret(&mut self, id: TokenId, secret: Sha256) {
+        if let Some(token) = self.mount_token(id)
+            && token.secret != secret
+        {
+            self.put_mount_token(
+                id,
+                MountToken {
+                    secret,
+                    ..token.clone()
+                },
+            );
+        }
+    }
+
+    pub(super) fn put_mount_token(&mut self, id: TokenId, token: MountToken) {
+        self.put::<MountTokens>(&id, &token);
+        self.scopes_mut().tokens.insert(id, token);
     }
 }

@@ -45,9 +45,9 @@ impl RowWriter {
             && self.summary.scopes.sessions.contains_key(&session)
             && self
                 .summary
-                .living
-                .get(&session)
-                .is_some_and(|low_water| counter >= *low_water)
+                .sessions
+                .low_water(session)
+                .is_some_and(|low_water| counter >= low_water)
         {
             self.put::<DeadChunks>(&(session, counter), &());
         }

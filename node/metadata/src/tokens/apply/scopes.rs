@@ -17,8 +17,8 @@ use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::quotas::apply::accounting::put_boundary;
 use crate::quotas::apply::links::may_have_stale_names;
-use crate::tables::{Inodes, ScopeRecord};
-use crate::tokens::tables::{MountTokens, ScopeOrigin, ScopeOrigins, Scopes};
+use crate::tables::ScopeRecord;
+use crate::tokens::tables::{ScopeOrigin, ScopeOrigins, Scopes};
 
 /// Maximum number of earlier roots that a scope remembers. It gains one whenever it is deleted and restored.
 const FORMER_ROOTS_MAX: usize = 64;
@@ -31,12 +31,12 @@ pub(super) fn add_scope(transaction: &mut Transaction, root: InodeNumber) -> Res
         transaction.writer.put_scope(root, scope);
         return Ok(());
     }
-    let known = transaction.writer.summary.quotas.get(&root);
+    let known = transaction.writer.summary.quotas.get(root);
     let (limits, used) = known.map(|quota| (quota.limits, quota.used)).unwrap_or_default();
     // Even a directory with a quota is counted again, because its hard links may count elsewhere.
     let is_empty = transaction.inode(root)?.attributes.size == 0 && used == QuotaUse::default();
     let is_counted = is_empty && !may_have_stale_names(transaction, root)?;
-    let hidden_through = is_counted.then_some(transaction.writer.summary.snapshot_counter.last);
+    let hidden_through = is_counted.then_some(transaction.writer.summary.snapshots.last_id());
     transaction.writer.put_scope(
         root,
         ScopeRecord {
@@ -85,7 +85,7 @@ pub(crate) fn rebind_scopes(
         // In a removed tree, the root keeps its quota until it is freed.
         let limits = [copy, root]
             .iter()
-            .find_map(|directory| writer.summary.quotas.get(directory)?.limits)
+            .find_map(|directory| writer.summary.quotas.get(*directory)?.limits)
             .or(origin.limits.take());
         writer.dissolve_scope(root)?;
         if !writer.summary.scopes.has_tokens(copy) {
@@ -101,13 +101,9 @@ pub(crate) fn rebind_scopes(
             add_scope(transaction, copy)?;
             let mut token = token.clone();
             token.scope.root = copy;
-            transaction.writer.put::<MountTokens>(id, &token);
-            transaction.writer.scopes_mut().tokens.insert(*id, token);
+            transaction.writer.put_mount_token(*id, token);
         }
-        if let Some(mut quota) = transaction.writer.summary.quotas.get(&copy).cloned() {
-            quota.limits = limits;
-            transaction.writer.put_quota(copy, quota);
-        }
+        transaction.writer.restore_limits(copy, limits);
     }
     Ok(OperationResult::Done)
 }
@@ -124,7 +120,7 @@ pub(crate) fn note_removed_scopes(transaction: &mut Transaction) -> Result<(), S
         }
         if writer.summary.scopes.has_tokens(*root) {
             let mut origin = writer.get::<ScopeOrigins>(root)?.unwrap_or_default();
-            origin.limits = writer.summary.quotas.get(root).and_then(|quota| quota.limits);
+            origin.limits = writer.summary.quotas.get(*root).and_then(|quota| quota.limits);
             writer.put_origin(*root, origin);
         } else {
             writer.remove_scope(*root);
@@ -138,7 +134,7 @@ impl RowWriter {
     pub(crate) fn finish_scopes(&mut self) {
         for (root, mut scope) in self.summary.scopes.roots.clone() {
             if scope.hidden_through.is_none() {
-                scope.hidden_through = Some(self.summary.snapshot_counter.last);
+                scope.hidden_through = Some(self.summary.snapshots.last_id());
                 self.put_scope(root, scope);
                 // The schedule must take a snapshot that the token can see, even if no file changes.
                 self.note_change();
@@ -163,19 +159,11 @@ impl RowWriter {
     /// Removes a scope and, unless the directory has a quota, its boundary.
     fn dissolve_scope(&mut self, root: InodeNumber) -> Result<(), StorageFault> {
         self.remove_scope(root);
-        let quota = self.summary.quotas.get(&root);
-        if let Some(quota) = quota.filter(|quota| quota.limits.is_none()).cloned() {
-            self.put_quota(root, quota);
-            let directory = self.get::<Inodes>(&root)?.map(|record| record.attributes);
-            if directory.is_some_and(|directory| directory.links > 0 && directory.size > 0) {
-                self.begin_recount();
-            }
-        }
-        Ok(())
+        self.end_boundary(root)
     }
 
     fn remove_scope(&mut self, root: InodeNumber) {
-        if self.summary.scopes.roots.contains_key(&root) {
+        if self.summary.scopes.is_root(root) {
             self.scopes_mut().roots.remove(&root);
             self.remove::<Scopes>(&root);
             if self.scopes_mut().origins.remove(&root).is_some() {
