@@ -6,7 +6,7 @@ use quorumfs_proto::rules::names::directory;
 use quorumfs_proto::rules::xattrs::{AclDigest, acl, apply_inheritance};
 use quorumfs_proto::{AclKind, FsError, Operation, OperationResult, Outcome, Timestamp};
 
-use super::transaction::{Deferred, Transaction};
+use super::transaction::Transaction;
 use super::writer::RowWriter;
 use crate::content::apply::{allocate, append, copy_range, replace_content, write};
 use crate::fault::{Failure, StorageFault};
@@ -19,12 +19,14 @@ use crate::namespace::apply::creation::{create_detached, create_unlinked};
 use crate::namespace::apply::entries::remove_tree;
 use crate::objects::apply::records::{keep_customized_directory, set_object};
 use crate::quotas::apply::accounting::set_quota;
+use crate::quotas::charges::Charges;
 use crate::sessions::apply::deferred::{
     assert_recalled, begin_deferred, begin_deferred_access, begin_deferred_creation,
     begin_deferred_permissions, is_late, recalled_for, require_content_version, require_unchanged,
     require_unwritten, reserve_inodes,
 };
 use crate::sessions::apply::write_leases::record_write_leases;
+use crate::sessions::deferral::Deferred;
 use crate::simulation::step_limit;
 use crate::tokens::apply::confinement::{require_permitted, require_unshared, restrict_privileges};
 use crate::tokens::apply::scopes::{end_scope, rebind_scopes};
@@ -50,8 +52,7 @@ pub(super) fn run(
     transaction.confinement = confinement;
     transaction.restore_source = command.restore_source();
     require_permitted(&transaction, command)?;
-    transaction.is_within_allowance =
-        transaction.writer.summary.feature_level >= level::WRITE_LEASES && command.is_within_allowance();
+    transaction.charges = Charges::of(command, transaction.level());
     let recalled = cfg!(debug_assertions).then(|| recalled_for(&transaction, command));
     if transaction.bounded_work() {
         let extents = command
@@ -72,7 +73,7 @@ pub(super) fn run(
             continue;
         }
         require_unshared(&mut transaction, operation)?;
-        let result = match transaction.deferred.take() {
+        let result = match transaction.deferral.current() {
             Some(deferred) => operate_deferred(&mut transaction, operation, deferred)?,
             None => operate(&mut transaction, operation)?,
         };
@@ -242,15 +243,13 @@ fn operate_deferred(
     }
     let now = transaction.now;
     transaction.now = deferred.at.min(now);
-    // `make_inode` takes the number of a new inode from this field.
-    transaction.deferred = Some(deferred);
     let result = operate(transaction, operation).and_then(|result| {
         if let (Some((parent, new)), OperationResult::Entry { inode, created: true }) = (heir, &result) {
             apply_inheritance(transaction, parent, new, *inode)?;
         }
         Ok(result)
     });
-    transaction.deferred = None;
+    transaction.deferral.end();
     transaction.now = now;
     result
 }

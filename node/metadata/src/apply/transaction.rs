@@ -9,7 +9,7 @@ use std::collections::btree_map::Entry;
 
 use quorumfs_proto::chunk::NewChunk;
 use quorumfs_proto::command::Target;
-use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames, Tenure};
+use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, OperationResult, SessionId, Timestamp,
@@ -19,60 +19,42 @@ use super::writer::RowWriter;
 use crate::command::TooFragmented;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
-use crate::quotas::queries::Counted;
-use crate::tables::{Chunks, DirentKey, ExtentRecord, InodeRecord, Inodes};
+use crate::quotas::charges::{Charges, Counted, InodeCharge};
+use crate::sessions::deferral::Deferral;
+use crate::tables::{Chunks, ExtentRecord, InodeRecord, Inodes};
 use crate::tokens::scope_index::Confinement;
 use crate::tokens::tables::DeadChunks;
 
-/// The arguments of [`quorumfs_proto::Operation::Deferred`], which apply to the next operation.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Deferred {
-    pub(crate) at: Timestamp,
-    pub(crate) inode: InodeNumber,
-    pub(crate) other: Option<InodeNumber>,
-    /// If the next operation creates an inode that inherits ACLs, the default ACL that its directory must have.
-    pub(crate) default_acl: Option<quorumfs_proto::rules::xattrs::AclDigest>,
-}
-
-/// A mutation in progress.
+/// A mutation in progress. Features share the inodes, the time and the budgets. State that belongs to one feature is a type of
+/// that feature, with private fields.
 pub(crate) struct Transaction<'w> {
     pub(crate) writer: &'w mut RowWriter,
     /// `None` for the cluster's own maintenance.
-    pub(crate) session: Option<SessionId>,
+    pub(super) session: Option<SessionId>,
     /// `None` unless the session was opened with a mount token.
-    pub(crate) confinement: Option<Confinement>,
+    pub(super) confinement: Option<Confinement>,
     pub(crate) now: Timestamp,
     pub(crate) inodes: BTreeMap<InodeNumber, Loaded>,
     /// The names written so far, by directory.
-    pub(crate) names: BTreeMap<InodeNumber, Vec<Name>>,
-    /// The names that files have gained or lost.
-    pub(crate) file_names: Vec<(InodeNumber, DirentKey)>,
+    pub(super) names: BTreeMap<InodeNumber, Vec<Name>>,
     /// The snapshot from which the command restores. A restore may bring back a hard link across a boundary.
-    pub(crate) restore_source: Option<SnapshotId>,
+    pub(super) restore_source: Option<SnapshotId>,
     /// For each chunk, the change of the number of extents that refer to it.
-    pub(crate) references: BTreeMap<ChunkId, i64>,
+    pub(super) references: BTreeMap<ChunkId, i64>,
     /// The change in the number of bytes reserved by fallocate.
-    pub(crate) reserved_change: i64,
+    pub(super) reserved_change: i64,
     /// The lowest inode whose deleted data this transaction frees. A pending purge may be waiting for that data.
-    pub(crate) oldest_reclaimed: Option<InodeNumber>,
-    pub(crate) fresh: BTreeMap<ChunkId, &'w NewChunk>,
-    pub(crate) results: Vec<OperationResult>,
-    /// Set if the previous operation marked the next one as deferred.
-    pub(crate) deferred: Option<Deferred>,
-    /// Whether applications have already seen the effect of an operation, so that inode quotas and reserved names must not reject it.
-    pub(crate) has_deferred: bool,
-    /// Whether the command's growth was granted with write leases or is a restore's temporary excess, so that quotas do not reject it.
-    pub(crate) is_within_allowance: bool,
-    /// The directory of the multipart upload that the command completes, and the size of its parts.
-    pub(crate) completed_upload: Option<(InodeNumber, u64)>,
-    /// The current tenure of the session, once it has been read. Each deferred removal is compared with it.
-    pub(crate) tenure: Option<Tenure>,
+    pub(super) oldest_reclaimed: Option<InodeNumber>,
+    pub(super) fresh: BTreeMap<ChunkId, &'w NewChunk>,
+    pub(super) results: Vec<OperationResult>,
+    pub(crate) deferral: Deferral,
+    pub(crate) charges: Charges,
     /// How many more extents this command may free beyond those it overwrites.
     pub(crate) extents_left: u32,
     /// How many more extents this command may overwrite.
     pub(crate) replaced_left: usize,
     /// How many more directories this command may walk on the way to the root.
-    pub(crate) ancestors_left: u64,
+    pub(super) ancestors_left: u64,
 }
 
 impl<'w> Transaction<'w> {
@@ -85,18 +67,14 @@ impl<'w> Transaction<'w> {
             confinement: None,
             inodes: BTreeMap::new(),
             names: BTreeMap::new(),
-            file_names: Vec::new(),
             restore_source: None,
             references: BTreeMap::new(),
             reserved_change: 0,
             oldest_reclaimed: None,
             fresh: BTreeMap::new(),
             results: Vec::new(),
-            deferred: None,
-            has_deferred: false,
-            is_within_allowance: false,
-            completed_upload: None,
-            tenure: None,
+            deferral: Deferral::default(),
+            charges: Charges::default(),
             extents_left,
             replaced_left: usize::MAX,
             ancestors_left: u64::MAX,
@@ -119,6 +97,28 @@ impl<'w> Transaction<'w> {
     pub(crate) fn session(&self) -> Result<SessionId, StorageFault> {
         self.session
             .ok_or_else(|| StorageFault::inconsistent("an operation without a session"))
+    }
+
+    /// Like [`Transaction::session`], but `None` for the cluster's own maintenance.
+    pub(crate) fn sender(&self) -> Option<SessionId> {
+        self.session
+    }
+
+    pub(crate) fn confinement(&self) -> Option<Confinement> {
+        self.confinement
+    }
+
+    pub(crate) fn restore_source(&self) -> Option<SnapshotId> {
+        self.restore_source
+    }
+
+    pub(crate) fn has_new_chunks(&self) -> bool {
+        !self.fresh.is_empty()
+    }
+
+    /// Records that the transaction frees deleted data of `inode`.
+    pub(crate) fn note_reclaimed(&mut self, inode: InodeNumber) {
+        self.oldest_reclaimed = Some(self.oldest_reclaimed.map_or(inode, |oldest| oldest.min(inode)));
     }
 
     /// Returns the inode number of a target.
@@ -186,9 +186,7 @@ impl<'w> Transaction<'w> {
             state: LoadedState::Changed,
             ctime_before: Timestamp::default(),
             version_before: 0,
-            bytes_before: 0,
-            counted_before: None,
-            is_hard_linked: false,
+            charge: InodeCharge::default(),
         };
         self.inodes.insert(inode, loaded);
     }
@@ -229,10 +227,7 @@ impl<'w> Transaction<'w> {
                 entry.insert(Loaded {
                     ctime_before: record.attributes.ctime,
                     version_before: record.attributes.content_version,
-                    bytes_before: record.attributes.allocated_bytes,
-                    counted_before: Counted::of(&record),
-                    is_hard_linked: record.attributes.kind != FileKind::Directory
-                        && record.attributes.links > 1,
+                    charge: InodeCharge::of(&record),
                     record,
                     state: LoadedState::AsStored,
                 })
@@ -264,17 +259,12 @@ impl<'w> Transaction<'w> {
 /// An inode that the mutation has loaded.
 pub(crate) struct Loaded {
     pub(crate) record: InodeRecord,
-    pub(crate) state: LoadedState,
+    pub(super) state: LoadedState,
     /// Its ctime before the mutation.
     ctime_before: Timestamp,
     /// Its content version before the mutation.
     pub(crate) version_before: u64,
-    /// Its allocated bytes before the mutation.
-    pub(crate) bytes_before: u64,
-    /// Its quota usage before the mutation.
-    pub(crate) counted_before: Option<Counted>,
-    /// Whether it had several names before the mutation, or has since got another that may be foreign.
-    pub(crate) is_hard_linked: bool,
+    pub(crate) charge: InodeCharge,
 }
 
 impl Loaded {
@@ -319,7 +309,7 @@ impl Loaded {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LoadedState {
+pub(super) enum LoadedState {
     AsStored,
     Changed,
     Gone,

@@ -46,7 +46,7 @@ pub(crate) fn change_locks(
     let session = transaction.session()?;
     let result = match (transaction.peek(inode)?, action) {
         (Some(_), _) if !is_outside(transaction, inode)? => {
-            let scope = transaction.confinement.map(|confinement| confinement.scope);
+            let scope = transaction.confinement().map(|confinement| confinement.scope);
             transaction.writer.change_locks(session, scope, inode, action)?
         }
         (_, LockAction::Take { .. }) => return Err(FsError::Stale.into()),

@@ -22,23 +22,6 @@ pub(super) const ANCESTORS_MAX: usize = 16_384;
 /// The number of names of a file, by boundary.
 pub(crate) type NameCounts = BTreeMap<InodeNumber, u32>;
 
-/// An inode's quota directory, and the bytes charged to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Counted {
-    pub(crate) towards: InodeNumber,
-    pub(crate) bytes: u64,
-}
-
-impl Counted {
-    /// Returns `None` for an unlinked inode: deleting a file must free quota immediately, even if the file is still open.
-    pub(crate) fn of(record: &InodeRecord) -> Option<Counted> {
-        (record.attributes.links > 0).then_some(Counted {
-            towards: record.quota_directory,
-            bytes: record.attributes.allocated_bytes,
-        })
-    }
-}
-
 impl Summary {
     /// Returns the directory towards whose quota the entries of `directory` count. `record` reads an inode.
     pub(crate) fn quota_within(

@@ -1,6 +1,7 @@
 //! Sessions, their write leases and their deferred operations.
 
 pub(crate) mod apply;
+pub(crate) mod deferral;
 pub(crate) mod mounts;
 mod queries;
 pub(crate) mod state;

@@ -51,7 +51,7 @@ fn make_unlinked(transaction: &mut Transaction, inode: InodeNumber, held: Held) 
     let quotas = quotas_for_unnamed(transaction, inode)?;
     keep_in_scope(transaction, inode)?;
     // `None` if the cluster itself frees a tree.
-    let sender = transaction.session;
+    let sender = transaction.sender();
     let since = transaction.writer.index;
     let mut record = UnlinkedRecord {
         since,
@@ -324,11 +324,7 @@ fn reclaim(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Fail
         transaction.writer.remove::<Reclaimable>(&inode);
         return Ok(());
     }
-    transaction.oldest_reclaimed = Some(
-        transaction
-            .oldest_reclaimed
-            .map_or(inode, |oldest| oldest.min(inode)),
-    );
+    transaction.note_reclaimed(inode);
     let mut kept_for = KeptFor::All;
     let held = match transaction.writer.get::<Orphans>(&inode)? {
         Some(orphan) => still_held(transaction, inode, orphan),
@@ -532,7 +528,7 @@ fn release_hold(transaction: &mut Transaction, inode: InodeNumber) -> Result<(),
     if transaction.writer.contains::<Holds>(&(session, inode))?
         && transaction.writer.drop_hold(session, inode)?
         // Freeing may touch inodes that have left the scope, so it is left to the leader.
-        && transaction.confinement.is_none()
+        && transaction.confinement().is_none()
     {
         reclaim(transaction, inode)?;
     }

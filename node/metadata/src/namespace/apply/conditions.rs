@@ -30,7 +30,9 @@ pub(crate) fn require(
             source,
             overdraws_quotas,
         } => {
-            transaction.is_within_allowance |= *overdraws_quotas && transaction.fresh.is_empty();
+            if *overdraws_quotas && !transaction.has_new_chunks() {
+                transaction.charges.allow_overdraft();
+            }
             transaction.writer.summary.snapshots.get(*source).is_some()
         }
         Condition::Implicit { directory } => {
@@ -43,7 +45,7 @@ pub(crate) fn require(
                 && !transaction.writer.summary.has_settings(*directory)
         }
         Condition::Completing { upload, part_bytes } => {
-            transaction.completed_upload = Some((*upload, *part_bytes));
+            transaction.charges.complete_upload(*upload, *part_bytes);
             transaction.inode(*upload)?.attributes.links > 0
         }
         Condition::Tenure(tenure) => !is_late(transaction, *tenure)?,

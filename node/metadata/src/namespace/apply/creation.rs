@@ -25,7 +25,7 @@ pub(crate) fn make_inode(
         Some(directory) => Some(transaction.inode(directory)?.attributes.clone()),
         None => None,
     };
-    let inode = match transaction.deferred {
+    let inode = match transaction.deferral.current() {
         Some(deferred) => {
             use_reservation(transaction, deferred.inode)?;
             deferred.inode
@@ -33,7 +33,7 @@ pub(crate) fn make_inode(
         None => transaction.take_numbers(1)?,
     };
     let attributes = new.attributes(inode, directory.as_ref(), now);
-    match transaction.deferred.is_none() || is_reserved(transaction, inode)? {
+    match transaction.deferral.current().is_none() || is_reserved(transaction, inode)? {
         true => transaction.add_record(attributes),
         false => adopt_unnamed(transaction, attributes)?,
     }

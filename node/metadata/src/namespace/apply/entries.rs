@@ -68,7 +68,7 @@ fn drop_tree(transaction: &mut Transaction, entry: &DirentRecord) -> Result<bool
 pub(crate) fn require_detached(transaction: &mut Transaction, directory: InodeNumber) -> Result<(), Failure> {
     let record = transaction.writer.get::<Unlinked>(&directory)?;
     let is_detached = transaction.inode(directory)?.attributes.links > 0;
-    if record.is_some_and(|record| is_detached && record.maker == transaction.session) {
+    if record.is_some_and(|record| is_detached && record.maker == transaction.sender()) {
         Ok(())
     } else {
         Err(FsError::NotPermitted.into())

@@ -31,7 +31,8 @@ use crate::apply::transaction::Transaction;
 use crate::apply::writer::{KeptFor, RowWriter};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COUNTED_ANCESTORS_MAX, OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level};
-use crate::quotas::queries::{ANCESTORS_MAX, Counted};
+use crate::quotas::charges::Counted;
+use crate::quotas::queries::ANCESTORS_MAX;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Dirents, Inodes, Key as _, QuotaCount, QuotaRecord, Quotas};
 
@@ -123,7 +124,7 @@ pub(crate) fn count_in(
         FileKind::Directory if (!has_entries || summary.is_boundary(inode)) && !is_unsettled() => false,
         // The subtree may not have been recounted yet, so the record is not reliable.
         FileKind::Directory => quota_within(transaction, parent)? != towards,
-        _ if is_tracked && (is_known || transaction.restore_source.is_some()) => false,
+        _ if is_tracked && (is_known || transaction.restore_source().is_some()) => false,
         _ if is_tracked
             && transaction
                 .writer
@@ -148,7 +149,7 @@ pub(crate) fn count_in(
         transaction.writer.begin_recount();
     }
     if is_tracked {
-        transaction.load(inode)?.is_hard_linked = true;
+        transaction.load(inode)?.charge.is_hard_linked = true;
     } else if !is_known {
         transaction.inode_mut(inode)?.quota_directory = towards;
     }
@@ -157,9 +158,9 @@ pub(crate) fn count_in(
 
 /// If the command has removed the directory of a multipart upload, returns the bytes that each quota is about to get back.
 fn removed_parts(transaction: &Transaction) -> BTreeMap<InodeNumber, u64> {
-    if let Some((upload, bytes)) = transaction.completed_upload
+    if let Some((upload, bytes)) = transaction.charges.completed_upload
         && let Some(loaded) = transaction.inodes.get(&upload)
-        && let (Some(before), None) = (loaded.counted_before, loaded.counted())
+        && let (Some(before), None) = (loaded.charge.counted_before, loaded.counted())
     {
         transaction
             .writer
@@ -190,27 +191,27 @@ pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure
     };
     for (inode, loaded) in &transaction.inodes {
         let counted = loaded.counted();
-        if counted == loaded.counted_before {
+        if counted == loaded.charge.counted_before {
             continue;
         }
         ledger.follow(*inode, counted.map(|counted| counted.towards));
-        if let Some(Counted { towards, bytes }) = loaded.counted_before {
+        if let Some(Counted { towards, bytes }) = loaded.charge.counted_before {
             ledger.count(towards, u64::saturating_sub, QuotaUse { bytes, inodes: 1 });
         }
         if let Some(Counted { towards, bytes }) = counted {
             ledger.count(towards, u64::saturating_add, QuotaUse { bytes, inodes: 1 });
         }
     }
-    let overdraft = |is_admitted: bool, confined_max: u64| match (is_admitted, transaction.confinement) {
+    let overdraft = |is_admitted: bool, confined_max: u64| match (is_admitted, transaction.confinement()) {
         (false, _) => 0,
         // The log does not record allowances, so a client can claim one that it never got.
         (true, Some(_)) => confined_max,
         (true, None) => u64::MAX,
     };
-    let extra_bytes = overdraft(transaction.is_within_allowance, OVERDRAFT_BYTES_MAX);
+    let extra_bytes = overdraft(transaction.charges.is_within_allowance, OVERDRAFT_BYTES_MAX);
     // A deferred creation may share its command with data that was not deferred.
     let extra_inodes = overdraft(
-        transaction.is_within_allowance || transaction.has_deferred,
+        transaction.charges.is_within_allowance || transaction.deferral.was_used(),
         OVERDRAFT_INODES_MAX,
     );
     let removed_parts = removed_parts(transaction);
@@ -218,7 +219,7 @@ pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure
         let used_before = before.get(&directory).map(|quota| quota.used).unwrap_or_default();
         let limits = quota
             .limits
-            .filter(|_| transaction.session.is_some())
+            .filter(|_| transaction.sender().is_some())
             .unwrap_or_default();
         let exceeds = |used: u64, before: u64, limit: Option<u64>, overdraft: u64| {
             used > before && limit.is_some_and(|limit| used > limit.saturating_add(overdraft))

@@ -67,7 +67,7 @@ pub(super) fn move_charge(
         before: &before,
         changed: BTreeMap::new(),
     };
-    if let Some(counted) = &mut transaction.load(file)?.counted_before {
+    if let Some(counted) = &mut transaction.load(file)?.charge.counted_before {
         let used = QuotaUse {
             bytes: counted.bytes,
             inodes: 1,

@@ -28,7 +28,7 @@ pub(crate) fn note_name(transaction: &mut Transaction, key: &DirentKey, added: O
     }
     match added.map_or_else(|| transaction.writer.get::<Dirents>(key), |entry| Ok(Some(entry))) {
         Ok(Some(entry)) if entry.kind != FileKind::Directory => {
-            transaction.file_names.push((entry.inode, key.clone()))
+            transaction.charges.file_names.push((entry.inode, key.clone()))
         }
         Ok(_) => {}
         Err(fault) => transaction.writer.fault = Some(fault),
@@ -38,11 +38,11 @@ pub(crate) fn note_name(transaction: &mut Transaction, key: &DirentKey, added: O
 /// Records the names that the mutation has changed, now that the link counts are final.
 pub(crate) fn track_names(transaction: &mut Transaction) -> Result<(), Failure> {
     let mut files = BTreeSet::new();
-    for (file, key) in std::mem::take(&mut transaction.file_names) {
+    for (file, key) in std::mem::take(&mut transaction.charges.file_names) {
         let Some(loaded) = transaction
             .inodes
             .get(&file)
-            .filter(|loaded| loaded.is_hard_linked)
+            .filter(|loaded| loaded.charge.is_hard_linked)
         else {
             continue;
         };

@@ -44,7 +44,7 @@ pub(crate) fn quotas_for_unnamed(
 pub(crate) fn count_unnamed(transaction: &mut Transaction) -> Result<(), Failure> {
     for (&inode, loaded) in &transaction.inodes {
         let bytes = loaded.record.attributes.allocated_bytes;
-        if loaded.record.attributes.links > 0 || bytes == loaded.bytes_before {
+        if loaded.record.attributes.links > 0 || bytes == loaded.charge.bytes_before {
             continue;
         }
         let Some(mut record) = transaction.writer.get::<Unlinked>(&inode)? else {
@@ -52,7 +52,7 @@ pub(crate) fn count_unnamed(transaction: &mut Transaction) -> Result<(), Failure
         };
         // A queue's writes often share a command with the later deletion of their file.
         let is_just_deleted = record.maker.is_none() && record.since == transaction.writer.index;
-        let grows = bytes > loaded.bytes_before && transaction.session.is_some() && !is_just_deleted;
+        let grows = bytes > loaded.charge.bytes_before && transaction.sender().is_some() && !is_just_deleted;
         if record.quotas.is_empty() {
             // The file may predate this feature level, or the quota of its scope.
             record.quotas = quotas_for_unnamed(transaction, inode)?;
@@ -61,7 +61,7 @@ pub(crate) fn count_unnamed(transaction: &mut Transaction) -> Result<(), Failure
             continue;
         }
         let fits = transaction.writer.charge_unnamed(inode, record, bytes)?;
-        if grows && !fits && !transaction.is_within_allowance {
+        if grows && !fits && !transaction.charges.is_within_allowance {
             return Err(FsError::QuotaExceeded.into());
         }
     }

@@ -11,9 +11,10 @@ use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Operation, OperationResult, Timestamp,
 };
 
-use crate::apply::transaction::{Deferred, Transaction};
+use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
 use crate::limits::level;
+use crate::sessions::deferral::Deferred;
 use crate::tables::{DirentKey, Dirents};
 use crate::tokens::apply::confinement::record_reservation;
 use crate::unlinked::apply::prepare_first_link;
@@ -25,16 +26,15 @@ pub(crate) fn begin_deferred(
     other: Option<InodeNumber>,
 ) -> Result<OperationResult, Failure> {
     // The time ends up in attributes that other mounts read.
-    if transaction.confinement.is_some() {
+    if transaction.confinement().is_some() {
         valid_time(at)?;
     }
-    transaction.deferred = Some(Deferred {
+    transaction.deferral.begin(Deferred {
         at,
         inode,
         other,
         default_acl: None,
     });
-    transaction.has_deferred = true;
     Ok(OperationResult::Done)
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn begin_deferred_creation(
     default_acl: AclDigest,
 ) -> Result<OperationResult, Failure> {
     let result = begin_deferred(transaction, at, inode, None)?;
-    if let Some(deferred) = &mut transaction.deferred {
+    if let Some(deferred) = &mut transaction.deferral.current {
         deferred.default_acl = Some(default_acl);
     }
     Ok(result)
@@ -125,7 +125,7 @@ pub(crate) fn require_unwritten(
         return Ok(OperationResult::Done);
     }
     let loaded = transaction.load(inode)?;
-    if is_named && !loaded.is_new() && loaded.counted_before.is_none() {
+    if is_named && !loaded.is_new() && !loaded.charge.was_linked() {
         return Err(FsError::Stale.into());
     }
     require_content_version(transaction, inode, version)
@@ -133,10 +133,10 @@ pub(crate) fn require_unwritten(
 
 /// Whether the sender has lost the write leases of `tenure`.
 pub(crate) fn is_late(transaction: &mut Transaction, tenure: Tenure) -> Result<bool, Failure> {
-    if transaction.tenure.is_none() {
-        transaction.tenure = Some(transaction.writer.tenure(transaction.session()?)?);
+    if transaction.deferral.tenure.is_none() {
+        transaction.deferral.tenure = Some(transaction.writer.tenure(transaction.session()?)?);
     }
-    Ok(transaction.tenure != Some(tenure))
+    Ok(transaction.deferral.tenure != Some(tenure))
 }
 
 /// Returns the inodes whose write leases a leader recalls for `command` in the current state.
@@ -167,7 +167,7 @@ pub(crate) fn assert_recalled(transaction: &Transaction, command: &Command, reca
     };
     for (inode, loaded) in &transaction.inodes {
         assert!(
-            loaded.counted_before.is_none()
+            !loaded.charge.was_linked()
                 || recalled.binary_search(inode).is_ok()
                 || command.operations.iter().any(is_exempt),
             "{command} uses inode {inode}, whose write lease is not recalled"

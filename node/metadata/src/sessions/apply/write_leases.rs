@@ -78,7 +78,7 @@ pub(crate) fn record_write_leases(
     new_kinds: &[FileKind],
 ) -> Result<(), Failure> {
     if transaction
-        .confinement
+        .confinement()
         .is_some_and(|confinement| confinement.scope.is_read_only)
     {
         return Ok(());

@@ -197,7 +197,7 @@ impl RowWriter {
 pub(crate) fn require_unreserved(transaction: &Transaction, name: &Name) -> Result<(), FsError> {
     if name.is_of_snapshots()
         && (level::SNAPSHOTS..level::UNRESERVED_NAMES).contains(&transaction.writer.summary.feature_level)
-        && !transaction.has_deferred
+        && !transaction.deferral.was_used()
     {
         Err(FsError::Exists)
     } else {

@@ -107,7 +107,7 @@ impl RowWriter {
 
 /// Checks that the session may send the operations of `command`.
 pub(crate) fn require_permitted(transaction: &Transaction, command: &Command) -> Result<(), FsError> {
-    let Some(Confinement { scope, .. }) = transaction.confinement else {
+    let Some(Confinement { scope, .. }) = transaction.confinement() else {
         return Ok(());
     };
     let mut reservations = 0;
@@ -128,7 +128,7 @@ pub(crate) fn require_permitted(transaction: &Transaction, command: &Command) ->
 
 /// Checks that `operation` changes neither the data nor the attributes of a file that also has a name outside the scope.
 pub(crate) fn require_unshared(transaction: &mut Transaction, operation: &Operation) -> Result<(), Failure> {
-    let Some(Confinement { scope, .. }) = transaction.confinement else {
+    let Some(Confinement { scope, .. }) = transaction.confinement() else {
         return Ok(());
     };
     let changed = match operation {
@@ -142,7 +142,9 @@ pub(crate) fn require_unshared(transaction: &mut Transaction, operation: &Operat
         let file = transaction.resolve(target)?;
         let loaded = transaction.load(file)?;
         let boundary = loaded.record.quota_directory;
-        if loaded.is_hard_linked && transaction.writer.has_name_outside(file, boundary, scope.root)? {
+        if loaded.charge.is_hard_linked()
+            && transaction.writer.has_name_outside(file, boundary, scope.root)?
+        {
             return Err(FsError::NotPermitted.into());
         }
     }
@@ -151,7 +153,7 @@ pub(crate) fn require_unshared(transaction: &mut Transaction, operation: &Operat
 
 /// Whether the session is confined, and `inode` is outside its scope or does not exist.
 pub(crate) fn is_outside(transaction: &Transaction, inode: InodeNumber) -> Result<bool, StorageFault> {
-    match &transaction.confinement {
+    match &transaction.confinement() {
         Some(confinement) if !transaction.inodes.contains_key(&inode) => {
             Ok(!transaction.writer.is_inside(confinement, inode)?)
         }
@@ -161,7 +163,7 @@ pub(crate) fn is_outside(transaction: &Transaction, inode: InodeNumber) -> Resul
 
 pub(crate) fn has_fixed_owner(transaction: &Transaction) -> bool {
     transaction
-        .confinement
+        .confinement()
         .is_some_and(|confinement| confinement.scope.owner.is_some())
 }
 
@@ -196,7 +198,9 @@ pub(crate) fn restrict_privileges(
 
 /// Makes a new file unnamed. It stays inside the session's scope, whatever happens to its destination directory.
 pub(crate) fn make_unnamed(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
-    let root = transaction.confinement.map(|confinement| confinement.scope.root);
+    let root = transaction
+        .confinement()
+        .map(|confinement| confinement.scope.root);
     let record = transaction.inode_mut(inode)?;
     record.attributes.links = 0;
     record.quota_directory = root
@@ -223,7 +227,7 @@ pub(crate) fn record_reservation(
     first: InodeNumber,
     count: u32,
 ) -> Result<(), Failure> {
-    let Some(Confinement { token, .. }) = transaction.confinement else {
+    let Some(Confinement { token, .. }) = transaction.confinement() else {
         return Ok(());
     };
     // Old numbers cannot be dropped instead, because a mount may have given them to files that it has yet to commit.
@@ -253,7 +257,7 @@ pub(crate) fn record_reservation(
 /// Uses up a number of the session's token, or fails with [`FsError::Stale`]. A number works only once, because its inode may
 /// leave the scope, and other mounts may still refer to it after it has been freed.
 pub(crate) fn use_reservation(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
-    let Some(Confinement { token, .. }) = transaction.confinement else {
+    let Some(Confinement { token, .. }) = transaction.confinement() else {
         return Ok(());
     };
     let key = (token, inode.0 / NumberBlock::NUMBERS);

@@ -69,12 +69,12 @@ pub(crate) fn rebind_scopes(
     copies: &[(InodeNumber, InodeNumber)],
 ) -> Result<OperationResult, Failure> {
     for (root, copy) in transaction.writer.restored_scopes(copies)? {
-        let writer = &mut *transaction.writer;
-        if let Some(source) = transaction.restore_source
-            && !writer.may_follow(root, copy, source)?
+        if let Some(source) = transaction.restore_source()
+            && !transaction.writer.may_follow(root, copy, source)?
         {
             continue;
         }
+        let writer = &mut *transaction.writer;
         let mut origin = writer.get::<ScopeOrigins>(&root)?.unwrap_or_default();
         let hidden_through = writer
             .summary
@@ -115,7 +115,7 @@ pub(crate) fn note_removed_scopes(transaction: &mut Transaction) -> Result<(), S
         return Ok(());
     }
     for (root, loaded) in &transaction.inodes {
-        if loaded.counted_before.is_none() || loaded.counted().is_some() {
+        if !loaded.charge.was_linked() || loaded.counted().is_some() {
             continue;
         }
         if writer.summary.scopes.has_tokens(*root) {
