@@ -13,7 +13,8 @@
 //! A query takes an immutable view with [`MetadataStore::view`], and calls [`View::answer`].
 //!
 //! Each feature has a directory with its queries, its rules in `apply`, and its own `tables`, if any. The top-level `tables` defines
-//! the stored format, and the tables that features share.
+//! the stored format, and the tables that features share. A feature's part of the summary (usually `state`) and of a transaction has
+//! fields that are private to it, so other features go through its methods.
 //!
 //! Invariants:
 //!

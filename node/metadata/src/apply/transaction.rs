@@ -277,7 +277,7 @@ impl Loaded {
         self.record.attributes.kind
     }
 
-    pub(crate) fn has_new_content(&self) -> bool {
+    pub(super) fn has_new_content(&self) -> bool {
         self.kind() == FileKind::File && self.record.attributes.content_version != self.version_before
     }
 

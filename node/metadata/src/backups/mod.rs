@@ -2,10 +2,10 @@
 //!
 //! The cluster knows nothing about a job's destination, and has no credential for it.
 
-pub(crate) mod apply;
+mod apply;
 mod queries;
 pub(crate) mod state;
-pub(crate) mod tables;
+mod tables;
 
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Name, Sha256, Timestamp};

@@ -3,11 +3,11 @@
 //! They are small and rarely change, so they are one row, which a command replaces if nobody else has since it was read. The rules are
 //! with the proposers, and can therefore change without a feature level. The order of fields and variants is part of the encoding.
 
-pub(crate) mod apply;
+mod apply;
 mod credentials;
 mod queries;
 pub(crate) mod state;
-pub(crate) mod tables;
+mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -87,7 +87,7 @@ impl ScopeIndex {
     }
 
     /// Whether the token has been removed or has expired.
-    pub(crate) fn is_revoked(&self, token: TokenId, now: Timestamp) -> bool {
+    pub(super) fn is_revoked(&self, token: TokenId, now: Timestamp) -> bool {
         self.tokens.get(&token).is_none_or(|token| token.has_expired(now))
     }
 

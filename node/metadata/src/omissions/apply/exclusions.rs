@@ -82,14 +82,14 @@ impl RowWriter {
         true
     }
 
-    pub(crate) fn require_room_for_omissions(&self, count: usize) -> Result<(), FsError> {
+    pub(super) fn require_room_for_omissions(&self, count: usize) -> Result<(), FsError> {
         if self.summary.omissions.count() + count > OMISSIONS_MAX {
             return Err(FsError::TooManyLinks);
         }
         Ok(())
     }
 
-    pub(crate) fn put_omission(&mut self, key: OmissionKey, record: OmissionRecord) {
+    pub(super) fn put_omission(&mut self, key: OmissionKey, record: OmissionRecord) {
         self.put::<Omissions>(&key, &record);
         self.omissions_mut().insert(key, record);
     }
@@ -120,7 +120,7 @@ impl RowWriter {
     }
 
     /// Returns the mark that the entries of `directory` inherit.
-    pub(crate) fn mark_within(&self, directory: &InodeRecord) -> Option<OmissionKey> {
+    pub(super) fn mark_within(&self, directory: &InodeRecord) -> Option<OmissionKey> {
         let own = self
             .summary
             .omissions
@@ -129,7 +129,7 @@ impl RowWriter {
     }
 
     /// Marks the inode of an existing entry. Clients cannot see marks, so no lease is recalled.
-    pub(crate) fn mark_entry(&mut self, key: &DirentKey, mark: OmissionKey) -> Result<(), StorageFault> {
+    pub(super) fn mark_entry(&mut self, key: &DirentKey, mark: OmissionKey) -> Result<(), StorageFault> {
         if let Some(entry) = self.get::<Dirents>(key)?
             && let Some(mut record) = self.get::<Inodes>(&entry.inode)?
         {

@@ -87,7 +87,7 @@ impl RowWriter {
     }
 
     /// Purges an entry of a directory that has itself been purged from the snapshots `among`.
-    pub(crate) fn purge_entry(&mut self, key: &DirentKey, among: &SnapshotSet) -> Result<(), StorageFault> {
+    pub(super) fn purge_entry(&mut self, key: &DirentKey, among: &SnapshotSet) -> Result<(), StorageFault> {
         for (inode, set) in self.occupants(key, among)? {
             // The names of an absent inode are ignored anyway.
             if self.unlink_in_past(inode, &set)?.has_other_names {

@@ -323,7 +323,7 @@ impl RowWriter {
     }
 
     /// Writes a quota, or removes it if its directory is not a boundary and nothing counts towards it.
-    pub(crate) fn put_quota(&mut self, directory: InodeNumber, quota: QuotaRecord) {
+    pub(super) fn put_quota(&mut self, directory: InodeNumber, quota: QuotaRecord) {
         if quota.limits.is_none()
             && quota.used == QuotaUse::default()
             && !self.summary.scopes.is_root(directory)

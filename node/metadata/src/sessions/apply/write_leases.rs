@@ -50,7 +50,7 @@ impl RowWriter {
     }
 
     /// Removes the recorded write leases and the eviction count of a session that ends.
-    pub(crate) fn end_write_leases(&mut self, session: SessionId) -> Result<(), StorageFault> {
+    pub(super) fn end_write_leases(&mut self, session: SessionId) -> Result<(), StorageFault> {
         self.remove_existing::<Evictions>(&session)?;
         self.remove_write_leases(session, u64::MAX)
     }
