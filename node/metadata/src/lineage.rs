@@ -74,8 +74,10 @@ pub struct Lineage {
 
 impl Lineage {
     fn term_at(&self, index: u64) -> Option<&TermStart> {
-        let known = self.terms.iter().rfind(|start| start.index <= index);
-        known.filter(|_| index <= self.last_index)
+        if index > self.last_index {
+            return None;
+        }
+        self.terms.iter().rfind(|start| start.index <= index)
     }
 
     /// Whether the two nodes have committed different entries at some index.

@@ -130,7 +130,8 @@ pub(super) trait Rows {
     /// Decodes a key; `None` if the bytes are not a key of this table.
     fn parse(key: &[u8]) -> Option<Self::Key> {
         let mut rest = key.strip_prefix(Self::PREFIX)?;
-        Key::read(&mut rest).filter(|_| rest.is_empty())
+        let key = Key::read(&mut rest)?;
+        rest.is_empty().then_some(key)
     }
 }
 

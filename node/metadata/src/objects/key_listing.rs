@@ -135,7 +135,7 @@ impl Walk<'_> {
                 && segment.strip_suffix(b"/").unwrap_or(&segment) == UPLOADS_DIRECTORY.as_bytes();
             let path = [level.key.as_bytes(), &segment].concat();
             self.levels.push(level);
-            self.visit(&path, entry.filter(|_| !is_hidden))?;
+            self.visit(&path, if is_hidden { None } else { entry })?;
         }
         Ok(PageEnd::Complete)
     }

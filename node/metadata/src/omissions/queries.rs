@@ -109,7 +109,7 @@ impl View {
         };
         for (directory, other) in self.entrances(&inodes, &mut preview.is_complete)? {
             let (key, is_same) = (DirentKey::new(directory, &other), other == *name);
-            let purged = places.get(&directory).filter(|_| is_same);
+            let purged = if is_same { places.get(&directory) } else { None };
             let rest = self
                 .summary
                 .snapshots_where(|id| purged.is_none_or(|set| !set.contains(id)));
@@ -124,9 +124,10 @@ impl View {
                 .is_some_and(|entry| inodes.contains(&entry.inode))
                 && !(is_same && live_parent == Some(directory));
             if is_live || newest.is_some() {
-                let snapshot = newest
-                    .filter(|_| !is_live)
-                    .and_then(|id| self.summary.snapshots.get(id));
+                let snapshot = match newest {
+                    Some(id) if !is_live => self.summary.snapshots.get(id),
+                    _ => None,
+                };
                 preview.other_names.extend(
                     self.path_of_entry(snapshot, &key, &mut BTreeMap::new(), &mut budget)?
                         .map(Bytes::from),

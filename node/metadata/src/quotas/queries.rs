@@ -160,7 +160,9 @@ impl View {
     ) -> Result<NameCounts, StorageFault> {
         let row = self.get_at::<Xattrs>(snapshot, &HiddenRow::Links.key(file))?;
         // Below feature level 3, clients could store anything under any name.
-        let row = row.filter(|_| self.summary.feature_level >= level::IDENTITIES);
+        if self.summary.feature_level < level::IDENTITIES {
+            return Ok(NameCounts::new());
+        }
         Ok(row.and_then(|row| codec::decode(&row).ok()).unwrap_or_default())
     }
 

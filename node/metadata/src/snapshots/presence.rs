@@ -230,7 +230,10 @@ impl View {
         let (mut found, mut records, mut last) = (Occurrences::new(), BTreeMap::new(), SnapshotId(0));
         for (&id, snapshot) in &self.summary.snapshots.by_id {
             let previous = std::mem::replace(&mut last, id);
-            let Some(entry) = entries.at(id).as_ref().filter(|_| among.contains(id)) else {
+            if !among.contains(id) {
+                continue;
+            }
+            let Some(entry) = entries.at(id) else {
                 continue;
             };
             let inode = decode::<DirentRecord>(entry)?.inode;

@@ -63,9 +63,10 @@ impl RowHistory {
 
 /// Returns the extent in a history entry, if it references a chunk. Snapshots do not retain reserved space.
 pub(crate) fn kept_extent(table: Table, value: Option<&[u8]>) -> Result<Option<ExtentRecord>, StorageFault> {
-    let extent = value
-        .filter(|_| table == Table::Extents)
-        .map(decode::<ExtentRecord>);
+    if table != Table::Extents {
+        return Ok(None);
+    }
+    let extent = value.map(decode::<ExtentRecord>);
     Ok(extent.transpose()?.filter(|extent| !extent.is_reserved()))
 }
 

@@ -84,7 +84,12 @@ fn modelled(view: &View, query: &KeyQuery, after: &str) -> Listed {
             let Some(rest) = key.strip_prefix(prefix) else {
                 continue;
             };
-            match rest.split_once(delimiter).filter(|_| !delimiter.is_empty()) {
+            let split = if delimiter.is_empty() {
+                None
+            } else {
+                rest.split_once(delimiter)
+            };
+            match split {
                 Some((first, _)) if is_key || (delimiter == "/" && !object.is_implicit) => {
                     listed.insert(format!("{prefix}{first}{delimiter}"), None);
                 }

@@ -355,7 +355,10 @@ impl Model {
                 content_version: 0,
                 xattr_count: 0,
                 has_capability: false,
-                parent: parent.filter(|_| is_directory).unwrap_or(InodeNumber(0)),
+                parent: match parent {
+                    Some(parent) if is_directory => parent,
+                    _ => InodeNumber(0),
+                },
             },
             entries: BTreeMap::new(),
             bytes: Vec::new(),

@@ -192,7 +192,7 @@ proptest! {
                 8 => drop(create_token(&mut node, id, writable(at))),
                 9 => revoke(&mut node, id, at),
                 10 => {
-                    let toggled = limits(None, None).filter(|_| !node.view().summary.has_quota(at));
+                    let toggled = if node.view().has_quota(at) { None } else { limits(None, None) };
                     let _rejected = node.operate(set_quota(at, toggled));
                 }
                 11 => drop(viewers.insert(snapshot(&mut node, &text), ready(&node.view()))),

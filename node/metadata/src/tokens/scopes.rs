@@ -55,10 +55,10 @@ impl View {
             if boundary == NO_DIRECTORY {
                 break;
             }
-            boundary = match self.summary.quotas.get(boundary).filter(|_| snapshot.is_none()) {
-                Some(quota) => quota.around,
+            boundary = match self.summary.quotas.get(boundary) {
+                Some(quota) if snapshot.is_none() => quota.around,
                 // Quotas have no history, and an unlinked inode may record a directory that is no longer a boundary.
-                None => self
+                _ => self
                     .get_at::<Inodes>(snapshot, &boundary)?
                     .map_or(NO_DIRECTORY, |directory| directory.quota_directory),
             };

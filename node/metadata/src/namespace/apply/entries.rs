@@ -104,6 +104,9 @@ pub(crate) fn empty(transaction: &mut Transaction, directory: InodeNumber) -> Re
     attributes.size -= rows.len() as u64;
     let is_empty = attributes.size == 0;
     let record = transaction.inode_mut(directory)?;
-    record.removal_cursor = rows.last().filter(|_| !is_empty).map(|(key, _)| key.cookie);
+    record.removal_cursor = match rows.last() {
+        Some((key, _)) if !is_empty => Some(key.cookie),
+        _ => None,
+    };
     Ok(is_empty)
 }

@@ -38,8 +38,10 @@ impl RowWriter {
         for (key, entry) in &rows {
             self.add_sorted(directory, &key.name, entry)?;
         }
-        let last = rows.last().filter(|_| rows.len() == SORTED_PER_STEP);
-        let cursor = last.map(|(key, _)| Bytes::from(key.to_key()));
+        let cursor = match rows.last() {
+            Some((key, _)) if rows.len() == SORTED_PER_STEP => Some(Bytes::from(key.to_key())),
+            _ => None,
+        };
         self.put::<SortedDirectories>(&directory, &cursor);
         self.objects_mut().sorted_directories.insert(directory, cursor);
         Ok(OperationResult::Done)

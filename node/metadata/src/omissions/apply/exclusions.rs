@@ -116,7 +116,7 @@ impl RowWriter {
     pub(crate) fn current_mark(&self, record: &InodeRecord) -> Option<OmissionKey> {
         record
             .exclusion
-            .filter(|_| self.summary.omissions.covers(record.exclusion, OPEN_END))
+            .filter(|mark| self.summary.omissions.covers(Some(*mark), OPEN_END))
     }
 
     /// Returns the mark that the entries of `directory` inherit.
@@ -165,7 +165,8 @@ pub(crate) fn inherit_exclusion(
     let record = transaction.inode(inode)?.clone();
     let before = transaction.writer.current_mark(&record);
     let is_directory = record.attributes.kind == FileKind::Directory;
-    let mark = inherited.filter(|_| is_directory || names_left == 0 || inherited == before);
+    let may_inherit = is_directory || names_left == 0 || inherited == before;
+    let mark = if may_inherit { inherited } else { None };
     if is_directory && record.attributes.size > 0 {
         if record.attributes.parent != directory || mark != before {
             require_same_exclusions(transaction, &record, directory)?;

@@ -217,10 +217,10 @@ pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure
     let removed_parts = removed_parts(transaction);
     for (directory, quota) in ledger.changed {
         let used_before = before.get(&directory).map(|quota| quota.used).unwrap_or_default();
-        let limits = quota
-            .limits
-            .filter(|_| transaction.sender().is_some())
-            .unwrap_or_default();
+        let limits = match quota.limits {
+            Some(limits) if transaction.sender().is_some() => limits,
+            _ => QuotaLimits::default(),
+        };
         let exceeds = |used: u64, before: u64, limit: Option<u64>, overdraft: u64| {
             used > before && limit.is_some_and(|limit| used > limit.saturating_add(overdraft))
         };
@@ -257,8 +257,10 @@ pub(crate) fn count_for_quotas(writer: &mut RowWriter, entries_max: u32) -> Resu
 fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -> Result<(), Failure> {
     let rest = KeyRange::ALL.after(after);
     let rows = transaction.writer.collect::<Dirents>(rest, entries_max)?;
-    let last = rows.last().filter(|_| rows.len() == entries_max);
-    let mut last = last.map(|(key, _)| Bytes::from(key.to_key()));
+    let mut last = match rows.last() {
+        Some((key, _)) if rows.len() == entries_max => Some(Bytes::from(key.to_key())),
+        _ => None,
+    };
     let (mut previous, mut known, mut reads) = (None, BTreeMap::new(), 0u32);
     let is_bounded = transaction.writer.summary.feature_level >= level::MOUNT_TOKENS;
     // A step moves no directory and no boundary, so it needs to read each ancestor only once. That changes where the step ends.

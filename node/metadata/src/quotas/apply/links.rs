@@ -81,8 +81,9 @@ pub(super) fn follow_names(transaction: &mut Transaction, file: InodeNumber) -> 
         .peek(file)?
         .map_or(0, |record| record.attributes.links);
     let are_all_foreign = counts.values().sum::<u32>() == links;
-    let Some((chosen, _)) = counts.pop_last().filter(|_| are_all_foreign) else {
-        return Ok(0);
+    let chosen = match counts.pop_last() {
+        Some((chosen, _)) if are_all_foreign => chosen,
+        _ => return Ok(0),
     };
     let names = KeyRange::prefix(&[ForeignNames::PREFIX, &file.0.to_be_bytes()].concat());
     for (key, boundary) in transaction

@@ -61,7 +61,9 @@ impl Scan<'_> {
         self.watched = Some(watched);
         let extents = KeyRange::ALL.in_history(Table::Extents);
         self.run(extents, &mut |holders, retained, file| {
-            if let Some(file) = file.filter(|_| holders.contains(watched)) {
+            if let Some(file) = file
+                && holders.contains(watched)
+            {
                 report(file, retained.data_bytes(), holders.size());
             }
         })

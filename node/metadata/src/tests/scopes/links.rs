@@ -31,7 +31,7 @@ fn check_rights(steps: &[(u8, usize, usize)]) {
             ))),
             6 | 7 => drop(create_token(&mut node, id, writable(from.0))),
             8 => revoke(&mut node, id, from.0),
-            9 => drop(node.operate(set_quota(from.0, limits(None, None).filter(|_| id > 0)))),
+            9 => drop(node.operate(set_quota(from.0, if id > 0 { limits(None, None) } else { None }))),
             _ => drop(node.apply(LogBody::CountForQuotas {
                 entries_max: second as u32 / 5,
             })),
