@@ -261,12 +261,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_history_is_that_of_the_model(events in vec(event(), 1..150)) {
+    fn histories_match_the_model(events in vec(event(), 1..150)) {
         run(events, 1);
     }
 
     #[test]
-    fn any_history_of_sessions_that_answer_in_order_is_that_of_the_model(events in vec(event(), 1..150)) {
+    fn histories_with_marks_match_the_model(events in vec(event(), 1..150)) {
         run(events, 3);
     }
 }

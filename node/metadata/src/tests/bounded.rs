@@ -48,7 +48,7 @@ fn reclaim_steps(node: &mut Node, file: InodeNumber) -> usize {
 }
 
 #[test]
-fn a_write_over_many_extents_is_not_done_and_not_remembered_until_there_is_room() {
+fn fragmented_write_can_be_retried() {
     let mut node = Node::at_newest_level(1);
     let file = fragmented(&mut node, 40);
     let before = dump(&node.view());
@@ -93,7 +93,7 @@ fn a_write_over_many_extents_is_not_done_and_not_remembered_until_there_is_room(
 }
 
 #[test]
-fn a_command_is_never_crowded_by_its_own_extents() {
+fn own_extents_never_exhaust_the_budget() {
     let mut node = Node::at_newest_level(1);
     let file = node.entry(create(ROOT, "file", NewKind::File));
     // Each extent overlaps the two before it.
@@ -104,7 +104,7 @@ fn a_command_is_never_crowded_by_its_own_extents() {
 }
 
 #[test]
-fn below_the_level_a_write_replaces_whatever_lies_under_it() {
+fn overwrites_are_unbounded_below_the_level() {
     let mut node = Node::with_sessions(1);
     let file = fragmented(&mut node, 40);
     let write = write_chunks(Target::Inode(file), 1, 1000, &[5], 30);
@@ -113,7 +113,7 @@ fn below_the_level_a_write_replaces_whatever_lies_under_it() {
 }
 
 #[test]
-fn a_file_that_is_cut_again_and_again_waits_for_its_steps() {
+fn repeated_truncation_waits_for_freeing() {
     let mut node = Node::at_newest_level(1);
     let file = fragmented(&mut node, 60);
     let mut too_fragmented = None;
@@ -143,7 +143,7 @@ fn a_file_that_is_cut_again_and_again_waits_for_its_steps() {
 }
 
 #[test]
-fn each_step_of_freeing_an_unlinked_file_begins_where_the_last_one_ended() {
+fn freeing_resumes_at_its_cursor() {
     let mut node = Node::at_newest_level(1);
     let file = fragmented(&mut node, 40);
     node.unlink_for_all("fragmented");
@@ -188,7 +188,7 @@ fn a_move_below_a_very_deep_directory_is_refused() {
 }
 
 #[test]
-fn the_count_of_extended_attributes_never_goes_below_none() {
+fn xattr_count_never_underflows() {
     let mut node = Node::at_newest_level(1);
     let file = node.entry(create(ROOT, "file", NewKind::File));
     let set_xattr = |text: &str| Operation::SetXattr {
@@ -218,7 +218,7 @@ fn the_count_of_extended_attributes_never_goes_below_none() {
 }
 
 #[test]
-fn whoever_writes_file_capabilities_go_and_set_user_id_may_stay() {
+fn write_drops_capabilities_but_may_keep_setuid() {
     let capability = || XattrName::new(&b"security.capability"[..]).unwrap();
     let chunk_at = |counter| chunk(1, counter, 4);
     let extent_of = |chunk: &NewChunk| Extent {

@@ -134,7 +134,7 @@ fn a_command_takes_effect_only_if_the_name_is_as_it_was_seen() {
 }
 
 #[test]
-fn a_lock_keeps_others_from_what_it_covers() {
+fn path_lock_blocks_other_writers() {
     let mut node = Node::at_newest_level(1);
     make(&mut node, "a/b/");
     make(&mut node, "f");
@@ -164,7 +164,7 @@ fn a_lock_keeps_others_from_what_it_covers() {
 }
 
 #[test]
-fn a_lock_on_a_directory_alone_is_for_its_names() {
+fn shallow_lock_covers_directory_entries() {
     let mut node = Node::at_newest_level(1);
     make(&mut node, "a/");
     lock(&mut node, "a", 1, LockMode::Exclusive).unwrap();
@@ -242,7 +242,7 @@ fn locks_are_extended_released_and_removed_with_their_path() {
 }
 
 #[test]
-fn a_lock_ends_with_what_its_path_names() {
+fn path_lock_ends_with_its_target() {
     let mut node = Node::at_newest_level(1);
     make(&mut node, "a/f");
     lock(&mut node, "a/f", 1, LockMode::Exclusive).unwrap();

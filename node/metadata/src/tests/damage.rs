@@ -53,7 +53,7 @@ fn check_all(store: &MetadataStore) -> Result<u64, StorageFault> {
 }
 
 #[test]
-fn damage_is_told_whoever_meets_it_and_never_answered() {
+fn corruption_is_reported_and_never_served() {
     let folder = tempfile::tempdir().unwrap();
     let (sound, path) = (folder.path().join("sound"), folder.path().join("metadata.redb"));
     make(&sound);
@@ -167,7 +167,7 @@ fn a_panic_inside_the_database_is_damage() {
 }
 
 #[test]
-fn damage_of_a_snapshot_that_is_being_received_does_not_cost_the_state() {
+fn corrupt_incoming_snapshot_keeps_the_state() {
     let folder = tempfile::tempdir().unwrap();
     let (sound, path) = (folder.path().join("sound"), folder.path().join("metadata.redb"));
     make(&sound);
@@ -230,7 +230,7 @@ fn damage_of_a_snapshot_that_is_being_received_does_not_cost_the_state() {
 }
 
 #[test]
-fn what_a_check_has_passed_a_flush_does_not_stumble_over() {
+fn flush_succeeds_after_a_passed_check() {
     let folder = tempfile::tempdir().unwrap();
     let sound = folder.path().join("sound");
     let mut node = Node::with_sessions(1);

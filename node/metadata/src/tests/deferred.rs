@@ -89,7 +89,7 @@ fn a_snapshot_has_nothing_of_a_number_that_was_reserved_before_it() {
 }
 
 #[test]
-fn what_another_session_has_made_meanwhile_is_not_removed() {
+fn deferred_removal_spares_a_replacement() {
     let mut node = Node::at_newest_level(2);
     let [old, moved, new] = ["old", "moved", "new"].map(|text| {
         let made = node.operate(create(ROOT, text, NewKind::File)).unwrap();

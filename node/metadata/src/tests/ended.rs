@@ -7,7 +7,7 @@ use super::support::*;
 use crate::*;
 
 #[test]
-fn what_an_ended_session_did_not_decide_it_never_will_as_long_as_it_is_remembered() {
+fn ended_session_reports_undecided_mutations() {
     let mut node = Node::with_sessions(1);
     let session = SessionId(1);
     let make = |node: &mut Node, name: &str| {

@@ -131,7 +131,7 @@ fn a_small_file_is_freed_by_the_last_release_itself() {
 }
 
 #[test]
-fn a_file_without_a_name_is_named_by_its_maker_or_goes_with_it() {
+fn unnamed_file_is_linked_or_freed() {
     let mut node = Node::with_sessions(2);
     let make = || Operation::CreateUnlinked {
         inode: new_inode(NewKind::File),
@@ -173,7 +173,7 @@ fn a_file_without_a_name_is_named_by_its_maker_or_goes_with_it() {
 }
 
 #[test]
-fn an_ended_session_lets_go_of_more_than_one_step_drops() {
+fn ended_session_drops_pins_in_steps() {
     let mut node = Node::with_sessions(2);
     let count = 3 * u64::from(COMMAND_FREED_EXTENTS_MAX) + 1;
     for n in 0..count {

@@ -268,7 +268,7 @@ proptest! {
 }
 
 #[test]
-fn a_page_scans_as_many_rows_in_a_directory_of_ten_times_the_size() {
+fn page_cost_is_independent_of_directory_size() {
     let [small, large] = [50, 500].map(|files| {
         let mut node = Node::at_newest_level(1);
         for number in 0..files {

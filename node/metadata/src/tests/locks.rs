@@ -90,7 +90,7 @@ impl Files {
 }
 
 #[test]
-fn a_session_that_is_alone_decides_until_another_wants_a_lock() {
+fn sole_session_manages_locks_until_contended() {
     let mut files = Files::new();
     let (one, inode) = (lock(1, 1, 0), files.one);
     let alone = LockResult::Taken {
@@ -159,7 +159,7 @@ fn queued_locks_are_granted_in_turn_and_their_sessions_are_told() {
 }
 
 #[test]
-fn programs_that_would_wait_for_each_other_are_told() {
+fn deadlocks_are_reported() {
     let mut files = Files::new();
     let (one, other) = (files.one, files.other);
     for (session, inode) in [(1, one), (2, other)] {

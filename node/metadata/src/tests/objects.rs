@@ -207,7 +207,7 @@ fn a_lookup_shows_every_inode_up_to_the_end_of_the_path() {
 }
 
 #[test]
-fn only_a_directory_that_nobody_asked_for_may_be_pruned() {
+fn only_implicit_directories_are_pruned() {
     let mut node = Node::at_newest_level(1);
     directory(&mut node, ROOT, "old");
     let [old, new, marker, limited] = ["old", "new", "marker", "limited"].map(|text| {

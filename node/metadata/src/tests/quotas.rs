@@ -142,7 +142,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn quotas_count_what_is_below_them(steps in steps()) {
+    fn quotas_count_their_subtrees(steps in steps()) {
         let mut node = Node::at_newest_level(1);
         let (mut directories, mut files) = (vec![ROOT], vec![ROOT]);
         let (mut chunk, mut linked) = (0, BTreeSet::new());
@@ -207,7 +207,7 @@ proptest! {
 }
 
 #[test]
-fn a_quota_is_kept_and_says_what_is_left() {
+fn quota_is_enforced_and_reported() {
     let mut node = Node::at_newest_level(1);
     let home = directory(&mut node, ROOT, "home");
     node.operate(set_quota(home, limits(Some(100), Some(2)))).unwrap();
@@ -237,7 +237,7 @@ fn a_quota_is_kept_and_says_what_is_left() {
 }
 
 #[test]
-fn a_quota_counts_what_was_there_before_and_what_has_a_name() {
+fn quota_counts_existing_linked_files() {
     let mut node = Node::at_newest_level(1);
     let home = directory(&mut node, ROOT, "home");
     let below = directory(&mut node, home, "below");
@@ -323,7 +323,7 @@ fn deleted_file_is_limited_after_an_upgrade() {
 }
 
 #[test]
-fn only_what_can_be_counted_at_once_moves_between_quotas() {
+fn moves_that_need_a_recount_are_rejected() {
     let mut node = Node::at_newest_level(1);
     let [one, two] = ["one", "two"].map(|text| directory(&mut node, ROOT, text));
     node.operate(set_quota(one, limits(Some(100), None))).unwrap();
@@ -382,7 +382,7 @@ fn quotas_never_enclose_each_other_during_a_recount() {
 }
 
 #[test]
-fn nothing_moves_into_a_removed_tree_whose_top_is_gone() {
+fn move_into_partly_freed_tree_is_rejected() {
     let mut node = Node::at_newest_level(1);
     let top = directory(&mut node, ROOT, "top");
     let deep = (0..20).fold(top, |parent, _| directory(&mut node, parent, "below"));
@@ -404,7 +404,7 @@ fn nothing_moves_into_a_removed_tree_whose_top_is_gone() {
 }
 
 #[test]
-fn what_programs_have_seen_is_not_refused_for_its_number() {
+fn deferred_creation_may_exceed_inode_quota() {
     let mut node = Node::at_newest_level(1);
     let home = directory(&mut node, ROOT, "home");
     let unnamed = node.entry(Operation::CreateUnlinked {

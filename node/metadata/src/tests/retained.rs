@@ -146,7 +146,7 @@ fn check_deletion(node: &mut Node, is_deleted: impl Fn(SnapshotId) -> bool) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn deleting_snapshots_frees_what_was_predicted(has_clones in any::<bool>(), steps in prop::collection::vec((0..30_u8, 0..999_usize, 0..999_usize), 50..200)) {
+    fn snapshot_deletion_frees_predicted_space(has_clones in any::<bool>(), steps in prop::collection::vec((0..30_u8, 0..999_usize, 0..999_usize), 50..200)) {
         let mut node = Node::at_newest_level(1);
         for (number, step) in steps.into_iter().enumerate() {
             let all: Vec<_> = node.view().snapshots().cloned().collect();

@@ -24,7 +24,7 @@ const SESSIONS: u64 = 2;
 const REWRITE: &str = "QUORUMFS_TEST_REWRITE";
 
 #[test]
-fn the_scripts_get_the_answers_that_they_show() {
+fn scripts_match_their_expected_output() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
     let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let scripts: Vec<_> = paths
@@ -51,7 +51,7 @@ fn the_scripts_get_the_answers_that_they_show() {
 }
 
 #[test]
-fn a_script_that_cannot_be_meant_is_refused() {
+fn malformed_scripts_are_rejected() {
     for (script, says) in [
         ("$ crate /a", "1: `crate` is no operation"),
         ("\n$ create /a mood=644", "2: `mood=644` means nothing here"),

@@ -207,7 +207,7 @@ pub(super) fn change(node: &mut Node, (what, one, other): (u8, usize, usize), pa
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
-    fn each_snapshot_stays_as_it_was_and_nothing_is_left(steps in prop::collection::vec((0..25_u8, 0..999_usize, 0..999_usize), 50..250)) {
+    fn snapshots_are_immutable_and_leak_nothing(steps in prop::collection::vec((0..25_u8, 0..999_usize, 0..999_usize), 50..250)) {
         let (mut node, mut taken, mut found) = (Node::at_newest_level(1), Vec::new(), Garbage::default());
         for (number, step) in steps.into_iter().enumerate() {
             match step.0 {
@@ -248,7 +248,7 @@ proptest! {
 }
 
 #[test]
-fn a_row_is_saved_once_and_what_no_snapshot_shows_never() {
+fn only_visible_rows_are_saved_once() {
     let mut node = Node::at_newest_level(1);
     let file = node.file(ROOT, "old");
     node.snapshot("one");
@@ -297,7 +297,7 @@ fn a_snapshot_does_not_keep_a_file_that_was_removed_before_it_and_freed_after() 
 }
 
 #[test]
-fn only_a_change_of_something_with_a_name_calls_for_an_automatic_snapshot() {
+fn only_linked_inodes_trigger_automatic_snapshots() {
     let mut node = Node::at_newest_level(1);
     let is_due = |node: &Node| node.view().has_changed_since_snapshot().unwrap();
     assert!(!is_due(&node));
@@ -319,7 +319,7 @@ fn only_a_change_of_something_with_a_name_calls_for_an_automatic_snapshot() {
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_snapshot_requests_are_rejected() {
     let mut node = Node::with_sessions(1);
     let real = node.entry(create(ROOT, ".snapshots", NewKind::Directory));
     assert_eq!(
@@ -371,7 +371,7 @@ fn versions_follow_a_renamed_directory_and_stay_inside_the_permitted_one() {
 }
 
 #[test]
-fn a_chunk_that_only_snapshots_have_leads_to_its_file_in_the_last() {
+fn retained_chunk_resolves_to_newest_snapshot() {
     let mut node = Node::at_newest_level(1);
     let directory = node.entry(create(ROOT, "gone", NewKind::Directory));
     let file = node.entry(create(directory, "letter", NewKind::File));

@@ -29,7 +29,7 @@ fn the_store_and_its_views_are_shared_between_threads() {
 }
 
 #[test]
-fn a_retried_mutation_answers_what_it_answered_first() {
+fn retry_returns_the_stored_result() {
     let mut node = Node::with_sessions(1);
     let first = node.mutation(
         SessionId(1),
@@ -282,7 +282,7 @@ fn privileges_fall_with_chown_and_with_a_write_that_says_so() {
 }
 
 #[test]
-fn a_file_has_at_most_so_many_names_a_directory_any_number_of_subdirectories() {
+fn link_limit_applies_only_to_files() {
     let mut node = Node::with_sessions(1);
     let file = node.entry(create(ROOT, "f", NewKind::File));
     let link = |n: u32| Operation::Link {
@@ -416,7 +416,7 @@ fn a_damaged_row_is_a_fault_and_never_an_answer() {
 }
 
 #[test]
-fn questions_are_answered_or_refused_as_their_callers_expect() {
+fn queries_return_expected_results_and_errors() {
     let mut node = Node::with_sessions(1);
     let directory = node.entry(create(ROOT, "d", NewKind::Directory));
     let file = node.entry(create(directory, "f", NewKind::File));

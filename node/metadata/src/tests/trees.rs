@@ -65,7 +65,7 @@ fn tree(node: &mut Node, text: &str, counter: u64) -> InodeNumber {
 }
 
 #[test]
-fn a_tree_goes_with_one_command_and_all_of_it_is_freed() {
+fn one_command_removes_and_frees_a_tree() {
     let mut node = Node::at_newest_level(3);
     let before = node.view().inode_count();
     let inner = tree(&mut node, "tree", 1);
@@ -84,7 +84,7 @@ fn a_tree_goes_with_one_command_and_all_of_it_is_freed() {
 }
 
 #[test]
-fn what_a_session_has_open_stays_and_the_rest_goes() {
+fn tree_removal_keeps_open_files() {
     let mut node = Node::at_newest_level(2);
     let inner = tree(&mut node, "tree", 1);
     let open = node.view().lookup(inner, &name("f5")).unwrap().inode;
@@ -105,7 +105,7 @@ fn what_a_session_has_open_stays_and_the_rest_goes() {
 }
 
 #[test]
-fn removing_looks_at_no_more_of_a_large_tree_than_of_a_small_one() {
+fn tree_removal_cost_is_bounded() {
     let rows_for = |files: usize| {
         let mut node = Node::at_newest_level(1);
         let top = node.entry(create(ROOT, "tree", NewKind::Directory));
@@ -143,7 +143,7 @@ fn a_tree_that_is_removed_no_longer_counts_for_its_quota() {
 }
 
 #[test]
-fn a_directory_made_apart_appears_with_all_that_it_has() {
+fn detached_directory_appears_complete() {
     let mut node = Node::at_newest_level(2);
     let place = node.entry(create(ROOT, "place", NewKind::Directory));
     let new = node.entry(apart(place));
@@ -165,7 +165,7 @@ fn a_directory_made_apart_appears_with_all_that_it_has() {
 }
 
 #[test]
-fn a_directory_made_apart_goes_with_its_session() {
+fn detached_directory_ends_with_its_session() {
     let mut node = Node::at_newest_level(2);
     let new = node.entry(apart(ROOT));
     node.entry(create(new, "file", NewKind::File));

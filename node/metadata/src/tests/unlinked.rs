@@ -73,7 +73,7 @@ fn an_unlinked_file_lives_until_every_session_has_answered_and_let_go() {
 }
 
 #[test]
-fn a_session_that_holds_much_keeps_nothing_else() {
+fn holds_do_not_delay_other_files() {
     let mut node = Node::at_newest_level(2);
     let held: Vec<InodeNumber> = (0..100)
         .map(|n| unlinked_file(&mut node, &format!("held-{n}"), n + 1))
@@ -96,7 +96,7 @@ fn a_session_that_holds_much_keeps_nothing_else() {
 }
 
 #[test]
-fn a_session_that_opens_later_is_not_asked_and_one_that_has_ended_is_not_waited_for() {
+fn freeing_ignores_new_and_ended_sessions() {
     let mut node = Node::at_newest_level(2);
     let file = unlinked_file(&mut node, "f", 1);
     node.open_with_key(3);
@@ -112,7 +112,7 @@ fn a_session_that_opens_later_is_not_asked_and_one_that_has_ended_is_not_waited_
 }
 
 #[test]
-fn a_session_that_ends_lets_go_of_more_than_one_step_drops() {
+fn ended_session_drops_holds_in_steps() {
     let mut node = Node::at_newest_level(2);
     let held: Vec<InodeNumber> = (0..5 * u64::from(COMMAND_FREED_EXTENTS_MAX))
         .map(|n| unlinked_file(&mut node, &format!("{n}"), n + 1))
@@ -136,7 +136,7 @@ fn a_session_that_ends_lets_go_of_more_than_one_step_drops() {
 }
 
 #[test]
-fn an_answer_counts_once_and_only_for_what_was_asked() {
+fn reply_applies_once_within_its_range() {
     let mut node = Node::at_newest_level(1);
     let first = unlinked_file(&mut node, "first", 1);
     let page = node.view().unlinked_page(SessionId(1), 10).unwrap().unwrap();
@@ -166,7 +166,7 @@ fn an_answer_counts_once_and_only_for_what_was_asked() {
 }
 
 #[test]
-fn what_was_unlinked_before_the_level_drains_and_older_clients_are_asked_about_each() {
+fn orphans_and_older_clients_work_after_upgrade() {
     let mut node = Node::with_sessions(2);
     node.operate(create(ROOT, "old", NewKind::File)).unwrap();
     node.operate(unlink(ROOT, "old", Held::Open)).unwrap();
@@ -199,7 +199,7 @@ fn what_was_unlinked_before_the_level_drains_and_older_clients_are_asked_about_e
 }
 
 #[test]
-fn a_file_without_a_name_is_its_makers_alone() {
+fn unnamed_file_belongs_to_its_creator() {
     let mut node = Node::at_newest_level(2);
     let make = || Operation::CreateUnlinked {
         inode: new_inode(NewKind::File),
@@ -269,7 +269,7 @@ fn a_silence_is_known_until_the_session_speaks_or_ends() {
 }
 
 #[test]
-fn freeing_does_not_come_by_what_was_freed_before() {
+fn freeing_skips_earlier_tombstones() {
     const FILES: u64 = 2_000;
     const ROWS_PER_FILE_MAX: u64 = 40;
     let mut node = Node::at_newest_level(1);
