@@ -28,6 +28,7 @@ use crate::interface::{Covered, Report, WriteBackHolder};
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
 use crate::node_addresses::NodeAddresses;
+use crate::older_nodes;
 use crate::trust::Trust;
 
 /// Maximum number of concurrent queries of one client; further ones wait. This many are enough to saturate a connection, even with
@@ -183,25 +184,38 @@ fn decode(reply: &[u8]) -> ClientResponse {
     })
 }
 
-/// Whether `reason` means that the leader's version does not know the call.
-pub(crate) fn is_unknown_call(reason: &str) -> bool {
-    reason.starts_with("malformed")
-}
-
 /// Logs that the leader refused a call as invalid, and returns the error for the caller.
 pub(crate) fn invalid_call(reason: &str) -> FsError {
-    static TOLD: std::sync::Once = std::sync::Once::new();
-    if !is_unknown_call(reason) {
-        tracing::error!(reason, "the cluster refused a call as invalid");
-        return FsError::InvalidArgument;
+    tracing::error!(reason, "the cluster refused a call as invalid");
+    FsError::InvalidArgument
+}
+
+/// The leader's decision on a call.
+pub(crate) struct Decision {
+    pub(crate) reply: Covered<ClientResponse>,
+    /// How often the call was sent.
+    pub(crate) sends: u32,
+    /// Whether the reply is [`Refusal::Invalid`] because the cluster is too old for the call.
+    pub(crate) is_unknown_call: bool,
+    /// The query about unlinked inodes that may come with the reply to a keep-alive.
+    pub(crate) unlinked: Option<UnlinkedQuestion>,
+}
+
+impl Decision {
+    fn new(call: &[u8], response: &mut CallResponse, lease: Option<u64>, sends: u32) -> Decision {
+        let value = decode(&response.reply);
+        Decision {
+            is_unknown_call: older_nodes::is_unknown_call(call, &value, response.level),
+            reply: Covered {
+                value,
+                as_of: response.lease.as_ref().map_or(0, |grant| grant.as_of),
+                // The response to a resent call may reflect an earlier state.
+                lease: if sends == 1 { lease } else { None },
+            },
+            sends,
+            unlinked: response.unlinked.take(),
+        }
     }
-    TOLD.call_once(|| {
-        tracing::warn!(
-            "the nodes run an older version than this mount, so newer operations fail, such as locks (ENOLCK), \
-             fallocate and quotas (EOPNOTSUPP); upgrade the nodes"
-        );
-    });
-    FsError::NotSupported
 }
 
 /// Describes a reply for the log.
@@ -223,20 +237,16 @@ pub(crate) fn describe_reply(reply: &ClientResponse) -> String {
 }
 
 impl LeaderLink<Calls> {
-    /// Sends an encoded call until the leader decides, so the reply is never `NotLeader` or `Unavailable`. Returns the reply with
-    /// its lease, and how often the call was sent; `None` if the client is closing.
-    pub(crate) async fn execute_leased(&self, call: Bytes) -> Option<(Covered<ClientResponse>, u32)> {
+    /// Sends an encoded call until the leader decides, so the reply is never `NotLeader` or `Unavailable`. Returns `None` if
+    /// the client is closing.
+    pub(crate) async fn execute_leased(&self, call: Bytes) -> Option<Decision> {
         let request = CallRequest {
-            call,
+            call: call.clone(),
             ..CallRequest::default()
         };
-        let (response, lease, sends) = self.call(request).await?;
-        let reply = Covered {
-            value: decode(&response.reply),
-            as_of: response.lease.as_ref().map_or(0, |grant| grant.as_of),
-            // The response to a resent call may reflect an earlier state.
-            lease: lease.filter(|_| sends == 1),
-        };
+        let (mut response, lease, sends) = self.call(request).await?;
+        let decision = Decision::new(&call, &mut response, lease, sends);
+        let reply = &decision.reply;
         if let ClientResponse::Reply(Ok(answer)) = &reply.value
             && !response.tickets.is_empty()
         {
@@ -248,7 +258,7 @@ impl LeaderLink<Calls> {
         {
             holder.take_extras(lease, codec::decode(&grant.extras).unwrap_or_default());
         }
-        Some((reply, sends))
+        Some(decision)
     }
 
     /// Invalidates or commits the recalled state, then acknowledges the recall, which came in `notice`.
@@ -331,10 +341,11 @@ impl LeaderLink<Calls> {
         &self,
         call: &ClientRequest,
         statistics: Option<ClientStatistics>,
-    ) -> Option<(ClientResponse, Option<UnlinkedQuestion>)> {
+    ) -> Option<Decision> {
+        let call = codec::encode(call);
         let trust = self.cluster().connector().trust();
         let request = CallRequest {
-            call: codec::encode(call),
+            call: call.clone(),
             statistics,
             trust: trust.map(Trust::report),
             answers_unlinked: true,
@@ -342,16 +353,16 @@ impl LeaderLink<Calls> {
             local_addresses: self.cluster().connector().local_addresses(),
             ..CallRequest::default()
         };
-        let (response, _, _) = self.call(request).await?;
+        let (mut response, lease, sends) = self.call(request).await?;
+        let decision = Decision::new(&call, &mut response, lease, sends);
         if let Some(trust) = trust {
             trust.learn(response.authority);
         }
-        Some((decode(&response.reply), response.unlinked))
+        Some(decision)
     }
 
     /// Encodes `call` and sends it until the leader decides, like [`LeaderLink::execute_leased`].
     pub(crate) async fn execute(&self, call: &ClientRequest) -> Option<ClientResponse> {
-        let (reply, _) = self.execute_leased(codec::encode(call)).await?;
-        Some(reply.value)
+        Some(self.execute_leased(codec::encode(call)).await?.reply.value)
     }
 }

@@ -32,6 +32,7 @@ use crate::interface::{
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::LeaderLink;
 use crate::mutation::Mutator;
+use crate::older_nodes;
 use crate::options::{ClientOptions, ConnectError, FENCED};
 use crate::renewal::renew_leases;
 use crate::reserve::has_reserve;
@@ -385,15 +386,16 @@ impl crate::interface::Cluster for Client {
                 false => Some(self.inner.queries.acquire().await.expect("never closed")),
             };
             let call = codec::encode(&ClientRequest::Query(query));
-            let (reply, _) = self
+            let decision = self
                 .inner
                 .mutator
                 .calls
                 .execute_leased(call)
                 .await
                 .ok_or(FsError::Io)?;
-            Ok(reply.map(|reply| match reply {
+            Ok(decision.reply.map(|reply| match reply {
                 ClientResponse::Reply(answer) => answer,
+                _ if decision.is_unknown_call => Err(older_nodes::unsupported()),
                 ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
                 reply => {
                     tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");

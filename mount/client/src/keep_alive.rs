@@ -13,7 +13,7 @@ use quorumfs_wire::UnlinkedQuestion;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::calls::{describe_reply, inode_numbers, is_unknown_call};
+use crate::calls::{describe_reply, inode_numbers};
 use crate::cluster::Cluster;
 use crate::connector::Backoff;
 use crate::interface::{LockHolder, UnlinkedHandler};
@@ -103,21 +103,21 @@ impl KeepAlive {
                 ..source()
             });
             let statistics = statistics.as_ref().map(Into::into);
-            let (state, question) = match self.mutator.calls.keep_alive(&call, statistics).await {
-                None => return,
-                Some((ClientResponse::Session(state), question)) => (state, question),
-                Some((ClientResponse::Refused(Refusal::UnknownSession), _)) => {
+            let Some(decision) = self.mutator.calls.keep_alive(&call, statistics).await else {
+                return;
+            };
+            let (state, question) = match decision.reply.value {
+                ClientResponse::Session(state) => (state, decision.unlinked),
+                ClientResponse::Refused(Refusal::UnknownSession) => {
                     self.mutator.sessions.mark_lost(&epoch, "it expired");
                     return;
                 }
                 // Older nodes bind a session to its first certificate.
-                Some((ClientResponse::Refused(Refusal::Invalid { reason }), _))
-                    if !is_unknown_call(&reason) =>
-                {
+                ClientResponse::Refused(Refusal::Invalid { reason }) if !decision.is_unknown_call => {
                     self.mutator.sessions.mark_lost(&epoch, &reason);
                     return;
                 }
-                Some((reply, _)) => {
+                reply => {
                     tracing::warn!(reply = describe_reply(&reply), "unexpected reply to a keep-alive");
                     return;
                 }

@@ -31,6 +31,7 @@ use crate::connector::Backoff;
 use crate::interface::Covered;
 use crate::lanes::TakenLane;
 use crate::leader_link::LeaderLink;
+use crate::older_nodes;
 use crate::session::{Epoch, Sessions};
 
 /// The parts of the client that mutations use.
@@ -193,15 +194,15 @@ impl Mutator {
                     }
                 },
             };
-            let Some((reply, more)) = decided else {
+            let Some(decision) = decided else {
                 return Settled::Unknown;
             };
-            sends += more;
+            sends += decision.sends;
             let Covered {
                 value: reply,
                 as_of,
                 lease,
-            } = reply;
+            } = decision.reply;
             let reason = match (reply, given_up) {
                 // The leader may have rejected the command for lack of space before logging it. The lane then has no recorded
                 // result, so the mutation must be voided.
@@ -231,6 +232,7 @@ impl Mutator {
                         None => FsError::TimedOut,
                     }
                 }
+                (_, None) if decision.is_unknown_call => older_nodes::unsupported(),
                 (ClientResponse::Refused(Refusal::Invalid { reason }), None) => invalid_call(&reason),
                 (ClientResponse::Refused(Refusal::NeverDecided), given_up) => {
                     self.sessions.mark_lost(&epoch, "it has ended");

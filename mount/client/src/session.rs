@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, SessionId, SessionSecret};
+use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, SessionId, SessionSecret, codec};
 use tokio::sync::{SetOnce, watch};
 
-use crate::calls::{Calls, describe_reply, is_unknown_call};
+use crate::calls::{Calls, describe_reply};
 use crate::chunk::SessionChunks;
 use crate::lanes::Lanes;
 use crate::leader_link::LeaderLink;
@@ -125,9 +125,9 @@ async fn open_new(
             description: description.to_string(),
             secret,
         };
-        let mut reply = calls.execute(&call).await.ok_or(None)?;
-        // The leader may run an older version without this call.
-        if matches!(&reply, ClientResponse::Refused(Refusal::Invalid { reason }) if is_unknown_call(reason)) {
+        let decision = calls.execute_leased(codec::encode(&call)).await.ok_or(None)?;
+        let mut reply = decision.reply.value;
+        if decision.is_unknown_call {
             let call = ClientRequest::OpenSession {
                 session,
                 description: description.to_string(),

@@ -8,7 +8,8 @@ use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
 
 use crate::local_time::shown;
-use crate::node::{Node, has_error_code, is_too_old};
+use crate::node::{Node, has_error_code};
+use crate::older_nodes::is_too_old;
 use crate::output::{complain, printable};
 
 /// The number of a key's hexadecimal digits that are shown.

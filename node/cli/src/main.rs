@@ -28,6 +28,7 @@ mod local_time;
 mod members;
 mod mounts;
 mod node;
+mod older_nodes;
 mod omissions;
 mod output;
 mod programs;

@@ -63,16 +63,14 @@ impl std::fmt::Display for ErrorResponse {
 
 impl std::error::Error for ErrorResponse {}
 
-/// Whether `error` is an error response with this code.
-pub fn has_error_code(error: &anyhow::Error, code: &str) -> bool {
-    error
-        .downcast_ref::<ErrorResponse>()
-        .is_some_and(|response| response.0.code == code)
+/// Returns the code of `error`, if it is an error response.
+pub fn error_code(error: &anyhow::Error) -> Option<&str> {
+    Some(&error.downcast_ref::<ErrorResponse>()?.0.code)
 }
 
-/// Whether `error` means that a node or the cluster's feature level predates the request.
-pub fn is_too_old(error: &anyhow::Error) -> bool {
-    has_error_code(error, "no_such_endpoint") || has_error_code(error, "not_supported")
+/// Whether `error` is an error response with this code.
+pub fn has_error_code(error: &anyhow::Error, code: &str) -> bool {
+    error_code(error) == Some(code)
 }
 
 /// A request was sent but got no response, so it may or may not have taken effect.

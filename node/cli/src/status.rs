@@ -1,13 +1,13 @@
 //! `quorumfs status`: prints a one-line health summary, followed by the nodes, disk usage, mounts and any problems.
 //!
-//! The node assesses the cluster's health. This module only formats the result, unless the node is too old to provide one.
+//! The node assesses the cluster's health. This module only formats the result.
 
 use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use quorumfs_api::aliases::with_aliases;
 use quorumfs_api::healing::{RecoveryStatus, RepairStatus};
-use quorumfs_api::health::{ClusterHealth, ClusterState, HealthReport, Survival};
+use quorumfs_api::health::{ClusterHealth, ClusterState, Survival};
 use quorumfs_api::membership::LayoutView;
 use quorumfs_api::nodes::{DiskSummary, NodeView};
 use quorumfs_api::status::StatusReport;
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::layout::rebalance_line;
 use crate::node::{Node, decode};
+use crate::older_nodes::{estimate_health, headline};
 use crate::output::Column::{Fit, Left, Right};
 use crate::output::{Column, printable, say, table};
 use crate::{ATTENTION, FAILED};
@@ -29,51 +30,6 @@ const COLUMNS: [Column; 7] = [
     Right("OPS/S", 8),
     Left("VERSION", 0),
 ];
-
-/// Returns the summary, starting with the state. Older nodes omit that prefix.
-fn headline(health: &ClusterHealth) -> String {
-    let prefix = format!("{:?}: ", health.state);
-    format!("{prefix}{}", health.sentence.trim_start_matches(&prefix))
-}
-
-/// Estimates the health for a node that is too old to report it. The estimate omits the number of tolerated failures, because
-/// such a node does not report whether each member participates in consensus.
-fn of_older_node(
-    own: &StatusReport,
-    members: &[NodeView],
-    probes: Option<HealthReport>,
-    recovery: Option<&RecoveryStatus>,
-) -> ClusterHealth {
-    let (mut reasons, clocks) = probes
-        .map(|probes| (probes.problems, probes.clock_problems))
-        .unwrap_or_default();
-    reasons.retain(|problem| !clocks.contains(problem));
-    reasons.extend(own.reason.clone());
-    let lost = recovery
-        .map(|recovery| recovery.lost_chunks)
-        .filter(|lost| *lost > 0);
-    reasons.extend(lost.map(|lost| format!("{lost} chunks have no replica on any reachable node")));
-    let reachable = members.iter().filter(|member| member.report.is_some()).count();
-    ClusterHealth {
-        state: match (
-            own.writable,
-            reachable == members.len().max(1) && reasons.is_empty(),
-        ) {
-            (false, _) => ClusterState::Unavailable,
-            (true, false) => ClusterState::Degraded,
-            (true, true) => ClusterState::Healthy,
-        },
-        sentence: format!("{reachable} of {} nodes are reachable.", members.len()),
-        reasons,
-        notices: vec![
-            "the node runs an older version than this tool; upgrade the node to see how many node failures the cluster tolerates".to_string(),
-        ],
-        may_fail: 0,
-        removed: false,
-        survives: None,
-        problems: Vec::new(),
-    }
-}
 
 /// Decodes a report that an older or starting node may not have sent. Adds a notice if it was sent but cannot be decoded.
 fn decode_optional<T: DeserializeOwned>(name: &str, report: &Value, notices: &mut Vec<String>) -> Option<T> {
@@ -125,7 +81,7 @@ impl Status {
         let recovery = decode_optional("recovery", &recovery, &mut notices);
         let layout = decode_optional("layout", &layout, &mut notices);
         let mut summary = own.health.take().unwrap_or_else(|| {
-            of_older_node(
+            estimate_health(
                 &own,
                 &members,
                 decode_optional("health", &probes, &mut notices),
@@ -436,7 +392,7 @@ mod tests {
             writable: true,
             ..StatusReport::default()
         };
-        let summary = of_older_node(&own, &members, None, None);
+        let summary = estimate_health(&own, &members, None, None);
         assert!(matches!(summary.state, ClusterState::Degraded));
         let shown = Status {
             summary,

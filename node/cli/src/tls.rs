@@ -22,7 +22,8 @@ use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject, new_authority, new
 
 use crate::arguments::{Arguments, TlsAction, TlsArgs};
 use crate::file_errors::{FileContext as _, if_exists};
-use crate::node::{Node, decode, has_error_code, is_too_old, json_of, present};
+use crate::node::{Node, decode, has_error_code, json_of, present};
+use crate::older_nodes::is_too_old;
 use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, Settings};
 

@@ -11,6 +11,7 @@ use crate::arguments::{ScopeArg, TokenAction};
 use crate::credentials::{self, access, owner_suffix};
 use crate::local_time::shown;
 use crate::node::{Node, decode, encoded, present};
+use crate::older_nodes::explain_token_error;
 use crate::output::Column::Left;
 use crate::output::{complain, print, say, table};
 use crate::progress::poll;
@@ -160,18 +161,9 @@ fn list(tokens: Vec<TokenView>) {
 
 /// Sends `request` to `POST /tokens`, prints any warning, and returns the response once the token works.
 pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
-    let mut made = match node.post("/tokens", request) {
-        Err(error) if format!("{error:#}").contains("unknown field `mount`") => {
-            anyhow::bail!("the node does not support mount tokens; upgrade all nodes first")
-        }
-        Err(error) if format!("{error:#}").contains("unknown field `s3`") => {
-            anyhow::bail!("the node does not support S3; upgrade all nodes first")
-        }
-        Err(error) if format!("{error:#}").contains("only a mount token can have an owner") => {
-            anyhow::bail!("the node does not support API tokens with an owner; upgrade all nodes first")
-        }
-        response => response?,
-    };
+    let mut made = node
+        .post("/tokens", request)
+        .map_err(|error| explain_token_error(node, request, error))?;
     let NewToken { warning, view, .. } = decode(&made)?;
     if let Some(warning) = warning {
         complain!("{warning}");

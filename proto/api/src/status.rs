@@ -90,6 +90,8 @@ pub struct StatusReport {
     pub cluster_id: Option<String>,
     /// The software version.
     pub version: String,
+    /// The cluster's feature level, which rises when all members have been upgraded. Releases before 0.4.0 omit it.
+    pub feature_level: Option<u32>,
     /// This node.
     pub node: StatusNode,
     /// The URL of this node's S3 service; null if it is off.

@@ -78,6 +78,8 @@ pub struct World {
     pub addresses: Vec<String>,
     /// The time of the leader's clock; 0 if it does not send it.
     pub clock_ns: i64,
+    /// The feature level, if the nodes send it.
+    pub level: Option<u32>,
     /// Numbers of the recalls that the client has acknowledged.
     pub returned: Vec<u64>,
     pub sessions: HashSet<SessionId>,
@@ -261,6 +263,7 @@ impl Fake {
             beliefs: vec![Some(0); nodes],
             addresses: Vec::new(),
             clock_ns: 0,
+            level: None,
             returned: Vec::new(),
             sessions: HashSet::new(),
             ended: HashSet::new(),
@@ -405,7 +408,9 @@ impl FileSystem for FakeNode {
                 };
                 let asks = matches!(reply, ClientResponse::Session(_)) && envelope.answers_unlinked;
                 let question = world.lock().question.take_if(|_| asks);
+                let level = world.lock().level;
                 let response = wire::CallResponse {
+                    level,
                     clock_ns: world.lock().clock_ns,
                     unlinked: question,
                     call_id: envelope.call_id,

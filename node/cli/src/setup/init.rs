@@ -19,7 +19,7 @@ use super::invite::{self, Form, Guest};
 use super::local_node::{self, LocalNode, POLL_INTERVAL, TLS_DIRECTORY, query};
 use super::{hosts, system};
 use crate::arguments::{Arguments, InitArgs, NodeOptions};
-use crate::node::is_too_old;
+use crate::older_nodes::is_too_old;
 use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, DEFAULT_FILE};
 use crate::{doctor, tls};

@@ -41,10 +41,12 @@ pub(super) async fn answer(
     }
     let node = &caller.node;
     let mut response = wire::CallResponse::default();
+    let level = || node.parts().map(|parts| parts.context.feature_level());
     let call = match codec::decode::<ClientRequest>(&request.call) {
         Ok(call) => call,
         Err(error) => {
             let reason = error.to_string();
+            response.level = level();
             response.reply = codec::encode(&ClientResponse::Refused(Refusal::Invalid { reason }));
             return response;
         }
@@ -96,6 +98,9 @@ pub(super) async fn answer(
     }
     let (reply, took) = (&executed.unwrap_or_else(ClientResponse::from), began.elapsed());
     response.reply = codec::encode(reply);
+    if matches!(reply, ClientResponse::Refused(Refusal::Invalid { .. })) {
+        response.level = level();
+    }
     // Only the leader's time may be sent, and a node that refuses a call might not be the leader.
     if !matches!(reply, ClientResponse::Refused(_)) {
         let time = node.parts().and_then(|parts| parts.context.stamps.told());

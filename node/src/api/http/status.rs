@@ -34,6 +34,7 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
     let content = parts.context.content.flush_counts();
     StatusReport {
         cluster_id: Some(parts.context.consensus.cluster().to_string()),
+        feature_level: Some(parts.context.feature_level()),
         role: reported_role(consensus.role),
         is_leader: consensus.role == Role::Leader,
         leader: parts.context.consensus.leader().as_ref().map(about),
