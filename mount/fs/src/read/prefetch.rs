@@ -418,6 +418,13 @@ impl<C: Cluster> Prefetcher<C> {
     }
 
     async fn run(self: Arc<Self>, first: Round) {
+        // Otherwise a panic would leave the round in flight, and no other would ever start.
+        let reset = scopeguard::guard((), |()| {
+            let state = &mut *self.state.lock();
+            state.is_running = false;
+            state.in_flight.clear();
+            self.arrived.notify_waiters();
+        });
         let mut next = Some(first);
         while let Some(round) = next {
             let bytes = tokio::time::timeout(PAUSE, self.fetch(&round)).await.unwrap_or(0);
@@ -436,6 +443,7 @@ impl<C: Cluster> Prefetcher<C> {
             next = self.next_round(state);
             self.arrived.notify_waiters();
         }
+        scopeguard::ScopeGuard::into_inner(reset);
     }
 
     /// Returns the number of bytes that have arrived.
