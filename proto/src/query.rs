@@ -482,6 +482,17 @@ pub struct DirectoryEntry {
     pub attributes: Option<Attributes>,
 }
 
+impl DirectoryEntry {
+    /// Returns the approximate size that counts towards the `bytes_max` of a listing with this `detail`.
+    pub fn reply_bytes(&self, detail: EntryDetail) -> usize {
+        let fixed_bytes = match detail {
+            EntryDetail::Name => 24,
+            EntryDetail::Attributes => 128,
+        };
+        fixed_bytes + self.name.as_bytes().len()
+    }
+}
+
 /// The numbers that statfs(2) returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Space {

@@ -213,13 +213,11 @@ impl<C: Cluster> Metadata<C> {
 
 /// Returns the first entries of `page`, about `bytes_max` bytes of them, without attributes unless they are wanted.
 fn shortened(mut page: DirectoryPage, bytes_max: usize, detail: EntryDetail) -> DirectoryPage {
-    /// Approximate size of an entry, including its attributes but not its name.
-    const ENTRY_BYTES: usize = 128;
     let mut bytes = 0;
     let mut last_cookie = None;
     let kept = page.entries.iter().take_while(|entry| {
         let fits = bytes < bytes_max || last_cookie == Some(entry.cookie);
-        bytes += ENTRY_BYTES + entry.name.as_bytes().len();
+        bytes += entry.reply_bytes(EntryDetail::Attributes);
         last_cookie = Some(entry.cookie);
         fits
     });

@@ -26,11 +26,6 @@ use crate::store::overlay::{KeyRange, Layers};
 use crate::store::summary::{NamedChange, Summary};
 use crate::tokens::tables::TokenOwners;
 
-/// Bytes of an entry in a reply, without its name and attributes.
-const ENTRY_BYTES: usize = 24;
-/// Bytes of an entry's attributes.
-const ENTRY_ATTRIBUTES_BYTES: usize = 104;
-
 /// Entries of a directory in the order of their cookies, without attributes.
 type Entries<'a> = Box<dyn Iterator<Item = Result<DirectoryEntry, StorageFault>> + 'a>;
 
@@ -169,10 +164,9 @@ impl View {
                 page.end = false;
                 break;
             }
-            bytes += ENTRY_BYTES + entry.name.as_bytes().len();
+            bytes += entry.reply_bytes(detail);
             if detail == EntryDetail::Attributes {
                 entry.attributes = Some(self.named(entry.inode)?);
-                bytes += ENTRY_ATTRIBUTES_BYTES;
             }
             page.entries.push(entry);
         }

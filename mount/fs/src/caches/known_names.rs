@@ -15,9 +15,6 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 /// Memory of a name in addition to its bytes.
 const NAME_OVERHEAD_BYTES: usize = 96;
-/// The size that the cluster charges for a listing entry, excluding its name, and the extra size of its attributes.
-const ENTRY_BYTES: usize = 24;
-const ENTRY_ATTRIBUTES_BYTES: usize = 104;
 
 /// Two misses in a directory are unrelated if more than this many other misses lie between them.
 const MISS_DISTANCE_MAX: u64 = 16;
@@ -214,15 +211,15 @@ impl KnownNames {
                 page.end = false;
                 break;
             };
-            bytes += ENTRY_BYTES + name.as_bytes().len();
-            bytes += attributes.as_ref().map_or(0, |_| ENTRY_ATTRIBUTES_BYTES);
-            page.entries.push(DirectoryEntry {
+            let entry = DirectoryEntry {
                 name: name.clone(),
                 inode,
                 kind,
                 cookie: *cookie,
                 attributes,
-            });
+            };
+            bytes += entry.reply_bytes(detail);
+            page.entries.push(entry);
         }
         let is_known = page.end || !page.entries.is_empty();
         if is_known {

@@ -17,8 +17,6 @@ use crate::leases::{LeaseCall, WriteOffer};
 
 /// Maximum number of extents for one guess. A file with more is large or fragmented, so its own query matters little.
 const EXTENTS_MAX: u32 = 16;
-/// Approximate size of an entry with its attributes, without its name.
-const ENTRY_BYTES: usize = 128;
 /// Readers do not yield larger files, because a wrong guess would cost them the cached data.
 const YIELDED_BYTES_MAX: u64 = 1 << 20;
 
@@ -139,7 +137,7 @@ fn answer(view: &View, token: Option<TokenId>, guess: Guess, bytes_left: &mut u3
             let bytes: usize = page
                 .entries
                 .iter()
-                .map(|entry| ENTRY_BYTES + entry.name.as_bytes().len())
+                .map(|entry| entry.reply_bytes(EntryDetail::Attributes))
                 .sum();
             *bytes_left = bytes_left.saturating_sub(bytes as u32);
             Some(Guessed::Listing(
