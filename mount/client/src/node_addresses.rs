@@ -13,7 +13,7 @@ use quorumfs_proto::layout::{Layout, LayoutTable, MemberRecord};
 use quorumfs_proto::{ChunkId, ClusterId, Member, NodeId};
 use quorumfs_wire::groups::KnownGroups;
 use quorumfs_wire::mount_token::Refuser;
-use quorumfs_wire::{ClusterView, DiscoverResponse, GroupUpdate, node_ids};
+use quorumfs_wire::{ClusterView, DiscoverResponse, GroupUpdate, MountGrant, node_ids};
 
 /// Maximum number of addresses that are used: two for each member of the largest cluster.
 const ADDRESSES_MAX: usize = 128;
@@ -275,28 +275,7 @@ impl NodeAddresses {
             .map_err(|error| error.to_string())?;
         let members = valid_members(&answer.members);
 
-        if let Some(grant) = answer.grant.as_ref().filter(|grant| !grant.filesystem.is_empty()) {
-            self.filesystem = Some(grant.filesystem.clone());
-        }
-        match self.cluster {
-            Some(ours) if ours != cluster => {
-                return Err(format!(
-                    "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, `umount -f` and mount again"
-                ));
-            }
-            Some(_) => {}
-            None => {
-                let (ours, filesystem) = self.first_heard.get_or_insert((cluster, String::new()));
-                let is_recovered = !filesystem.is_empty() && *filesystem == answer.filesystem;
-                if *ours == cluster && filesystem.is_empty() {
-                    *filesystem = answer.filesystem;
-                } else if *ours != cluster && !is_recovered && answer.grant.is_none() {
-                    return Err(format!(
-                        "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, stop the old nodes and mount again"
-                    ));
-                }
-            }
-        }
+        self.check_cluster(cluster, answer.filesystem, answer.grant.as_ref())?;
         // The address may have belonged to another node before.
         self.reached.retain(|id, at| at != address || *id == node.id);
         // One address for each node, a configured one if possible, so that the client does not switch between two
@@ -321,6 +300,38 @@ impl NodeAddresses {
             self.members = members;
         }
         Ok((node.id, leader))
+    }
+
+    /// Records the filesystem that a node of `cluster` has `reported` or granted, and fails if this client must not use that cluster.
+    fn check_cluster(
+        &mut self,
+        cluster: ClusterId,
+        reported: String,
+        grant: Option<&MountGrant>,
+    ) -> Result<(), String> {
+        if let Some(grant) = grant.filter(|grant| !grant.filesystem.is_empty()) {
+            self.filesystem = Some(grant.filesystem.clone());
+        }
+        match self.cluster {
+            Some(ours) if ours != cluster => {
+                return Err(format!(
+                    "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, `umount -f` and mount again"
+                ));
+            }
+            Some(_) => {}
+            None => {
+                let (ours, filesystem) = self.first_heard.get_or_insert((cluster, String::new()));
+                let is_recovered = !filesystem.is_empty() && *filesystem == reported;
+                if *ours == cluster && filesystem.is_empty() {
+                    *filesystem = reported;
+                } else if *ours != cluster && !is_recovered && grant.is_none() {
+                    return Err(format!(
+                        "the node belongs to another cluster ({cluster}, not {ours}): after a recovery, stop the old nodes and mount again"
+                    ));
+                }
+            }
+        }
+        Ok(())
     }
 }
 
