@@ -100,6 +100,13 @@ pub struct WriteTerms {
     pub level: u32,
 }
 
+impl WriteTerms {
+    /// Whether the cluster accepts deferred extended attributes and inherited ACLs.
+    pub fn defers_acls(&self) -> bool {
+        self.level >= crate::level::TEAMS
+    }
+}
+
 /// A granted write lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct WriteLease {

@@ -598,7 +598,7 @@ impl<C: Cluster> WriteBack<C> {
             self.mount
                 .cluster
                 .write_terms()
-                .is_some_and(|terms| terms.level >= quorumfs_proto::level::TEAMS)
+                .is_some_and(|terms| terms.defers_acls())
         };
         let may_follow = |next: &Operation| next.completes_piggyback() && knows_acls();
         if !operation.may_be_piggybacked() || !then.iter().all(may_follow) {

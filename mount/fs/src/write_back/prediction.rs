@@ -174,7 +174,7 @@ pub(super) fn predict(
 
 impl Prediction<'_> {
     fn knows_acls(&self) -> bool {
-        self.known.terms.level >= level::TEAMS
+        self.known.terms.defers_acls()
     }
 
     /// Returns the current permissions of the inode whose permissions `operation` sets, if the cluster can compare them.

@@ -171,8 +171,7 @@ impl<File> WriteBackQueue<File> {
             .iter()
             .flat_map(|change| &change.names)
             .filter(|(parent, _)| *parent == directory);
-        (self.is_empty() || self.clears == view.clears())
-            .then(|| names.map(|(_, name)| name.clone()).collect())
+        (self.is_empty() || self.is_based_on(view)).then(|| names.map(|(_, name)| name.clone()).collect())
     }
 
     pub(crate) fn appending(&self) -> &HashMap<InodeNumber, (File, u64)> {
@@ -261,7 +260,7 @@ impl<File> WriteBackQueue<File> {
     ///
     /// A new directory gets its own lease when it is committed. Inodes below it therefore stay private, unless it is still queued.
     pub(crate) fn expose_below(&mut self, view: &LeaseView, idle: &[InodeNumber]) {
-        if self.clears != view.clears() || idle.iter().any(|inode| self.changes(*inode)) {
+        if !self.is_based_on(view) || idle.iter().any(|inode| self.changes(*inode)) {
             self.expose_all();
         }
         self.unclosed
@@ -280,14 +279,14 @@ impl<File> WriteBackQueue<File> {
         growth: Allowance,
         (allowance, entries_max): (Allowance, usize),
     ) -> bool {
-        if self.clears != view.clears() {
+        if !self.is_based_on(view) {
             self.expose_all();
         }
         let queued = Allowance {
             bytes: self.content_bytes,
             inodes: self.created.len() as u64,
         };
-        ((self.is_empty() && self.appending.is_empty()) || self.clears == view.clears())
+        ((self.is_empty() && self.appending.is_empty()) || self.is_based_on(view))
             && self.entries.len() < entries_max
             && allowance.covers(queued.with(growth, u64::saturating_add))
             && self.closed_until.is_none_or(|until| until <= Instant::now())
@@ -435,7 +434,7 @@ impl<File> WriteBackQueue<File> {
         if self.is_empty() {
             return false;
         }
-        if self.clears != view.clears() {
+        if !self.is_based_on(view) {
             return true;
         }
         match query {

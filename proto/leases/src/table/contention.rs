@@ -16,7 +16,7 @@ use crate::{Map, Time};
 const STREAK_MAX: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Conflicts {
+pub(super) struct Conflicts {
     /// When the counting began, or when the count last reached a multiple of [`LeaseOptions::contended_recalls`].
     since: Time,
     count: u32,
@@ -61,21 +61,11 @@ impl Contention {
         by: SessionId,
         now: Time,
     ) {
-        self.count(options, inode, by, now).streak = 0;
+        self.count_change(options, inode, by, now).streak = 0;
     }
 
     /// Counts a recall of the read leases on `inode`, which a change by the session `by` has caused.
     pub(super) fn count_change(
-        &mut self,
-        options: &LeaseOptions,
-        inode: InodeNumber,
-        by: SessionId,
-        now: Time,
-    ) {
-        self.count(options, inode, by, now);
-    }
-
-    fn count(
         &mut self,
         options: &LeaseOptions,
         inode: InodeNumber,
