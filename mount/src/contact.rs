@@ -39,7 +39,7 @@ impl Contact {
     pub fn read(request: &MountRequest) -> anyhow::Result<Contact> {
         let identity_file = request.options.identity_file.as_deref();
         let mut contact = Contact {
-            identity: crate::identity::choose(identity_file.filter(|_| !request.dry_run))?,
+            identity: crate::identity::choose(if request.dry_run { None } else { identity_file })?,
             addresses: request.spec.addresses.clone(),
             tls: request.tls.as_ref().map(Certificates::read).transpose()?,
             token: None,

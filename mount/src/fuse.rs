@@ -181,7 +181,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let (view, owners) = (self.view.clone(), self.view.owners);
         let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
         let thread = request.pid();
-        let truncated = handle.filter(|_| size.is_some());
+        let truncated = if size.is_some() { handle } else { None };
         let expected_size = truncated.and_then(|handle| self.rollbacks.take(handle.0, thread));
         self.serve(
             call,

@@ -281,7 +281,9 @@ impl LeaderLink<Calls> {
             ..CallRequest::default()
         };
         let commit = || OptionFuture::from(lease.queue().map(WriteBackHolder::commit));
-        if let Some(queue) = lease.queue().filter(|_| notice.node_stops) {
+        if let Some(queue) = lease.queue()
+            && notice.node_stops
+        {
             queue.stop_deferring();
         }
         let mut forgotten = match &recall.scope {
@@ -307,7 +309,7 @@ impl LeaderLink<Calls> {
                 let parents = holder.parents(inodes);
                 let idle = lease.give_up_idle_writes(number, inodes, &parents);
                 // An idle directory may still contain new inodes whose changes are deferred.
-                let queue = lease.queue().filter(|_| !idle.is_empty());
+                let queue = if idle.is_empty() { None } else { lease.queue() };
                 let committed = OptionFuture::from(queue.map(|queue| queue.commit_for_idle(&idle)));
                 committed.map(|_| idle).boxed()
             }

@@ -316,9 +316,11 @@ impl Client {
         work: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
         let open = self.inner.closing.run_until_cancelled(work);
-        let done = match self.inner.call_timeout.filter(|_| has_time_limit()) {
-            None => open.await,
-            Some(limit) => progress.timeout(limit, open).await.ok_or(FsError::TimedOut)?,
+        let done = match self.inner.call_timeout {
+            Some(limit) if has_time_limit() => {
+                progress.timeout(limit, open).await.ok_or(FsError::TimedOut)?
+            }
+            _ => open.await,
         };
         done.unwrap_or(Err(FsError::Io))
             .map_err(|error| self.explain(error))

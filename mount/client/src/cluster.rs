@@ -390,7 +390,8 @@ impl Cluster {
             };
             // Only one hint is followed, so that two nodes that name each other cannot keep the client switching
             // between them.
-            if let Some(address) = hint.filter(|_| failures <= 1)
+            if let Some(address) = hint
+                && failures <= 1
                 && self.adopt_hint(&address)
             {
                 continue;

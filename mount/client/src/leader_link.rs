@@ -405,7 +405,9 @@ impl<P: Protocol> Stream<'_, P> {
         if silence >= Duration::from_millis(SILENCE_BREAK_MS) {
             return Some(End::Broken(CallError::Timeout(silence).to_string()));
         }
-        if let Some(since) = silent_since.filter(|_| silence >= Duration::from_millis(SILENCE_MS_MAX)) {
+        if let Some(since) = silent_since
+            && silence >= Duration::from_millis(SILENCE_MS_MAX)
+        {
             self.is_suspected = true;
             cluster.report_unresponsive(self.version, since, "does not respond to calls");
         } else if self.is_suspected && (silent_since.is_none() || !self.is_refusing) {

@@ -175,7 +175,7 @@ impl Lease {
                 .writes
                 .granted(number, (&leases, terms), grant.next_recall, now);
         }
-        number.filter(|_| grant.covers)
+        if grant.covers { number } else { None }
     }
 
     pub(crate) fn session(&self) -> u64 {

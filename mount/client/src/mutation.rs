@@ -217,7 +217,7 @@ impl Mutator {
                     let referenced = if value.is_ok() { &claims[..] } else { &[] };
                     epoch.chunks.note_applied(chunk_low_water, referenced);
                     // The result of a resent command may reflect an earlier state.
-                    let lease = lease.filter(|_| sends == 1);
+                    let lease = if sends == 1 { lease } else { None };
                     return Settled::Decided(Covered { value, as_of, lease });
                 }
                 (ClientResponse::Refused(Refusal::PutAgain { chunks }), None) => {

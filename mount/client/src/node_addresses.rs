@@ -99,17 +99,12 @@ impl NodeAddresses {
     /// Returns all known addresses without duplicates, the configured ones first.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let mut addresses = self.configured.clone();
-        let earlier = self
-            .earlier_members
-            .iter()
-            .filter(|_| self.members.is_empty())
-            .cloned();
-        for address in self
-            .members
-            .iter()
-            .map(|member| self.address_of(member))
-            .chain(earlier)
-        {
+        let members = if self.members.is_empty() {
+            self.earlier_members.clone()
+        } else {
+            Vec::from_iter(self.members.iter().map(|member| self.address_of(member)))
+        };
+        for address in members {
             if !address.is_empty() && !addresses.contains(&address) {
                 addresses.push(address);
             }
@@ -190,7 +185,11 @@ impl NodeAddresses {
         let own = own
             .map(|member| self.address_of(member))
             .filter(|own| self.stores_data(own) && (holders.is_empty() || holders.contains(own)));
-        let others = holders.into_iter().filter(|_| self.allows_stand_ins);
+        let others = if self.allows_stand_ins {
+            holders
+        } else {
+            Vec::new()
+        };
         own.into_iter().chain(others).unique().collect()
     }
 

@@ -193,9 +193,10 @@ impl<Put> InodeState<Put> {
     /// Returns the error to report for a rejected change. If the file is missing because its deferred creation failed, the error of
     /// that creation replaces ESTALE.
     pub fn explain(&self, error: FsError) -> FsError {
-        self.lost_with
-            .filter(|_| error == FsError::Stale)
-            .unwrap_or(error)
+        match self.lost_with {
+            Some(cause) if error == FsError::Stale => cause,
+            _ => error,
+        }
     }
 
     /// Whether the file has never had committed data.
@@ -519,7 +520,9 @@ impl<Put> OpenFiles<Put> {
         }
         let mut nodes = Vec::from_iter(self.tables.lock().inodes.values().map(|entry| entry.node.clone()));
         nodes.sort_by_cached_key(|node| (node.state.lock().extents.count(), node.inode));
-        while let Some(node) = nodes.pop().filter(|_| excess > 0) {
+        while excess > 0
+            && let Some(node) = nodes.pop()
+        {
             let evicted = node.state.lock().extents.evict(excess, node.inode == used.inode);
             excess = excess.saturating_sub(evicted);
         }

@@ -391,10 +391,8 @@ impl<C: Cluster> Reads<C> {
         let [(extent, _)] = view.extents[..] else {
             return None;
         };
-        let part = extent
-            .within(view.range.clone())
-            .filter(|_| view.dirty.is_empty())?;
-        if u64::from(part.length) != view.range.end - view.range.start {
+        let part = extent.within(view.range.clone())?;
+        if !view.dirty.is_empty() || u64::from(part.length) != view.range.end - view.range.start {
             return None;
         }
         let range = part.chunk_offset..part.chunk_offset + part.length;

@@ -250,8 +250,9 @@ impl<C: Cluster> WriteBack<C> {
         awaited: impl FnOnce() -> Awaited,
         work: impl Future<Output = Result<T, FsError>>,
     ) -> Result<T, FsError> {
-        let Some(limit) = self.mount.options.call_timeout.filter(|_| has_time_limit()) else {
-            return work.await;
+        let limit = match self.mount.options.call_timeout {
+            Some(limit) if has_time_limit() => limit,
+            _ => return work.await,
         };
         let (awaited, mut work, mut wait) = (awaited(), Box::pin(work), limit);
         while !wait.is_zero() {

@@ -243,10 +243,11 @@ impl ReplyGuard<'_> {
     /// Returns how long the kernel may cache `name` in `parent`, and records the name for later recalls.
     pub fn keep_name(&self, parent: INodeNo, name: &[u8], attributes: &Attributes) -> Duration {
         let caches = self.caches;
-        let snapshot = attributes
-            .inode
-            .snapshot()
-            .filter(|_| caches.inodes.is_below_snapshots(attributes.inode));
+        let snapshot = if caches.inodes.is_below_snapshots(attributes.inode) {
+            attributes.inode.snapshot()
+        } else {
+            None
+        };
         let directory = match (snapshot, entrance_of(parent)) {
             (None, _) => caches.inodes.to_cluster(parent),
             (Some(id), Some(_)) => Ok(InodeNumber(parent.0).in_snapshot(id)),

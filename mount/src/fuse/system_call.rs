@@ -54,7 +54,11 @@ fn bytes_of_write(thread: u32) -> Option<u64> {
 
 fn bytes_of(call: &SystemCall) -> Option<u64> {
     let is_write = [libc::SYS_write, libc::SYS_pwrite64].contains(&call.number);
-    call.arguments.get(2).copied().filter(|_| is_write)
+    if is_write {
+        call.arguments.get(2).copied()
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

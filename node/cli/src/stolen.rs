@@ -99,10 +99,9 @@ pub fn run(arguments: &Arguments, wanted: &StolenArgs) -> anyhow::Result<ExitCod
     }
     let mut left = std::thread::scope(|scope| {
         // Both mostly wait.
-        let removal = scope.spawn(|| {
-            plan.slot
-                .filter(|_| may_remove)
-                .and_then(|slot| remove(&node, slot))
+        let removal = scope.spawn(|| match plan.slot {
+            Some(slot) if may_remove => remove(&node, slot),
+            _ => None,
         });
         for session in &plan.sessions {
             // The session would otherwise expire, and keep its locks until then.

@@ -68,10 +68,9 @@ impl AddressFile {
     fn change(&'static self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
-        if let Some(path) = state
-            .path
-            .clone()
-            .filter(|_| state.is_unsaved && !state.is_saving)
+        if state.is_unsaved
+            && !state.is_saving
+            && let Some(path) = state.path.clone()
         {
             let thread = std::thread::Builder::new().name("resolver".into());
             state.is_saving = thread.spawn(move || self.save(&path)).is_ok();

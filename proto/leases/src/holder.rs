@@ -141,7 +141,10 @@ impl WriteLeases {
 
     /// Returns the write lease on `inode`, if the session may defer changes of it while it holds the lease with this number.
     pub fn use_for(&mut self, lease: u64, inode: InodeNumber, now: Time) -> Option<WriteLease> {
-        let (write, used) = self.inodes.get_mut(&inode).filter(|_| lease == self.lease)?;
+        if lease != self.lease {
+            return None;
+        }
+        let (write, used) = self.inodes.get_mut(&inode)?;
         *used = now;
         Some(*write)
     }
@@ -170,8 +173,10 @@ impl WriteLeases {
         let busy = BTreeSet::from_iter(used_within(IDLE).map(|(_, parent)| parent));
         let kept = used_within(IDLE_IN_BUSY_TREE).filter(|(_, parent)| busy.contains(parent));
         // Leaves room for the leases that are really in use.
-        let has_room = self.inodes.len() < WRITE_LEASES_MAX / 4;
-        let kept = BTreeSet::from_iter(kept.filter(|_| has_room).map(|(inode, _)| inode));
+        if self.inodes.len() >= WRITE_LEASES_MAX / 4 {
+            return inodes.to_vec();
+        }
+        let kept = BTreeSet::from_iter(kept.map(|(inode, _)| inode));
         inodes
             .iter()
             .filter(|inode| !kept.contains(inode))

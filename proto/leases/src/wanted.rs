@@ -34,7 +34,10 @@ impl WantedWrites {
     /// Returns the candidates for `command`.
     pub fn by(command: &Command, holding: Holding) -> WantedWrites {
         let mut wanted = WantedWrites::default();
-        for (held, operation) in command.with_deferred().filter(|_| holding > Holding::Nothing) {
+        if holding == Holding::Nothing {
+            return wanted;
+        }
+        for (held, operation) in command.with_deferred() {
             let created = match operation {
                 Operation::Create { inode, .. } => Some(&inode.kind),
                 _ => None,

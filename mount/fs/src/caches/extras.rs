@@ -62,7 +62,9 @@ impl ExtrasCache {
 
     pub fn set(&mut self, inode: InodeNumber, ctime: Timestamp, mut extras: Extras) {
         for (name, value) in &mut extras.xattrs {
-            if let Some(acl) = value.as_mut().filter(|_| AclKind::of(name).is_some()) {
+            if let Some(acl) = value
+                && AclKind::of(name).is_some()
+            {
                 match self.acls.get(acl) {
                     Some(shared) => *acl = shared.clone(),
                     None => self.acls.insert(acl.clone(), acl.clone()),

@@ -276,10 +276,10 @@ impl<C: Cluster> Filesystem<C> {
         };
         Ok(MovedDirectories {
             renamed: directory(inode),
-            exchanged: other
-                .as_ref()
-                .filter(|_| mode == RenameMode::Exchange)
-                .and_then(directory),
+            exchanged: match other {
+                Some(other) if mode == RenameMode::Exchange => directory(other),
+                _ => None,
+            },
         })
     }
 

@@ -276,7 +276,7 @@ impl<C: Cluster> KernelPages<C> {
     /// Drops the pages that a direct write has outdated. The kernel has done so before the write, but may have read them again since.
     pub(crate) async fn drop_overwritten(&self, node: &OpenInode<C>, range: Range<u64>) {
         let has_cached_reads = node.state.lock().has_cached_reads;
-        if let Some(page_cache) = self.page_cache.get().filter(|_| has_cached_reads).cloned() {
+        if has_cached_reads && let Some(page_cache) = self.page_cache.get().cloned() {
             let inode = node.inode;
             let dropped = quorumfs_runtime::blocking(move || page_cache.drop_range(inode, range));
             // The drop continues after a timeout.

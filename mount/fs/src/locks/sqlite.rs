@@ -43,8 +43,9 @@ impl<C: Cluster> FileLocks<C> {
         waits: bool,
     ) -> Result<(), FsError> {
         let inode = self.file_of_request(handle)?.node.inode;
-        let Some((parent, name)) = place.filter(|_| !inode.is_past()) else {
-            return self.lock(handle, wanted, waits).await;
+        let (parent, name) = match place {
+            Some(place) if !inode.is_past() => place,
+            _ => return self.lock(handle, wanted, waits).await,
         };
         if uses_index(&name, wanted) {
             // A new connection must not share the index with one that has lost its locks.

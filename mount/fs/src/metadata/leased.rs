@@ -175,7 +175,7 @@ impl<C: Cluster> Leases<C> {
         let present_lease = decided.lease.or_else(|| self.lease_number());
         let leased = &mut *self.lock();
         let is_certain = undecided == Some(leased.undecided);
-        let lease = decided.lease.filter(|_| is_certain);
+        let lease = if is_certain { decided.lease } else { None };
         leased.queue.forget(through);
         if through > 0 && self.has_unleased_directory(&outcome) {
             // Without a lease, no recall tells this mount when other mounts read the directory.
@@ -199,7 +199,11 @@ impl<C: Cluster> Leases<C> {
             )
         }));
         effects.record(&mut leased.view, lease, &outcome);
-        if let Some(present) = present_lease.filter(|_| is_certain && lease.is_none() && !has_only_entries) {
+        if let Some(present) = present_lease
+            && is_certain
+            && lease.is_none()
+            && !has_only_entries
+        {
             self.keep_new_file(leased, present, &outcome);
         }
         for (inode, ahead) in later {
@@ -458,7 +462,8 @@ impl Effects {
             .for_each(|leased| view.forget_past(index, leased));
         // In a command with a piggybacked operation, only that operation changes names, and the leader may have dropped it.
         let is_dropped = self.has_piggyback && !outcome.has_piggyback();
-        for (parent, name, at, change) in self.names.iter().filter(|_| !is_dropped) {
+        let names = if is_dropped { &[] } else { &self.names[..] };
+        for (parent, name, at, change) in names {
             let result = outcome.results.get(*at);
             if matches!(result, Some(OperationResult::Renamed { inode, other }) if *other == Some(*inode)) {
                 // Renaming a file onto one of its own hard links changes nothing.

@@ -204,11 +204,11 @@ impl<C: Cluster> Prefetcher<C> {
                 let is_huge = view
                     .peek_attributes(directory)
                     .is_some_and(|directory| directory.size > PAGED_ENTRIES_MAX);
-                state.pages.extend(
-                    view.note_miss(directory)
-                        .filter(|_| !is_huge)
-                        .map(|after| (directory, after)),
-                );
+                if let Some(after) = view.note_miss(directory)
+                    && !is_huge
+                {
+                    state.pages.push((directory, after));
+                }
             }
         } else if let Ok(Reply::Entries(page)) = reply {
             // The kernel opens these without a lookup.

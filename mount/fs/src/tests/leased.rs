@@ -221,8 +221,9 @@ async fn a_listing_answers_its_files_and_absent_names() {
 async fn whole_reply<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Result<Reply, FsError> {
     let mut answer = cluster.metadata().query(query.clone()).await?;
     while let (Query::ReadDirectory { inode, .. }, Reply::Entries(page)) = (query, &mut answer) {
-        let Some(last) = page.entries.last().filter(|_| !page.end) else {
-            break;
+        let last = match page.entries.last() {
+            Some(last) if !page.end => last,
+            _ => break,
         };
         let Query::ReadDirectory {
             bytes_max, detail, ..

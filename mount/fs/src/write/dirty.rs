@@ -201,7 +201,11 @@ impl<C: Cluster> DirtyData<C> {
             let (cluster, payload) = (Arc::clone(&self.cluster), pack.payload.clone());
             let (place, drain_limit) = (pack.place(node.inode), Arc::clone(&self.drain_limit));
             let earlier = state.pending.puts().values().nth_back(FILE_PUTS_MAX - 1).cloned();
-            let limit = self.options.call_timeout.filter(|_| earlier.is_some());
+            let limit = if earlier.is_some() {
+                self.options.call_timeout
+            } else {
+                None
+            };
             let upload = node.uploads.begin();
             let put = async move {
                 let _upload = upload;

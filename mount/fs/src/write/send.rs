@@ -253,10 +253,10 @@ impl<C: Cluster> Mount<C> {
     ) -> Result<Outcome, FsError> {
         let (mut retries, mut overdraws) = (ChunkRetries::default(), false);
         // A release waits for the queue, so the queue must not wait for a release.
-        let mut releases = parts
-            .first()
-            .filter(|_| before.through == 0)
-            .and_then(|part| self.releases_for(part.node));
+        let mut releases = match parts.first() {
+            Some(part) if before.through == 0 => self.releases_for(part.node),
+            _ => None,
+        };
         loop {
             let permit = self.permit().await?;
             self.require_unrejected(parts, before)?;
@@ -559,10 +559,10 @@ impl<C: Cluster> Mount<C> {
 
     /// Caches the extents of a file that was just written, and the `chunks` of a small one, for reads after it has been closed.
     fn keep_written(&self, part: &Part<'_, C>, chunks: &[C::Chunk], outcome: &Outcome) {
-        let Some(file) = outcome
-            .attributes_of(part.node.inode)
-            .filter(|_| self.leases.takes_leases)
-        else {
+        if !self.leases.takes_leases {
+            return;
+        }
+        let Some(file) = outcome.attributes_of(part.node.inode) else {
             return;
         };
         let extents =

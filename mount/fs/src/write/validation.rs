@@ -80,11 +80,11 @@ impl<C: Cluster> Mount<C> {
     pub(crate) async fn validate(&self) -> Result<(), FsError> {
         while self.needs_validation() {
             let validating = Box::pin(self.validate_once());
-            match self.options.call_timeout.filter(|_| has_time_limit()) {
-                Some(limit) => tokio::time::timeout(limit, validating)
+            match self.options.call_timeout {
+                Some(limit) if has_time_limit() => tokio::time::timeout(limit, validating)
                     .await
                     .or(Err(FsError::TimedOut))??,
-                None => validating.await?,
+                _ => validating.await?,
             }
         }
         Ok(())

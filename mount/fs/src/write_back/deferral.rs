@@ -126,7 +126,11 @@ impl<C: Cluster> WriteBack<C> {
             // Checked under the lock, so that a recall either comes first or finds the entry.
             own: &|inode| self.own_quota(queue, inode),
             changing,
-            number: numbers.free.front().copied().filter(|_| creates),
+            number: if creates {
+                numbers.free.front().copied()
+            } else {
+                None
+            },
             now,
             terms,
         };

@@ -163,11 +163,10 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 && let Some(seen) = &mut seen
             {
                 packs.truncate(last + 1);
-                let below = state
-                    .committed
-                    .as_ref()
-                    .filter(|_| after_truncation(&packs).is_none());
-                seen.size = below.map_or(0, |committed| committed.size);
+                seen.size = match &state.committed {
+                    Some(committed) if after_truncation(&packs).is_none() => committed.size,
+                    _ => 0,
+                };
             }
             (packs, seen)
         });
@@ -187,10 +186,10 @@ impl<C: Cluster> RecoveryDirectory<C> {
             };
             let copying = async {
                 let (copy, mut path) = self.create_copy(seen, (parent, &name), recovery).await?;
-                let shared_bytes = original
-                    .as_ref()
-                    .filter(|_| rewritten.is_none())
-                    .map_or(0, |original| original.size.min(seen.size));
+                let shared_bytes = match &original {
+                    Some(original) if rewritten.is_none() => original.size.min(seen.size),
+                    _ => 0,
+                };
                 if shared_bytes == 0 || self.fits_quotas(copy, seen.allocated_bytes).await? {
                     self.share_content(inode, copy, shared_bytes).await?;
                 } else {

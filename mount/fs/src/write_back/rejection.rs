@@ -410,8 +410,9 @@ impl<C: Cluster> WriteBack<C> {
         };
         let found = unless_rejected(self.mount.cluster.ask(Query::attributes(file.inode)).await)?;
         let is_named = found.is_some_and(|found| found.links > 0);
-        let Some(youngest) = packs.last().filter(|_| is_named) else {
-            return Ok(false);
+        let youngest = match packs.last() {
+            Some(youngest) if is_named => youngest,
+            _ => return Ok(false),
         };
         // Sort by offset, because a full cell is sealed earlier than the bytes that precede it.
         let mut parts = Vec::from_iter(packs.iter().flat_map(|pack| pack.parts()));

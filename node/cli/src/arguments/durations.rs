@@ -15,5 +15,9 @@ pub fn seconds_after<T: TryFrom<i64>>(start: Timestamp, text: &str) -> Option<T>
         .checked_add(text.parse::<Span>().ok()?)
         .ok()?;
     let seconds = end.timestamp().as_second() - start.as_second();
-    T::try_from(seconds).ok().filter(|_| seconds > 0)
+    if seconds > 0 {
+        T::try_from(seconds).ok()
+    } else {
+        None
+    }
 }

@@ -115,7 +115,13 @@ impl Fetcher<'_> {
         let progress = Progress::new(verb, Some(total_bytes));
         let (left, has_failed) = (Mutex::new(self.missing()?.filter(is_due)), AtomicBool::new(false));
         let work = || {
-            let next = || left.lock().next().filter(|_| !has_failed.load(Ordering::Relaxed));
+            let next = || {
+                if has_failed.load(Ordering::Relaxed) {
+                    None
+                } else {
+                    left.lock().next()
+                }
+            };
             while self.batch(round, next, &progress, &has_failed)? {
                 self.staging.sync_if_due()?;
             }
@@ -224,8 +230,10 @@ impl Fetcher<'_> {
         let earlier = earlier
             .filter(|(_, found)| found.is_file())
             .map(|(place, _)| place);
-        let base = candidate.and_then(|candidate| candidate.known);
-        let base = base.filter(|_| self.has_base && round != Round::Retry);
+        let base = match candidate {
+            Some(candidate) if self.has_base && round != Round::Retry => candidate.known,
+            _ => None,
+        };
         if round == Round::Compare {
             let place = earlier.context("the earlier version is gone")?;
             if let Some((version, digest)) = base {

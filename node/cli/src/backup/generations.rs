@@ -73,8 +73,10 @@ impl Generation {
 
     /// Returns the directory to which runs of this backup write.
     pub(super) fn destination(&self) -> &Path {
-        let parent = self.path.parent().filter(|_| time_of(&self.name).is_some());
-        parent.unwrap_or(&self.path)
+        match self.path.parent() {
+            Some(parent) if time_of(&self.name).is_some() => parent,
+            _ => &self.path,
+        }
     }
 }
 

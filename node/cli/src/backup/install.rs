@@ -442,7 +442,9 @@ impl Installer<'_> {
             let line = side_file::line(&record.path, Some((record.version.kind, &record.details)));
             self.side_file.push_bytes(&line)?;
         }
-        if let Some(value) = record.details.s3.as_ref().filter(|_| !record.path.is_empty()) {
+        if let Some(value) = &record.details.s3
+            && !record.path.is_empty()
+        {
             self.s3_list
                 .push_bytes(s3_list::line(&record.path, value).as_bytes())?;
         }

@@ -78,7 +78,11 @@ impl Backup {
         let mut backup = Backup {
             dir: dir.to_path_buf(),
             files: dir.join(FILES),
-            manifest: File::open(dir.join(MANIFEST)).ok().filter(|_| is_pulled),
+            manifest: if is_pulled {
+                File::open(dir.join(MANIFEST)).ok()
+            } else {
+                None
+            },
             by_inode: Vec::new(),
             by_path: Vec::new(),
             hasher: RandomState::new(),

@@ -115,8 +115,10 @@ pub fn restore_files(generation: &Generation, to: &Path, options: &Restore) -> a
     let only = relative(&options.only)?;
     let top = only.as_os_str().as_bytes();
     // After an interrupted update, files may be newer than the manifest.
-    let description =
-        Description::of(&generation.path)?.filter(|_| !generation.path.join(IN_FLIGHT).exists());
+    let mut description = Description::of(&generation.path)?;
+    if generation.path.join(IN_FLIGHT).exists() {
+        description = None;
+    }
     let backup = Backup::open(&generation.path, description.as_ref());
     let (source, found) = backup.locate(top).with_context(|| {
         format!(
@@ -127,7 +129,10 @@ pub fn restore_files(generation: &Generation, to: &Path, options: &Restore) -> a
     })?;
     let mut to = std::path::absolute(to)?;
     // A symbolic link is followed only to a directory, and otherwise replaced.
-    let existing = existing_part(to.parent().filter(|_| !to.is_dir()).unwrap_or(&to))?;
+    let existing = existing_part(match to.parent() {
+        Some(parent) if !to.is_dir() => parent,
+        _ => &to,
+    })?;
     ensure!(
         !existing.starts_with(&generation.path) && !is_in_generation(&existing),
         "{} is inside the backup, which must not change; choose another directory",

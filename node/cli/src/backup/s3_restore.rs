@@ -44,7 +44,13 @@ pub fn restore(node: &Node, dir: &Path, only: &Path, to: &Path) -> anyhow::Resul
     for list in s3_list::lists_in(dir) {
         let unreadable = || format!("cannot read {}", list.display());
         let lines = Mutex::new(s3_list::lines(&list).with_context(unreadable)?);
-        let next = || lines.lock().next().filter(|_| tally.lock().fatal.is_none());
+        let next = || {
+            if tally.lock().fatal.is_some() {
+                None
+            } else {
+                lines.lock().next()
+            }
+        };
         std::thread::scope(|scope| {
             for _ in 0..REQUESTS_MAX {
                 scope.spawn(|| {

@@ -145,7 +145,8 @@ impl Survey<'_> {
                     self.keep_excluded(&path, &directory, &mut out)?;
                 }
             }
-            for (name, version) in entries.into_iter().filter(|_| !is_excluded) {
+            let entries = if is_excluded { Vec::new() } else { entries };
+            for (name, version) in entries {
                 let path = child(&path, name.as_bytes());
                 if path.len() > self.path_bytes_max {
                     out.findings.too_long += 1;

@@ -137,7 +137,8 @@ fn respond(mut connection: TcpStream, night: Night, outside: &Path) {
         for want in codec::decode::<Vec<Want>>(&request).unwrap() {
             let mut all = night.listing.iter().flat_map(|(_, entries)| *entries);
             let is_file = all.any(|entry| entry.1 == File && want.path.last() == Some(&name(entry.0)));
-            match night.data_at.filter(|_| is_file) {
+            let data_at = if is_file { night.data_at } else { None };
+            match data_at {
                 Some(_) if want.only_compare => {
                     body.extend(frame(&Fetched::Differs));
                     continue;

@@ -98,9 +98,12 @@ impl Tree {
     /// Applies one member: either an entry or a list of removed paths.
     pub fn take(&mut self, mut member: Entry<'_, impl Read>) -> anyhow::Result<()> {
         if !member.path_bytes().starts_with(b"removed/") {
-            let first_name = member
-                .link_name_bytes()
-                .filter(|_| member.header().entry_type().is_hard_link());
+            let is_hard_link = member.header().entry_type().is_hard_link();
+            let first_name = if is_hard_link {
+                member.link_name_bytes()
+            } else {
+                None
+            };
             if self.is_too_long(&member.path_bytes())
                 || first_name.is_some_and(|first| self.is_too_long(&first))
             {
@@ -230,7 +233,7 @@ impl Tree {
             .note(&member.path_bytes(), kind.is_dir(), metadata.s3.as_deref())?;
         let found = path.symlink_metadata().ok();
         let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
-        if let Some(found) = found.as_ref().filter(|_| was_directory) {
+        if was_directory && let Some(found) = &found {
             open_up(path, found)?;
         }
         if found.is_some() && was_directory != kind.is_dir() {

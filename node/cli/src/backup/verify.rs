@@ -30,10 +30,11 @@ pub struct Verification {
 /// Verifies `generation`, names its corrupt files, and notes them for the next run, which fetches them again.
 pub fn verify(generation: &Generation) -> anyhow::Result<Verification> {
     let description = Description::of(&generation.path)?;
-    let pulled = description
-        .as_ref()
-        .and_then(|description| description.pulled.as_ref());
-    let pulled = pulled.filter(|_| !generation.path.join(IN_FLIGHT).exists()).with_context(|| {
+    let pulled = match &description {
+        Some(description) if !generation.path.join(IN_FLIGHT).exists() => description.pulled.as_ref(),
+        _ => None,
+    };
+    let pulled = pulled.with_context(|| {
         format!(
             "{} has no manifest to verify against, because it was received as a stream or was interrupted; the next backup writes one",
             generation.path.display()

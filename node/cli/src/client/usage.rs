@@ -20,7 +20,11 @@ use crate::output::complain;
 /// Prints the usage of the local `path`, as a node would. The exit code tells whether the totals are complete.
 pub fn show(path: &str, json: bool) -> anyhow::Result<ExitCode> {
     // As for other tools, a trailing slash follows a symbolic link.
-    let followed = std::fs::canonicalize(path).ok().filter(|_| path.ends_with('/'));
+    let followed = if path.ends_with('/') {
+        std::fs::canonicalize(path).ok()
+    } else {
+        None
+    };
     let (_, path) = locate(followed.as_deref().unwrap_or(path.as_ref()))?;
     let top = path.symlink_metadata().or_cannot("read", &path)?;
     ensure!(top.is_dir(), "{} is not a directory", path.display());

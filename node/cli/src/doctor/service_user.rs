@@ -14,8 +14,9 @@ pub fn unreadable<'a>(data: Option<&Path>, files: impl Iterator<Item = &'a Path>
         // The user that the package creates.
         None => User::from_name("quorumfs"),
     };
-    let Some(user) = user.ok().flatten().filter(|_| Uid::effective().is_root()) else {
-        return Vec::new();
+    let user = match user {
+        Ok(Some(user)) if Uid::effective().is_root() => user,
+        _ => return Vec::new(),
     };
     let refused = files.filter(|file| file.exists() && matches!(can_read(&user, file), Ok(false)));
     let group = Group::from_gid(user.gid)

@@ -86,9 +86,11 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
         say!("{}", json!({"job": contact.job, "instructions": instructions}));
         return Ok(());
     }
-    let target = match job.destinations.first().filter(|_| job.command.is_empty()) {
-        Some(dir) => format!("to {}, and keeps {} generations", dir.display(), job.keep),
-        None => format!("with {}", job.command.first().map_or("", String::as_str)),
+    let target = match job.destinations.first() {
+        Some(dir) if job.command.is_empty() => {
+            format!("to {}, and keeps {} generations", dir.display(), job.keep)
+        }
+        _ => format!("with {}", job.command.first().map_or("", String::as_str)),
     };
     say!(
         "The job {name} backs up /{} every {} {target}.",
@@ -133,7 +135,11 @@ fn invited(known: Option<LocalJob>, access: JobInvitation) -> LocalJob {
 
 /// Returns the absolute path of `program`, because the timer has another working directory and `PATH`.
 fn absolute_program(program: &str) -> anyhow::Result<String> {
-    let search = std::env::var_os("PATH").filter(|_| !program.contains('/'));
+    let search = if program.contains('/') {
+        None
+    } else {
+        std::env::var_os("PATH")
+    };
     // An empty search path has one empty entry, which leaves `program` as it is.
     let found = std::env::split_paths(&search.unwrap_or_default())
         .map(|directory| directory.join(program))

@@ -53,7 +53,11 @@ pub struct Store {
 
 impl Store {
     pub fn new(given: Option<&Path>) -> anyhow::Result<Store> {
-        let home = std::env::home_dir().filter(|_| !nix::unistd::geteuid().is_root());
+        let home = if nix::unistd::geteuid().is_root() {
+            None
+        } else {
+            std::env::home_dir()
+        };
         let directory = match (given, home) {
             (Some(given), _) => std::path::absolute(given)?,
             (None, Some(home)) => home.join(".local/state/quorumfs-backup"),

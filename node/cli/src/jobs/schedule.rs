@@ -59,8 +59,9 @@ mod tests {
                 .unwrap()
                 .to_zoned_datetime(zone.clone());
             let time = local.strftime("%d %H:%M").to_string();
-            match succeeds(&time).filter(|_| schedule.is_due(time_s, &zone)) {
+            match succeeds(&time) {
                 None => continue,
+                Some(_) if !schedule.is_due(time_s, &zone) => continue,
                 Some(true) => schedule.stored_s = Some(time_s),
                 Some(false) => schedule.failed_s = Some(time_s),
             }

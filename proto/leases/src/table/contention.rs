@@ -139,9 +139,10 @@ impl LeaseTable {
             conflicts.crowded_until = now + self.options.contended_for;
         }
         let is_active = is_turn || conflicts.streak < STREAK_MAX;
-        let partner = conflicts
-            .partner
-            .filter(|_| is_active && conflicts.crowded_until <= now)?;
+        if !is_active || conflicts.crowded_until > now {
+            return None;
+        }
+        let partner = conflicts.partner?;
         if !is_near(partner)
             || self
                 .readers(directory, now)

@@ -389,9 +389,11 @@ impl LeaseTable {
         // A call that needs whole trees does not show that their inodes are shared.
         let is_use = matches!(needed, ShownInodes::These(inodes) if inodes.first() != Some(&ANY_DIRECTORY));
         for (holder, inodes) in opened {
-            for inode in inodes.iter().filter(|_| is_use) {
-                self.contention.count_recall(&self.options, *inode, session, now);
-                self.note_use(session, *inode, now);
+            if is_use {
+                for inode in &inodes {
+                    self.contention.count_recall(&self.options, *inode, session, now);
+                    self.note_use(session, *inode, now);
+                }
             }
             recalls.push((
                 holder,
@@ -453,8 +455,11 @@ impl LeaseTable {
             // holder is alive.
             let mut scopes = holder.open.values().map(|open| &open.recall.scope);
             let may_ask = scopes.all(|scope| matches!(scope, RecallScope::Writes(none) if none.is_empty()));
+            if !may_ask {
+                continue;
+            }
             let mut due = Vec::new();
-            for (inode, write) in holder.leases.iter_mut().filter(|_| may_ask) {
+            for (inode, write) in &mut holder.leases {
                 if write.check_at <= now {
                     write.check_at = now + self.options.idle_check;
                     due.push(*inode);

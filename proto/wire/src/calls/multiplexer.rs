@@ -312,7 +312,7 @@ where
             })
             .collect();
         state.last_reply = now;
-        state.outbound = Some(outbound).filter(|_| !state.closed);
+        state.outbound = (!state.closed).then_some(outbound);
         drop(state);
         end(rejected, &CallError::QueueFull);
         ReceiverStream::new(requests)

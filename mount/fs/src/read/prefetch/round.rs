@@ -94,8 +94,9 @@ impl<'a, C: Cluster> Selection<'a, C> {
         {
             return Some(());
         }
-        let Some(names) = names.filter(|_| depth < DEPTH_MAX) else {
-            return Some(());
+        let names = match names {
+            Some(names) if depth < DEPTH_MAX => names,
+            _ => return Some(()),
         };
         self.walk
             .entries(self.kind, directory, names)

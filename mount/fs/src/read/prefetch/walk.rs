@@ -368,15 +368,14 @@ impl Walk {
             })
         };
         // A directory that lies ahead was visited by an earlier pass, if at all.
-        let next = self
-            .visits
-            .get(&directory)
-            .filter(|_| self.path.contains(&directory))
-            .map(|Visit { latest, .. }| ByKind {
+        let mut next = match self.visits.get(&directory) {
+            Some(Visit { latest, .. }) if self.path.contains(&directory) => ByKind {
                 directories: after(&sorted.directories, &latest.directories),
                 files: after(&sorted.files, &latest.files),
-            });
-        let (sorted, mut next) = (Arc::clone(sorted), next.unwrap_or_default());
+            },
+            _ => ByKind::default(),
+        };
+        let sorted = Arc::clone(sorted);
         let precedes = move |directory: &Entry, file: &Entry| ORDERS[best](directory, file).is_lt();
         // An application that has passed a subdirectory without entering it visits the files first.
         let passed = sorted

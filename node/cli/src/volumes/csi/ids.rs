@@ -81,10 +81,10 @@ impl fmt::Display for VolumeId {
 
 /// Returns the directory name for the name of a new volume or snapshot, which may be any text.
 pub fn directory_name(name: &str) -> VolumeName {
-    let plain = VolumeName::try_from(name.to_string())
-        .ok()
-        .filter(|_| name.len() <= NAME_BYTES_MAX);
-    plain.unwrap_or_else(|| valid(Sha256::of(name.as_bytes()).to_string()))
+    match VolumeName::try_from(name.to_string()) {
+        Ok(plain) if name.len() <= NAME_BYTES_MAX => plain,
+        _ => valid(Sha256::of(name.as_bytes()).to_string()),
+    }
 }
 
 /// Returns 16 hexadecimal digits that stand for `text`.
