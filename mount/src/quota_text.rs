@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_used_is_told() {
+    fn text_includes_usage() {
         let mut quota = Quota {
             directory: InodeNumber::ROOT,
             limits: parse(b"bytes=10").unwrap(),

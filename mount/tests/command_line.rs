@@ -62,7 +62,7 @@ fn files_that_cannot_be_read_are_named() {
 }
 
 #[test]
-fn without_a_cluster_the_mount_fails_in_time_and_says_whom_it_asked() {
+fn mount_without_cluster_times_out_and_lists_addresses() {
     let directory = tempfile::tempdir().unwrap();
     // Nobody listens there, and the system gives these ports to no other test.
     let (one, other) = ("127.0.0.1:1", "127.0.0.1:2");

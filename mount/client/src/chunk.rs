@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mark_stays_below_what_is_held() {
+    fn mark_stays_below_held_chunks() {
         let chunks = SessionChunks::new(SessionId(9));
         assert_eq!(chunks.low_water(), 1);
         let chunk = |bytes: &'static [u8]| FreshChunk::new(&chunks, Bytes::from_static(bytes), None, None);

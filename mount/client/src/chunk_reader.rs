@@ -729,7 +729,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_judged_by_what_a_quorum_can_know() {
+    fn round_error_depends_on_quorum() {
         let round = |nodes, not_found, corrupt| Round {
             nodes,
             not_found,

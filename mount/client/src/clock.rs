@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_not_before_what_an_answer_carried_and_not_ahead_of_the_leader() {
+    fn clock_stays_between_reply_and_leader() {
         let mut state = State::default();
         assert_eq!(state.now(uptime(5)), None);
         // The leader read its clock at 40 ms, just before the response arrived.

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_kept_outlasts_the_process_and_the_rest_is_not_there() {
+    async fn cached_ranges_survive_restart() {
         let folder = tempfile::tempdir().unwrap();
         let place = folder.path().join("cache");
         let (first, last) = (range(0, 8192), range(16384, 5000));

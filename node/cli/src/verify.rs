@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_several_requests_found_is_added_up() {
+    fn results_of_requests_are_summed() {
         let found = |slot, healthy, missing| NodeResult {
             slot,
             healthy,

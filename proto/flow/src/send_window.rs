@@ -182,8 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_has_a_slow_link_to_itself_leaves_room_for_two_such_queues_in_the_round_trip_of_another()
-     {
+    fn sole_connection_keeps_queue_delay_low() {
         for mbit in [2.0, 10.0] {
             let delay_max_s = share_link(1, mbit, 0.000_2, 0.0).delay_max_s;
             assert!(

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_shows_what_the_command_names() {
+    fn refusal_shows_inodes_of_command() {
         let name = |text| Name::new(text).unwrap();
         let rename = Command::single(Operation::Rename {
             from_parent: Target::Inode(DIRECTORY),

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_goes_on_failing_waits_longer_each_time() {
+    async fn repeated_failures_back_off() {
         let tasks = Arc::new(Tasks::default());
         tasks.supervise("broken", (), |()| async { panic!("again") });
         let began = Instant::now();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_an_end_is_done_with_it_and_no_failure() {
+    async fn finished_task_is_not_a_failure() {
         let tasks = Arc::new(Tasks::default());
         tasks
             .supervise_until_done("short", (), |()| async {})

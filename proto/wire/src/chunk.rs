@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn p3_what_is_no_chunk_or_was_damaged_is_refused() {
+    fn p3_invalid_or_corrupt_chunk_is_refused() {
         let refused = |change: fn(&mut PutChunkRequest)| {
             let mut request = request(5000);
             change(&mut request);

@@ -121,7 +121,7 @@ async fn a_call_that_was_given_up_puts_no_chunk_again() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_call_that_waits_for_a_lane_is_sent_after_what_was_given_up_meanwhile() {
+async fn waiting_call_follows_abandoned_calls() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     let call = |command: Command| {

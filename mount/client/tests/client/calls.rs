@@ -401,7 +401,7 @@ async fn a_call_that_cannot_go_on_is_voided_so_that_its_lane_counts_on() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_void_that_comes_late_answers_what_happened() {
+async fn late_void_returns_original_result() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     // The command is executed, but the response is lost. The leader's own free-space check then rejects the retry.
@@ -470,7 +470,7 @@ async fn a_call_of_unknown_outcome_is_never_sent_under_another_session() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn the_low_water_mark_follows_what_is_held() {
+async fn low_water_mark_follows_held_chunks() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     let marks = || {
@@ -507,7 +507,7 @@ async fn the_low_water_mark_follows_what_is_held() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn keep_alives_release_what_is_not_open_and_notice_a_lost_session() {
+async fn keep_alive_releases_closed_files_and_detects_lost_session() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     fake.world.lock().unlinked = vec![InodeNumber(5), InodeNumber(6)];

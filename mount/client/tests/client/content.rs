@@ -220,7 +220,7 @@ async fn a_node_that_swallows_a_read_is_passed_over() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_chunk_that_nobody_has_is_stale() {
+async fn missing_chunk_is_stale() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     let chunk = client.new_chunk(bytes(10), None);

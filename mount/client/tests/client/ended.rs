@@ -31,7 +31,7 @@ async fn through_the_end_of_its_session(
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn what_an_ended_session_never_decided_is_sent_again_under_the_next() {
+async fn undecided_mutation_is_resent_in_next_session() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     let (told, first) = through_the_end_of_its_session(&fake, &client, || Act::Lose).await;
@@ -50,7 +50,7 @@ async fn what_an_ended_session_never_decided_is_sent_again_under_the_next() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn what_an_ended_session_decided_is_told_and_not_done_again() {
+async fn decided_mutation_of_ended_session_is_not_repeated() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     let (told, first) = through_the_end_of_its_session(&fake, &client, || Act::DoAndSwallow).await;

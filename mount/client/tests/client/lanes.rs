@@ -13,7 +13,7 @@ pub const ORDINARY_LANES: u16 = LANES_MAX - 1;
 const MS: Duration = Duration::from_millis(1);
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn lanes_bound_what_is_under_way() {
+async fn lanes_limit_mutations_in_flight() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     fake.on_call(|_, call| match call {

@@ -14,7 +14,7 @@ use quorumfs_client::Cluster as _;
 const MS: Duration = Duration::from_millis(1);
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_client_that_is_nudged_answers_what_it_is_asked_at_once() {
+async fn nudged_client_replies_immediately() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     client.set_unlinked_handler(Box::new(|inodes| {
@@ -95,7 +95,7 @@ async fn a_release_does_not_overtake_the_answer_that_says_held() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_stream_is_told_once_for_whom_it_speaks() {
+async fn session_is_announced_once_per_stream() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     for name in ["a", "b", "c"] {

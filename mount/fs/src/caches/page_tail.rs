@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn p3_attributes_that_make_the_file_longer_wait_even_if_no_page_is_known_to_be_zero() {
+    fn p3_growing_size_waits_without_known_zero_pages() {
         let mut tail = PageTail::default();
         tail.record_open(10);
         assert!(tail.try_report_attributes(10), "as long as it was");

@@ -45,7 +45,7 @@ pub(super) async fn leased_file(mount: &Mount) -> InodeNumber {
 }
 
 #[tokio::test]
-async fn p5_each_mount_sees_what_the_other_has_closed() {
+async fn p5_mounts_see_each_others_closed_files() {
     let (_cluster, one, other) = two_mounts();
     let file = leased_file(&one).await;
     assert!(overwrite(&one, file, b"second").await, "it has the lease");
@@ -109,7 +109,7 @@ async fn closes_follow_each_other_and_the_commits_between_them() {
 }
 
 #[tokio::test]
-async fn p1_a_late_close_does_not_undo_what_another_mount_has_written_since() {
+async fn p1_late_close_keeps_newer_write() {
     let (cluster, one, other) = two_mounts();
     let file = leased_file(&one).await;
     assert!(overwrite(&one, file, b"older").await);
@@ -152,7 +152,7 @@ async fn a_late_chmod_takes_effect_unless_another_mount_has_changed_the_permissi
 }
 
 #[tokio::test]
-async fn a_late_close_takes_effect_if_nobody_else_has_written() {
+async fn late_close_applies_without_conflict() {
     let (cluster, one, other) = two_mounts();
     let file = leased_file(&one).await;
     assert!(overwrite(&one, file, b"later").await);

@@ -247,7 +247,7 @@ async fn whole_reply<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Resu
 
 /// Two caching connections and an uncached one always agree, whichever of them makes a change.
 #[tokio::test]
-async fn what_one_session_changes_the_others_see_at_once() {
+async fn changes_are_visible_to_other_sessions() {
     const NAMES: u64 = 6;
     for seed in 1..=30u64 {
         let cluster = MemoryCluster::new();

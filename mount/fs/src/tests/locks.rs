@@ -84,7 +84,7 @@ async fn a_mount_that_is_alone_locks_without_a_command() {
 }
 
 #[tokio::test]
-async fn what_is_written_under_a_lock_is_seen_under_the_next() {
+async fn next_lock_holder_sees_writes() {
     let cluster = MemoryCluster::new();
     let mounts = open_on_two(&cluster).await;
     let turns = mounts.clone().into_iter().enumerate().map(|(at, (fs, handle))| {
@@ -135,7 +135,7 @@ async fn locks_of_an_open_file_end_with_its_handle() {
 
 /// close(2) returns before the kernel tells the mount that it was the last one.
 #[tokio::test(crate = "quorumfs_machines")]
-async fn who_does_not_wait_gets_a_lock_whose_release_is_on_its_way() {
+async fn nonblocking_lock_succeeds_during_release() {
     for (late_ms, expected) in [(5, Ok(())), (50, Err(FsError::WouldBlock))] {
         let cluster = MemoryCluster::new();
         let [(one, first), (other, second)] = open_on_two(&cluster).await;
@@ -184,7 +184,7 @@ async fn a_handle_that_lost_its_lock_is_of_no_use_and_cannot_overwrite() {
 }
 
 #[tokio::test]
-async fn what_was_written_under_a_lock_that_is_lost_cannot_overwrite_after_its_release() {
+async fn writes_under_lost_lock_cannot_overwrite() {
     for durability in [Durability::Close, Durability::Fsync] {
         let cluster = MemoryCluster::new();
         let one = mount_with(

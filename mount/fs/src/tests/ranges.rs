@@ -22,7 +22,7 @@ fn list(entries: &[(u8, u8, u32)]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_copy_has_what_was_written_before_and_moves_no_bytes() {
+async fn copy_includes_earlier_writes_and_moves_no_bytes() {
     let cluster = MemoryCluster::new();
     let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
     let data = pattern(3 << 20, 1);
@@ -123,7 +123,7 @@ async fn the_default_list_of_a_directory_replaces_the_umask() {
 }
 
 #[tokio::test]
-async fn a_list_that_says_what_a_mode_can_costs_no_command_of_its_own() {
+async fn mode_equivalent_acl_needs_no_extra_command() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (inode, handle) = create(&fs, "copy").await;

@@ -66,7 +66,7 @@ fn has_entries(mount: &Mount) -> bool {
 }
 
 #[tokio::test]
-async fn p1_a_late_removal_spares_what_another_mount_has_written() {
+async fn p1_late_removal_spares_newer_write() {
     for (replaces, ends_session) in [(false, false), (true, false), (false, true), (true, true)] {
         let (cluster, one, other) = two_mounts();
         let unaffected = make_directory(&one, ROOT, "unaffected").await;
@@ -249,7 +249,7 @@ async fn p1_without_space_no_source_is_removed_before_its_copy_is_committed() {
 }
 
 #[tokio::test]
-async fn p1_a_late_rename_does_not_move_what_another_mount_has_written() {
+async fn p1_late_rename_spares_newer_write() {
     let (cluster, one, other) = two_mounts();
     let directory = directory_of(&one, "d").await;
     save(&one, directory, "config", b"old").await;

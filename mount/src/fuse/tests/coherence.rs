@@ -199,7 +199,7 @@ fn attributes_that_a_change_returned_are_asked_for_before_they_are_used() {
 }
 
 #[test]
-fn what_is_mounted_inside_a_mount_stays_when_the_leader_changes() {
+fn inner_mount_survives_leader_change() {
     let cluster = MemoryCluster::new();
     let mount = mount(&cluster, 1);
     let inner = mount.path("folder/inner");

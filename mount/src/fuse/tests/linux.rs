@@ -205,7 +205,7 @@ fn a_file_can_be_opened_by_its_handle() {
 
 /// Besides open files, inodes that the kernel uses without telling the filesystem must not be freed either.
 #[test]
-fn what_is_removed_while_it_is_in_use_lives_on_and_no_longer() {
+fn removed_inode_lives_until_last_use() {
     let outside = tempfile::tempdir().expect("make a folder");
     let cluster = MemoryCluster::new();
     let mount = cluster.mount();

@@ -270,7 +270,7 @@ fn p5_a_directory_that_another_mount_moved_can_be_used() {
 }
 
 #[test]
-fn p5_who_is_in_a_directory_that_another_mount_moves_has_a_path() {
+fn p5_working_directory_keeps_path_after_remote_move() {
     let cluster = MemoryCluster::new();
     let (here, there) = (cluster.mount(), cluster.mount());
     fs::create_dir(there.path("elsewhere")).expect("mkdir");

@@ -17,7 +17,7 @@ fn mode_after(path: &Path, gid: u32, command: &[&str]) -> u32 {
 }
 
 #[test]
-fn who_is_not_in_the_group_takes_set_group_id_away() {
+fn caller_outside_group_clears_setgid() {
     let cluster = MemoryCluster::new();
     let mount = mount(&cluster, 1);
     let file = mount.path("file");

@@ -223,7 +223,7 @@ fn a_mount_of_a_subdirectory_changes_snapshots_only_on_request() {
 }
 
 #[test]
-fn an_anonymous_caller_enters_a_snapshot_only_where_nobody_was_denied() {
+fn anonymous_caller_enters_only_unrestricted_snapshots() {
     let access = crate::options::Access::Idmapped;
     let mount = super::mount_for(
         &MemoryCluster::new(),

@@ -19,7 +19,7 @@ use quorumfs_tests::{Stopwatch, posix, process};
 use super::Mounting as _;
 
 #[test]
-fn p5_what_one_mount_holds_back_the_other_sees_at_once() {
+fn p5_deferred_changes_are_visible_to_other_mounts() {
     let cluster = MemoryCluster::new();
     let (here, there) = (cluster.mount_holding_back(), cluster.mount_holding_back());
     change_and_look([here.directory(), there.directory()]);
@@ -28,7 +28,7 @@ fn p5_what_one_mount_holds_back_the_other_sees_at_once() {
 }
 
 #[test]
-fn p5_what_is_flushed_is_seen_by_who_has_the_file_open_elsewhere() {
+fn p5_flushed_data_reaches_remote_open_file() {
     let cluster = MemoryCluster::new();
     let (here, there) = (cluster.mount(), cluster.mount());
     let mut writer = OpenOptions::new()
@@ -59,7 +59,7 @@ fn p5_what_is_flushed_is_seen_by_who_has_the_file_open_elsewhere() {
 }
 
 #[test]
-fn p5_a_file_that_stays_open_shows_what_another_mount_wrote() {
+fn p5_open_file_shows_remote_writes() {
     let cluster = MemoryCluster::new();
     let (here, there) = (cluster.mount(), cluster.mount());
     let mut expected = b"line 0\n".to_vec();
@@ -138,7 +138,7 @@ fn p5_a_file_that_is_changed_all_the_time_is_read_as_it_is() {
 }
 
 #[test]
-fn p5_a_listing_does_not_bring_back_what_was_before() {
+fn p5_listing_does_not_restore_stale_entries() {
     const FILES: usize = 1500;
     let cluster = MemoryCluster::new();
     let mount = cluster.mount();
@@ -250,7 +250,7 @@ fn p5_a_new_file_is_seen_before_it_is_closed() {
 
 /// Regression cases that the randomized tests found.
 #[test]
-fn p5_what_a_kernel_keeps_is_what_other_mounts_have_made_of_it() {
+fn p5_kernel_caches_follow_remote_changes() {
     let cluster = MemoryCluster::new();
     let (here, there) = (cluster.mount(), cluster.mount());
     let is_absent = |path: PathBuf| fs::symlink_metadata(path).is_err();
@@ -297,7 +297,7 @@ fn p5_what_a_kernel_keeps_is_what_other_mounts_have_made_of_it() {
 }
 
 #[test]
-fn p5_what_is_written_past_the_caches_is_seen_at_once() {
+fn p5_uncached_writes_are_visible_immediately() {
     let cluster = MemoryCluster::new();
     let (here, there) = (cluster.mount(), cluster.mount());
     let mut options = OpenOptions::new();
@@ -332,7 +332,7 @@ fn p5_what_is_written_past_the_caches_is_seen_at_once() {
 }
 
 #[test]
-fn what_a_kernel_knows_of_its_own_calls_other_mounts_do_not_hear() {
+fn kernel_local_state_does_not_reach_other_mounts() {
     let cluster = MemoryCluster::new();
     let (here, there) = (cluster.mount(), cluster.mount());
     fs::copy("/bin/sleep", here.path("program")).expect("copy");

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_most_comes_first_and_what_does_not_is_left_out() {
+    fn operations_are_sorted_by_rate_without_idle_ones() {
         let row = |kind: &str, per_s: f64| {
             json!({"origin": "mount", "kind": kind, "per_s": per_s, "bytes_per_s": 0.0,
                    "meaning": "", "count": 1, "failures": 0, "success_rate": 1.0, "bytes": 0,

@@ -60,7 +60,7 @@ fn holders(recalls: &[(SessionId, Recall)]) -> Vec<SessionId> {
 }
 
 #[test]
-fn nobody_waits_for_a_session_that_was_closed() {
+fn closed_session_blocks_no_call() {
     let mut table = leading();
     assert!(
         table.grant(B, &[FILE], 0, ms(1)) && table.grant_write(B, DIRECTORY, (0, Some(1)), (&[], 0), ms(1))
@@ -217,7 +217,7 @@ fn a_directory_is_released_unless_it_was_leased_again_after_the_recall() {
 }
 
 #[test]
-fn a_new_leader_waits_for_what_earlier_leaders_granted() {
+fn new_leader_waits_for_earlier_leases() {
     let mut table = LeaseTable::new(OPTIONS);
     table.changed(7, A, &file_changed(), ms(0));
     table.begin_term(3, [A, B].into_iter(), 7, ms(100));

@@ -64,7 +64,7 @@ fn changed(inode: InodeNumber, names: &[&'static str]) -> [ChangedInode; 1] {
 }
 
 #[test]
-fn what_was_kept_under_one_lease_is_gone_under_the_next() {
+fn new_lease_clears_cache() {
     let mut view = LeaseView::default();
     view.keep(1, 10, &lookup("a"), &found(1));
     assert_eq!(view.answer(1, &STAT), Some(found(1)));

@@ -85,7 +85,7 @@ fn a_write_lease_excludes_every_other_session() {
 }
 
 #[test]
-fn nobody_gets_a_write_lease_on_what_a_call_of_another_needs() {
+fn needed_inode_gets_no_write_lease() {
     let mut table = leading();
     for needed in [DIRECTORY, ANY_DIRECTORY] {
         table.begin_call(B, &[needed]);
@@ -177,7 +177,7 @@ fn a_directory_that_another_session_has_used_gets_no_write_lease_for_a_while() {
 }
 
 #[test]
-fn a_new_leader_blocks_what_was_recorded_and_nothing_else() {
+fn new_leader_blocks_only_recorded_leases() {
     let mut table = leading();
     table.begin_term(2, std::iter::empty(), 9, ms(0));
     table.inherit_writes(C, &[DIRECTORY]);
@@ -211,7 +211,7 @@ fn no_lease_is_granted_on_a_record_that_may_have_been_trimmed() {
 }
 
 #[test]
-fn allowances_and_commands_in_flight_never_exceed_what_a_quota_has_left() {
+fn allowances_and_commands_stay_within_quota() {
     let mut table = leading();
     let left = room(4 * MIB);
     assert!(table.grant_write(A, DIRECTORY, (0, Some(1)), (&left, 0), ms(1)));

@@ -108,7 +108,7 @@ async fn a_call_ends_with_the_last_stream_that_it_may_use() {
 }
 
 #[tokio::test]
-async fn what_a_withdrawn_call_holds_is_released_with_its_answer_or_its_stream() {
+async fn withdrawn_call_is_released_by_reply_or_stream_end() {
     let calls = calls(LIMITS);
     let held = Arc::new(());
     drop(calls.submit(request(1), held.clone()));
