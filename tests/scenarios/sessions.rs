@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use quorumfs_proto::call::{ClientRequest, ClientResponse, Refusal};
 use quorumfs_proto::command::NewKind;
+use quorumfs_proto::{codec, level};
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::wait_until;
 use quorumfs_tests::healing::wait_for_sessions;
@@ -66,6 +67,27 @@ fn a_pause_of_the_leader_does_not_count_as_session_silence() {
     // Real silence still ends the session.
     std::thread::sleep(Duration::from_secs(50));
     wait_for_sessions(&cluster, 1);
+}
+
+#[test]
+fn status_and_invalid_calls_report_feature_level() {
+    let sandbox = stage("level");
+    let cluster = Cluster::start(&sandbox);
+    let client = WireClient::connect(&cluster.members());
+    wait_until("the newest level", SOON, || {
+        let status = cluster.status(cluster.leader()).ok()?;
+        (status.feature_level == Some(level::NEWEST)).then_some(())
+    });
+    let unknown_variant = codec::encode(&127_u8);
+    let foreign = codec::encode(&ClientRequest::KeepAlive {
+        session: client.session(),
+    });
+    for call in [unknown_variant, foreign] {
+        let response = client
+            .impostor()
+            .send_encoded(cluster.grpc_address(cluster.leader()), call);
+        assert_eq!(response.expect("the leader responds").level, Some(level::NEWEST));
+    }
 }
 
 #[test]

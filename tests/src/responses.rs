@@ -19,6 +19,8 @@ pub struct Status {
     pub reason: Option<String>,
     /// The Raft term. This field and the following ones are absent while the node is starting.
     pub term: Option<u64>,
+    /// The feature level of the cluster.
+    pub feature_level: Option<u32>,
     /// The last log entry that took effect here.
     pub applied_index: Option<u64>,
     /// The last log entry known to be committed.

@@ -222,6 +222,11 @@ impl WireClient {
 
     /// Sends `call` to one node without retrying. Fails if there is no reply.
     pub fn send_once(&self, address: &str, call: &ClientRequest) -> Result<ClientResponse, String> {
+        decode(&self.send_encoded(address, encode(call))?.reply).map_err(|e| e.to_string())
+    }
+
+    /// Like [`WireClient::send_once`], for any bytes. Returns the whole response.
+    pub fn send_encoded(&self, address: &str, call: Bytes) -> Result<wire::CallResponse, String> {
         let exchange = async {
             let mut client = FileSystemClient::connect(format!("http://{address}"))
                 .await
@@ -230,7 +235,7 @@ impl WireClient {
             let (sender, requests) = mpsc::channel(1);
             let request = wire::CallRequest {
                 call_id: 1,
-                call: encode(call),
+                call,
                 hello: Some(wire::SessionHello {
                     session: self.session.0,
                     secret: Bytes::copy_from_slice(&self.secret.0),
@@ -246,7 +251,7 @@ impl WireClient {
                 .message()
                 .await
                 .map_err(|e| e.to_string())?;
-            decode(&answer.ok_or("the stream ended")?.reply).map_err(|e| e.to_string())
+            answer.ok_or_else(|| String::from("the stream ended"))
         };
         let limited = async { tokio::time::timeout(CALL_LIMIT, exchange).await };
         self.runtime
