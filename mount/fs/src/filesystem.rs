@@ -223,7 +223,12 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the files with bytes that are written but not committed.
     pub fn unwritten(&self) -> Vec<InodeNumber> {
-        self.mount.dirty.nodes().iter().map(|node| node.inode).collect()
+        self.mount
+            .dirty
+            .open_inodes()
+            .iter()
+            .map(|open_inode| open_inode.inode)
+            .collect()
     }
 
     /// Commits all deferred changes, dirty data and access times, and releases unused unlinked inodes. Tries every file, and
@@ -242,9 +247,10 @@ impl<C: Cluster> Filesystem<C> {
     /// handles.
     pub async fn commit_all(&self) -> Result<(), FsError> {
         let queue = self.write_back.commit_queue().await;
-        let commit = |node| async move { self.committer.commit(&node, Scope::Everything).await }.boxed();
+        let commit =
+            |open_inode| async move { self.committer.commit(&open_inode, Scope::Everything).await }.boxed();
         // Collected first, because the compiler cannot prove that a stream with this closure is `Send`.
-        let commits: Vec<_> = self.mount.dirty.nodes().into_iter().map(commit).collect();
+        let commits: Vec<_> = self.mount.dirty.open_inodes().into_iter().map(commit).collect();
         let results = stream::iter(commits)
             .buffer_unordered(CONCURRENT_COMMITS_MAX)
             .collect::<Vec<_>>()
@@ -267,10 +273,11 @@ impl<C: Cluster> Filesystem<C> {
             let _repeated = without_time_limit(self.mount.validate()).await;
         }
         let dirty_age = Duration::from_millis(self.mount.options.dirty_age_ms);
-        for node in self.mount.dirty.nodes() {
-            let dirty_since = node.state.lock().pending.dirty_since();
+        for open_inode in self.mount.dirty.open_inodes() {
+            let dirty_since = open_inode.state.lock().pending.dirty_since();
             if dirty_since.is_some_and(|since| since.elapsed() >= dirty_age) {
-                self.committer.commit_in_background(&node, Scope::Everything);
+                self.committer
+                    .commit_in_background(&open_inode, Scope::Everything);
             }
         }
         if let Some(old) = Instant::now().checked_sub(dirty_age) {

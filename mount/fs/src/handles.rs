@@ -311,7 +311,7 @@ impl<Put> InodeState<Put> {
 /// An open handle of a file.
 #[derive(Debug)]
 pub struct OpenFile<Put> {
-    pub node: Arc<SharedInode<Put>>,
+    pub open_inode: Arc<SharedInode<Put>>,
     pub flags: OpenFlags,
     pub readahead: Mutex<Readahead>,
     /// The page cache invalidation requested at open. The first request on this handle proves that the kernel has performed it.
@@ -323,7 +323,7 @@ pub struct OpenFile<Put> {
 
 #[derive(Debug)]
 struct Entry<Put> {
-    node: Arc<SharedInode<Put>>,
+    open_inode: Arc<SharedInode<Put>>,
     /// Handles, and opens in progress.
     use_count: u32,
 }
@@ -376,7 +376,7 @@ impl<Put> OpenFiles<Put> {
     pub fn acquire(&self, inode: InodeNumber) -> Arc<SharedInode<Put>> {
         let mut tables = self.tables.lock();
         let entry = tables.inodes.entry(inode).or_insert_with(|| Entry {
-            node: Arc::new(SharedInode {
+            open_inode: Arc::new(SharedInode {
                 inode,
                 commit_lock: tokio::sync::Mutex::new(()),
                 page_drop_lock: Arc::default(),
@@ -401,7 +401,7 @@ impl<Put> OpenFiles<Put> {
             use_count: 0,
         });
         entry.use_count += 1;
-        Arc::clone(&entry.node)
+        Arc::clone(&entry.open_inode)
     }
 
     /// Returns the number of handles and opens in progress of `inode`.
@@ -416,7 +416,7 @@ impl<Put> OpenFiles<Put> {
         let mut writers = tables
             .files
             .values()
-            .filter(|file| file.node.inode == inode && file.flags.write);
+            .filter(|file| file.open_inode.inode == inode && file.flags.write);
         writers.find_map(|file| file.failures.pending().err())
     }
 
@@ -424,28 +424,28 @@ impl<Put> OpenFiles<Put> {
     pub fn may_be_written(&self, inode: InodeNumber) -> bool {
         let tables = self.tables.lock();
         tables.inodes.get(&inode).is_some_and(|entry| {
-            let is_reader = |file: &&Arc<OpenFile<Put>>| file.node.inode == inode && !file.flags.write;
+            let is_reader = |file: &&Arc<OpenFile<Put>>| file.open_inode.inode == inode && !file.flags.write;
             let readers = tables.files.values().filter(is_reader).count();
-            readers < entry.use_count as usize || !entry.node.state.lock().is_clean()
+            readers < entry.use_count as usize || !entry.open_inode.state.lock().is_clean()
         })
     }
 
     /// Undoes [`OpenFiles::acquire`].
-    pub fn release(&self, node: &SharedInode<Put>) {
+    pub fn release(&self, open_inode: &SharedInode<Put>) {
         let mut tables = self.tables.lock();
-        if let Some(entry) = tables.inodes.get_mut(&node.inode) {
+        if let Some(entry) = tables.inodes.get_mut(&open_inode.inode) {
             entry.use_count -= 1;
         }
-        self.remove_entry_if_idle(&mut tables, node.inode);
+        self.remove_entry_if_idle(&mut tables, open_inode.inode);
     }
 
-    /// Removes `node` if it is not in use and clean.
-    pub fn remove_if_idle(&self, node: &SharedInode<Put>) {
-        self.remove_entry_if_idle(&mut self.tables.lock(), node.inode);
+    /// Removes `open_inode` if it is not in use and clean.
+    pub fn remove_if_idle(&self, open_inode: &SharedInode<Put>) {
+        self.remove_entry_if_idle(&mut self.tables.lock(), open_inode.inode);
     }
 
     fn remove_entry_if_idle(&self, tables: &mut Tables<Put>, inode: InodeNumber) {
-        let is_idle = |entry: &Entry<Put>| entry.use_count == 0 && entry.node.state.lock().is_clean();
+        let is_idle = |entry: &Entry<Put>| entry.use_count == 0 && entry.open_inode.state.lock().is_clean();
         if tables.inodes.get(&inode).is_some_and(is_idle) {
             tables.inodes.remove(&inode);
             self.failures
@@ -454,23 +454,28 @@ impl<Put> OpenFiles<Put> {
     }
 
     /// Creates a handle for an acquired inode.
-    pub fn add(&self, node: Arc<SharedInode<Put>>, flags: OpenFlags, drop_id: Option<DropId>) -> Handle {
-        node.state.lock().page_writers += u32::from(flags.writes_pages());
+    pub fn add(
+        &self,
+        open_inode: Arc<SharedInode<Put>>,
+        flags: OpenFlags,
+        drop_id: Option<DropId>,
+    ) -> Handle {
+        open_inode.state.lock().page_writers += u32::from(flags.writes_pages());
         if flags.write {
-            node.state.lock().base.writer_opened();
+            open_inode.state.lock().base.writer_opened();
         }
-        let failures = self.failures.for_handle(node.inode);
+        let failures = self.failures.for_handle(open_inode.inode);
         let mut tables = self.tables.lock();
         tables.mappable += usize::from(flags.read && flags.write);
         self.has_mappable.set(tables.mappable > 0);
         // The state of an earlier open would take the writes of this one for those of another client.
-        tables
-            .closed
-            .retain(|closed| closed.node.inode != node.inode || Arc::ptr_eq(&closed.node, &node));
+        tables.closed.retain(|closed| {
+            closed.open_inode.inode != open_inode.inode || Arc::ptr_eq(&closed.open_inode, &open_inode)
+        });
         tables.last_handle += 1;
         let handle = tables.last_handle;
         let file = OpenFile {
-            node,
+            open_inode,
             flags,
             readahead: Mutex::default(),
             drop_id: Mutex::new(drop_id),
@@ -498,9 +503,9 @@ impl<Put> OpenFiles<Put> {
         tables.mappable -= usize::from(file.flags.read && file.flags.write);
         self.has_mappable.set(tables.mappable > 0);
         drop(tables);
-        file.node.state.lock().page_writers -= u32::from(file.flags.writes_pages());
+        file.open_inode.state.lock().page_writers -= u32::from(file.flags.writes_pages());
         if file.flags.write {
-            file.node.state.lock().base.writer_closed();
+            file.open_inode.state.lock().base.writer_closed();
         }
         Ok(file)
     }
@@ -508,7 +513,10 @@ impl<Put> OpenFiles<Put> {
     /// Returns the shared state of `inode`, if the file is open or dirty.
     pub fn find(&self, inode: InodeNumber) -> Option<Arc<SharedInode<Put>>> {
         let tables = self.tables.lock();
-        tables.inodes.get(&inode).map(|entry| Arc::clone(&entry.node))
+        tables
+            .inodes
+            .get(&inode)
+            .map(|entry| Arc::clone(&entry.open_inode))
     }
 
     /// Evicts cached extents if there are too many in memory, from the files that have most. The extents that `used` has just received
@@ -518,12 +526,23 @@ impl<Put> OpenFiles<Put> {
         if excess == 0 {
             return;
         }
-        let mut nodes = Vec::from_iter(self.tables.lock().inodes.values().map(|entry| entry.node.clone()));
-        nodes.sort_by_cached_key(|node| (node.state.lock().extents.count(), node.inode));
+        let mut open_inodes = Vec::from_iter(
+            self.tables
+                .lock()
+                .inodes
+                .values()
+                .map(|entry| entry.open_inode.clone()),
+        );
+        open_inodes
+            .sort_by_cached_key(|open_inode| (open_inode.state.lock().extents.count(), open_inode.inode));
         while excess > 0
-            && let Some(node) = nodes.pop()
+            && let Some(open_inode) = open_inodes.pop()
         {
-            let evicted = node.state.lock().extents.evict(excess, node.inode == used.inode);
+            let evicted = open_inode
+                .state
+                .lock()
+                .extents
+                .evict(excess, open_inode.inode == used.inode);
             excess = excess.saturating_sub(evicted);
         }
     }
@@ -534,8 +553,8 @@ impl<Put> OpenFiles<Put> {
             return;
         }
         for attributes in touched {
-            if let Some(node) = self.find(attributes.inode) {
-                node.state.lock().update_attributes(attributes);
+            if let Some(open_inode) = self.find(attributes.inode) {
+                open_inode.state.lock().update_attributes(attributes);
             }
         }
     }

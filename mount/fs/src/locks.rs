@@ -109,7 +109,7 @@ impl<C: Cluster> FileLocks<C> {
         wanted: WantedLock,
         waits: bool,
     ) -> Result<(), FsError> {
-        let inode = self.file_of_request(handle)?.node.inode;
+        let inode = self.file_of_request(handle)?.open_inode.inode;
         // Databases take locks even to read. A snapshot has no writers to exclude, so the lock always succeeds.
         if inode.is_past() {
             return Ok(());
@@ -180,7 +180,7 @@ impl<C: Cluster> FileLocks<C> {
         owner: LockOwner,
         range: LockRange,
     ) -> Result<(), FsError> {
-        let inode = self.mount.open.get(handle)?.node.inode;
+        let inode = self.mount.open.get(handle)?.open_inode.inode;
         match self.mount.lock_table.find(inode) {
             Some(file) => Box::pin(self.release_lock(&file, owner, range)).await,
             None => Ok(()),
@@ -193,7 +193,7 @@ impl<C: Cluster> FileLocks<C> {
         handle: Handle,
         wanted: WantedLock,
     ) -> Result<Option<Lock>, FsError> {
-        let inode = self.file_of_request(handle)?.node.inode;
+        let inode = self.file_of_request(handle)?.open_inode.inode;
         let file = self.locked_file(inode);
         loop {
             let state = self.certain_state(&file).await?;
@@ -244,8 +244,8 @@ impl<C: Cluster> FileLocks<C> {
     /// Records that the last lock on the file was released. Uncommitted data stays bound to `session`, which may have expired
     /// unnoticed.
     fn all_released(&self, inode: InodeNumber, session: SessionId) {
-        if let Some(node) = self.mount.open.find(inode) {
-            node.state.lock().pending.unlocked(session);
+        if let Some(open_inode) = self.mount.open.find(inode) {
+            open_inode.state.lock().pending.unlocked(session);
         }
         self.mount.lock_table.released(inode, session);
     }
@@ -428,25 +428,28 @@ impl<C: Cluster> FileLocks<C> {
             return Err(FsError::Io);
         }
         if let Some(drop_id) = file.drop_id.lock().take() {
-            self.mount.open.page_versions.dropped(file.node.inode, drop_id);
-            file.node.state.lock().tail.record_drop(Instant::now());
+            self.mount
+                .open
+                .page_versions
+                .dropped(file.open_inode.inode, drop_id);
+            file.open_inode.state.lock().tail.record_drop(Instant::now());
         }
         Ok(file)
     }
 
     /// Makes applications that have the file open see what other mounts have written to it.
     async fn refresh_content(&self, handle: Handle) -> Result<(), FsError> {
-        let node = &self.file_of_request(handle)?.node;
+        let open_inode = &self.file_of_request(handle)?.open_inode;
         if self
             .mount
             .lock_table
-            .check_fence(node, || self.mount.cluster.session())
+            .check_fence(open_inode, || self.mount.cluster.session())
             .is_err()
         {
             // Discard the data written under the lost lock, which would hide later writes of other mounts.
-            let _still_fenced = self.commit_for_others(node.inode).await;
+            let _still_fenced = self.commit_for_others(open_inode.inode).await;
         }
-        let attributes = self.metadata.attributes(node.inode).await?;
+        let attributes = self.metadata.attributes(open_inode.inode).await?;
         self.pages.present(attributes).await;
         Ok(())
     }
@@ -559,10 +562,10 @@ impl<C: Cluster> FileLocks<C> {
     /// Commits the dirty data of a file before another mount can lock it.
     async fn commit_for_others(&self, inode: InodeNumber) -> Result<(), FsError> {
         match self.mount.open.find(inode) {
-            Some(node) => {
-                let committed = uninterruptible(self.committer.commit_before_change(&node)).await;
+            Some(open_inode) => {
+                let committed = uninterruptible(self.committer.commit_before_change(&open_inode)).await;
                 // Refused data must not keep a lock until somebody frees space. It is rejected if the next holder writes first.
-                if node.state.lock().pending.refusal().is_some() {
+                if open_inode.state.lock().pending.refusal().is_some() {
                     Ok(())
                 } else {
                     committed

@@ -126,23 +126,24 @@ impl<C: Cluster> Reads<C> {
 
         if file.flags.direct {
             // Another mount may have written since. Under a lease, this is a cache hit.
-            let newest = self.metadata.attributes(file.node.inode).await?;
-            file.node.state.lock().update_attributes(&newest);
+            let newest = self.metadata.attributes(file.open_inode.inode).await?;
+            file.open_inode.state.lock().update_attributes(&newest);
         }
         let (mut retries, mut growth_retries) = (Retries::default(), 0);
         loop {
-            let view = self.view(&file.node, range.clone()).await?;
+            let view = self.view(&file.open_inode, range.clone()).await?;
             let end = view.range.end;
             if offset == 0 && end > 0 {
                 self.metadata
                     .prefetcher
-                    .note_read(file.node.inode, &clipped(&view.extents, &(0..1)));
+                    .note_read(file.open_inode.inode, &clipped(&view.extents, &(0..1)));
             }
             let assembled = match self.cached(&view) {
                 Some(bytes) => Ok(bytes),
                 None => {
                     let method = retries.method(pattern);
-                    let mut assembling = Box::pin(interruptible(self.assemble(&file.node, &view, method)));
+                    let mut assembling =
+                        Box::pin(interruptible(self.assemble(&file.open_inode, &view, method)));
                     match futures::poll!(&mut assembling) {
                         Poll::Ready(assembled) => assembled,
                         Poll::Pending => {
@@ -154,7 +155,7 @@ impl<C: Cluster> Reads<C> {
             };
             match assembled {
                 Ok(bytes) if end < range.end => {
-                    let mut state = file.node.state.lock();
+                    let mut state = file.open_inode.state.lock();
                     // A larger size may have been reported, and its reader would take the missing bytes for zeros.
                     if state.size() > end && growth_retries < GROWTH_RETRIES_MAX {
                         growth_retries += 1;
@@ -168,8 +169,8 @@ impl<C: Cluster> Reads<C> {
                     return Ok(bytes);
                 }
                 Err(FsError::Stale) => {
-                    self.mount.leases.extents.forget(file.node.inode);
-                    Box::pin(retries.prepare(&file.node, &view)).await?;
+                    self.mount.leases.extents.forget(file.open_inode.inode);
+                    Box::pin(retries.prepare(&file.open_inode, &view)).await?;
                 }
                 other => return other,
             }
@@ -189,18 +190,18 @@ impl<C: Cluster> Reads<C> {
         let pattern = self.observe(file, offset, length, ahead);
         let mut retries = Retries::default();
         loop {
-            let mut view = self.view(&file.node, range.clone()).await?;
+            let mut view = self.view(&file.open_inode, range.clone()).await?;
             if !view.dirty.is_empty() {
                 // A query can show this version before the reply to the commit that made it arrives.
-                drop(file.node.lock_commits().await?);
-                view = self.view(&file.node, range.clone()).await?;
+                drop(file.open_inode.lock_commits().await?);
+                view = self.view(&file.open_inode, range.clone()).await?;
             }
             if view.version != version || !view.dirty.is_empty() {
                 return Err(FsError::Stale);
             }
             let method = retries.method(pattern);
-            match interruptible(self.assemble(&file.node, &view, method)).await {
-                Err(FsError::Stale) => retries.prepare(&file.node, &view).await?,
+            match interruptible(self.assemble(&file.open_inode, &view, method)).await {
+                Err(FsError::Stale) => retries.prepare(&file.open_inode, &view).await?,
                 other => return other,
             }
         }
@@ -216,50 +217,52 @@ impl<C: Cluster> Reads<C> {
     ) -> Pattern {
         let observation = file.readahead.lock().observe(offset, u64::from(length), ahead);
         if !observation.ahead.is_empty() {
-            self.read_ahead(&file.node, observation.ahead);
+            self.read_ahead(&file.open_inode, observation.ahead);
         }
         observation.pattern
     }
 
     /// Returns a consistent view of `range`: its dirty parts and its extents, with no commit in between.
-    async fn view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
+    async fn view(&self, open_inode: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         {
-            let state = node.state.lock();
+            let state = open_inode.state.lock();
             if state.pending.held_append().is_none()
                 && let Ok(view) = view_of(&state, range.clone())
             {
                 return Ok(view);
             }
         }
-        Box::pin(self.look_up_view(node, range)).await
+        Box::pin(self.look_up_view(open_inode, range)).await
     }
 
     /// Like [`Self::view`], but queries the extents that are not cached.
-    async fn look_up_view(&self, node: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
+    async fn look_up_view(&self, open_inode: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let (mut outdated, mut last_version) = (0, None);
         loop {
-            if node.state.lock().pending.held_append().is_some() {
+            if open_inode.state.lock().pending.held_append().is_some() {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
-                let _recorded = self.committer.commit(node, Scope::Sealed).await;
+                let _recorded = self.committer.commit(open_inode, Scope::Sealed).await;
                 check_interrupted()?;
-                if let Some(refusal) = node.state.lock().pending.refusal() {
+                if let Some(refusal) = open_inode.state.lock().pending.refusal() {
                     return Err(refusal.error);
                 }
                 continue;
             }
-            let version = node.state.lock().committed_version().unwrap_or(0);
-            node.await_own_change(version).await;
+            let version = open_inode.state.lock().committed_version().unwrap_or(0);
+            open_inode.await_own_change(version).await;
             let next_query = || {
-                let state = node.state.lock();
+                let state = open_inode.state.lock();
                 let version = state.committed_version().unwrap_or(0);
                 view_of(&state, range.clone()).map_err(|missing| state.extents.next_query(version, missing))
             };
             // Concurrent readers would fetch the same extents again, which matters only for large queries.
             let turn = match next_query() {
-                Err((_, QUERY_EXTENTS_MAX)) => Some(interruptible(node.extents_lock.lock().map(Ok)).await?),
+                Err((_, QUERY_EXTENTS_MAX)) => {
+                    Some(interruptible(open_inode.extents_lock.lock().map(Ok)).await?)
+                }
                 _ => None,
             };
-            if node.state.lock().pending.held_append().is_some() {
+            if open_inode.state.lock().pending.held_append().is_some() {
                 continue;
             }
             let (from, extents_max) = match next_query() {
@@ -272,14 +275,18 @@ impl<C: Cluster> Reads<C> {
                 _ => (from, extents_max),
             };
             let is_current = if outdated < OUTDATED_LOOKUPS_MAX {
-                self.look_up_extents(node, from, extents_max).await?
+                self.look_up_extents(open_inode, from, extents_max).await?
             } else {
                 drop(turn);
                 self.write_back.commit_queue().await?;
-                let _lock = node.lock_commits().await?;
+                let _lock = open_inode.lock_commits().await?;
                 // Bypass the write-back queue, whose commit may need this lock.
-                let query = Query::extents(node.inode, from, FILE_BYTES_MAX, QUERY_EXTENTS_MAX);
-                self.keep_extents(node, from, interruptible(self.mount.cluster.ask(query)).await)?
+                let query = Query::extents(open_inode.inode, from, FILE_BYTES_MAX, QUERY_EXTENTS_MAX);
+                self.keep_extents(
+                    open_inode,
+                    from,
+                    interruptible(self.mount.cluster.ask(query)).await,
+                )?
             };
             if !is_current {
                 outdated += 1;
@@ -291,22 +298,22 @@ impl<C: Cluster> Reads<C> {
     /// caches the extents.
     pub(crate) async fn look_up_extents(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         from: u64,
         extents_max: u32,
     ) -> Result<bool, FsError> {
-        let query = Query::extents(node.inode, from, FILE_BYTES_MAX, extents_max);
+        let query = Query::extents(open_inode.inode, from, FILE_BYTES_MAX, extents_max);
         let answer = self.metadata.ask(query).await;
         if let Ok(page) = &answer {
-            node.await_own_change(page.attributes.content_version).await;
+            open_inode.await_own_change(page.attributes.content_version).await;
         }
-        self.keep_extents(node, from, answer)
+        self.keep_extents(open_inode, from, answer)
     }
 
     /// Like [`Self::look_up_extents`], for a reply that the caller has obtained.
     pub(crate) fn keep_extents(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         from: u64,
         answer: Result<ExtentsPage, FsError>,
     ) -> Result<bool, FsError> {
@@ -320,10 +327,10 @@ impl<C: Cluster> Reads<C> {
             page => page?,
         };
         if known_to <= from && from < attributes.size {
-            tracing::error!(inode = %node.inode, from, "the cluster returned extents that end before the requested offset");
+            tracing::error!(inode = %open_inode.inode, from, "the cluster returned extents that end before the requested offset");
             return Err(FsError::Io);
         }
-        let mut state = node.state.lock();
+        let mut state = open_inode.state.lock();
         state.update_attributes(&attributes);
         let version = attributes.content_version;
         let is_current = state
@@ -339,13 +346,13 @@ impl<C: Cluster> Reads<C> {
             state.extents.store(version, from..to, extents);
         }
         drop(state);
-        self.mount.open.bound_extents(node);
+        self.mount.open.bound_extents(open_inode);
         Ok(is_current)
     }
 
     /// Returns the last byte of the file, or `None` if it cannot be read or an application on this mount can write to the file's
     /// pages.
-    pub(crate) async fn last_byte(&self, node: &OpenInode<C>) -> Option<LastByte> {
+    pub(crate) async fn last_byte(&self, open_inode: &OpenInode<C>) -> Option<LastByte> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let version_and_size = |state: &InodeState<Put<C>>| {
                 let committed = state.committed.as_ref()?;
@@ -353,7 +360,7 @@ impl<C: Cluster> Reads<C> {
                 is_read_only.then_some((committed.content_version, committed.size))
             };
             let (version, size) = {
-                let state = node.state.lock();
+                let state = open_inode.state.lock();
                 let newest @ (version, size) = version_and_size(&state)?;
                 if let Some(held) = state.pending.held_append() {
                     // The last byte of a held append is known without a commit.
@@ -369,13 +376,13 @@ impl<C: Cluster> Reads<C> {
                 newest
             };
             let range = size.checked_sub(1)?..size;
-            let view = self.view(node, range.clone()).await.ok()?;
-            if view.range != range || version_and_size(&node.state.lock()) != Some((version, size)) {
+            let view = self.view(open_inode, range.clone()).await.ok()?;
+            if view.range != range || version_and_size(&open_inode.state.lock()) != Some((version, size)) {
                 continue;
             }
-            let bytes = match self.assemble(node, &view, Method::Blocks).await {
+            let bytes = match self.assemble(open_inode, &view, Method::Blocks).await {
                 Err(FsError::Stale) => {
-                    node.state.lock().extents.forget(range);
+                    open_inode.state.lock().extents.forget(range);
                     continue;
                 }
                 read => read.ok()?,
@@ -401,12 +408,12 @@ impl<C: Cluster> Reads<C> {
 
     async fn assemble(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         view: &RangeView,
         method: Method,
     ) -> Result<Bytes, FsError> {
         let RangeView { range, dirty, .. } = view;
-        let reads = Vec::from_iter(cells(range).map(|cell| self.read_cell(node, view, cell, method)));
+        let reads = Vec::from_iter(cells(range).map(|cell| self.read_cell(open_inode, view, cell, method)));
         let mut fetched = Vec::from_iter(try_join_all(reads).await?.into_iter().flatten());
         let length = (range.end - range.start) as usize;
         if dirty.is_empty() && fetched.len() == 1 && fetched[0].1.len() == length {
@@ -424,7 +431,7 @@ impl<C: Cluster> Reads<C> {
     /// Returns the committed data of `view` that is in `cell`, as pieces with their offsets in the file.
     async fn read_cell(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         view: &RangeView,
         cell: Range<u64>,
         method: Method,
@@ -434,7 +441,7 @@ impl<C: Cluster> Reads<C> {
         let Some(start) = wanted.first().map(|first| first.file_offset) else {
             return Ok(Vec::new());
         };
-        if let Some(bytes) = self.mount.chunks.cached_cell(node.inode, &wanted) {
+        if let Some(bytes) = self.mount.chunks.cached_cell(open_inode.inode, &wanted) {
             return Ok(vec![(start, bytes)]);
         }
         let (mut pattern, mut scattered) = (Pattern::ISOLATED, None);
@@ -444,21 +451,21 @@ impl<C: Cluster> Reads<C> {
                 wanted.len() as u64 * CELL_BYTES <= u64::from(QUERY_EXTENTS_MAX) * (range.end - range.start);
             if matches!(pattern, Pattern::Random(_)) {
                 scattered = (wanted.len() > CONCURRENT_FETCHES_MAX).then(|| wanted.clone());
-            } else if !self.chunks_fit(node) || self.is_restricted(&view.extents) {
+            } else if !self.chunks_fit(open_inode) || self.is_restricted(&view.extents) {
                 scattered = if pattern == Pattern::Sequential
                     && fits_query
-                    && let Some(all) = Box::pin(self.cell_extents(node, &cell)).await?
+                    && let Some(all) = Box::pin(self.cell_extents(open_inode, &cell)).await?
                 {
                     // The query may have shown that the chunks fit.
-                    self.is_gathered(node, &all).then(|| clipped(&all, &cell))
+                    self.is_gathered(open_inode, &all).then(|| clipped(&all, &cell))
                 } else {
-                    (wanted.len() > CONCURRENT_FETCHES_MAX && self.is_gathered(node, &view.extents))
+                    (wanted.len() > CONCURRENT_FETCHES_MAX && self.is_gathered(open_inode, &view.extents))
                         .then(|| wanted.clone())
                 };
             }
         }
         if let Some(extents) = scattered {
-            match Box::pin(self.gather(node, extents))
+            match Box::pin(self.gather(open_inode, extents))
                 .await
                 .map(|cell| cell.slice(&wanted))
             {
@@ -495,24 +502,31 @@ impl<C: Cluster> Reads<C> {
     /// Returns the extents of `cell`, unless that takes more than one query.
     async fn cell_extents(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         cell: &Range<u64>,
     ) -> Result<Option<Vec<(Extent, u32)>>, FsError> {
-        let cached = || extents_of(&node.state.lock(), cell);
+        let cached = || extents_of(&open_inode.state.lock(), cell);
         if let Ok(extents) = cached() {
             return Ok(Some(extents));
         }
-        let _turn = node.extents_lock.lock().await;
+        let _turn = open_inode.extents_lock.lock().await;
         if let Err(from) = cached() {
-            self.look_up_extents(node, from, QUERY_EXTENTS_MAX).await?;
+            self.look_up_extents(open_inode, from, QUERY_EXTENTS_MAX).await?;
         }
         Ok(cached().ok())
     }
 
-    async fn gather(&self, node: &OpenInode<C>, extents: Vec<Extent>) -> Result<Arc<Gathered>, FsError> {
+    async fn gather(
+        &self,
+        open_inode: &OpenInode<C>,
+        extents: Vec<Extent>,
+    ) -> Result<Arc<Gathered>, FsError> {
         let get = |parts: Vec<ChunkPart>| async move { self.mount.cluster.get_parts(&parts).await };
         let may_read = |part| self.mount.cluster.may_read(part);
-        self.mount.chunks.gather(node.inode, extents, may_read, get).await
+        self.mount
+            .chunks
+            .gather(open_inode.inode, extents, may_read, get)
+            .await
     }
 
     /// Returns the bytes of `part` of `extent`, and their offset in the file. The file uses its chunk up to `used_end`.
@@ -551,24 +565,26 @@ impl<C: Cluster> Reads<C> {
 
     /// Fetches the data of `range` into the cache, in the background. If a fetch fails, the read that needs the chunk retries it
     /// and reports any error.
-    fn read_ahead(self: &Arc<Self>, node: &OpenInode<C>, range: Range<u64>) {
-        let size = node.state.lock().committed_size();
+    fn read_ahead(self: &Arc<Self>, open_inode: &OpenInode<C>, range: Range<u64>) {
+        let size = open_inode.state.lock().committed_size();
         let range = range.start..range.end.min(size);
         if range.is_empty() {
             return;
         }
-        let (reads, node) = (Arc::clone(self), Arc::clone(node));
+        let (reads, open_inode) = (Arc::clone(self), Arc::clone(open_inode));
         quorumfs_runtime::spawn(async move {
             for cell in cells(&range) {
                 // With very many extents, readahead does not pay.
-                let Ok(Some(mut extents)) = reads.cell_extents(&node, &cell).await else {
+                let Ok(Some(mut extents)) = reads.cell_extents(&open_inode, &cell).await else {
                     return;
                 };
-                let is_gathered = reads.is_gathered(&node, &extents);
-                let (reads, node, range) = (Arc::clone(&reads), Arc::clone(&node), range.clone());
+                let is_gathered = reads.is_gathered(&open_inode, &extents);
+                let (reads, open_inode, range) = (Arc::clone(&reads), Arc::clone(&open_inode), range.clone());
                 quorumfs_runtime::spawn(async move {
                     if is_gathered {
-                        return reads.ahead(reads.gather(&node, clipped(&extents, &cell))).await;
+                        return reads
+                            .ahead(reads.gather(&open_inode, clipped(&extents, &cell)))
+                            .await;
                     }
                     let mut chunks = HashSet::new();
                     extents.retain(|(extent, _)| {
@@ -598,8 +614,8 @@ impl<C: Cluster> Reads<C> {
     }
 
     /// Whether `extents` are better fetched as ranges than as whole chunks.
-    fn is_gathered(&self, node: &OpenInode<C>, extents: &[(Extent, u32)]) -> bool {
-        (!self.chunks_fit(node) && is_scattered(extents)) || self.is_restricted(extents)
+    fn is_gathered(&self, open_inode: &OpenInode<C>, extents: &[(Extent, u32)]) -> bool {
+        (!self.chunks_fit(open_inode) && is_scattered(extents)) || self.is_restricted(extents)
     }
 
     /// Whether a chunk of `extents` cannot be read from its start, which is how the cache stores chunks.
@@ -614,8 +630,8 @@ impl<C: Cluster> Reads<C> {
     }
 
     /// Whether the file's chunks stay in the cache until a sequential reader has used most of their bytes.
-    fn chunks_fit(&self, node: &OpenInode<C>) -> bool {
-        let state = node.state.lock();
+    fn chunks_fit(&self, open_inode: &OpenInode<C>) -> bool {
+        let state = open_inode.state.lock();
         state
             .extents
             .chunks_fit((self.mount.options.cache_bytes / 4 * 3).min(2 * state.committed_size()))
@@ -642,7 +658,7 @@ impl Retries {
     }
 
     /// Records a failed attempt, and forgets the extents of its cells so that they are queried again. Fails if the chunk is lost.
-    async fn prepare<Put>(&mut self, node: &SharedInode<Put>, view: &RangeView) -> Result<(), FsError> {
+    async fn prepare<Put>(&mut self, open_inode: &SharedInode<Put>, view: &RangeView) -> Result<(), FsError> {
         let extents = clipped(&view.extents, &view.range);
         self.unchanged = if extents == self.last {
             self.unchanged + 1
@@ -651,13 +667,13 @@ impl Retries {
         };
         (self.last, self.total) = (extents, self.total + 1);
         for cell in cells(&view.range) {
-            node.state.lock().extents.forget(cell);
+            open_inode.state.lock().extents.forget(cell);
         }
         if self.unchanged == READ_ATTEMPTS_MAX || self.total == MOVES_MAX {
-            tracing::error!(inode = %node.inode, offset = view.range.start, "no node has a chunk that the file references; check for unreachable nodes with `quorumfs status`");
+            tracing::error!(inode = %open_inode.inode, offset = view.range.start, "no node has a chunk that the file references; check for unreachable nodes with `quorumfs status`");
             return Err(FsError::Io);
         }
-        tracing::debug!(inode = %node.inode, attempt = self.total, "no node has a chunk; the extents are queried again");
+        tracing::debug!(inode = %open_inode.inode, attempt = self.total, "no node has a chunk; the extents are queried again");
         if self.unchanged > 1 {
             tokio::time::sleep(Duration::from_millis(READ_RETRY_MS * u64::from(self.unchanged))).await;
         }

@@ -455,17 +455,25 @@ impl<C: Cluster> WriteBack<C> {
             }
             count += 1;
         }
-        let parts = Vec::from_iter(content.iter().map(|(node, packs)| Part::buffered(node, packs)));
+        let parts = Vec::from_iter(
+            content
+                .iter()
+                .map(|(open_inode, packs)| Part::buffered(open_inode, packs)),
+        );
         if changes.is_empty() && parts.iter().all(|part| part.packs.is_empty()) {
             return Ok(count);
         }
         let together = self.entries_of(changes.into_iter().map(Arc::as_ref), decided + count as u64);
         for part in &parts {
-            let puts = Vec::from_iter(
-                part.packs
-                    .iter()
-                    .filter_map(|pack| part.node.state.lock().pending.puts().get(&pack.sequence).cloned()),
-            );
+            let puts = Vec::from_iter(part.packs.iter().filter_map(|pack| {
+                part.open_inode
+                    .state
+                    .lock()
+                    .pending
+                    .puts()
+                    .get(&pack.sequence)
+                    .cloned()
+            }));
             let _upload = (!puts.is_empty()).then(|| self.uploads.begin());
             join_all(puts).await;
         }

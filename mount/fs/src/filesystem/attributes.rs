@@ -66,10 +66,10 @@ impl<C: Cluster> Filesystem<C> {
         if handle.is_none()
             && only_empties(&changes)
             && !began.has_ended()
-            && let Some(node) = self.mount.open.find(inode)
+            && let Some(open_inode) = self.mount.open.find(inode)
             && let Some(committed) = self
                 .write_back
-                .defer_truncation(&node, changes.privileges.unwrap_or(Privileges::Keep))
+                .defer_truncation(&open_inode, changes.privileges.unwrap_or(Privileges::Keep))
         {
             return Ok(self.pages.present_resized(committed));
         }
@@ -123,9 +123,9 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(), FsError> {
         let inode = {
             let file = self.mount.open.get(handle)?;
-            let state = file.node.state.lock();
+            let state = file.open_inode.state.lock();
             let mode = state.committed.as_ref().map_or(0, |attributes| attributes.mode);
-            (mode & (SET_GROUP_ID | GROUP_EXECUTE) == SET_GROUP_ID).then_some(file.node.inode)
+            (mode & (SET_GROUP_ID | GROUP_EXECUTE) == SET_GROUP_ID).then_some(file.open_inode.inode)
         };
         match inode {
             Some(inode) => Box::pin(self.changed_by(inode, is_in)).await,
@@ -144,7 +144,11 @@ impl<C: Cluster> Filesystem<C> {
         // Announce before waiting for the queue, because this change may overtake changes that are deferred meanwhile.
         let changing = self.mount.leases.announce_change(inode);
         let outcome = match (self.mount.open.find(inode), requester) {
-            (Some(node), _) => self.committer.commit_with(&node, operation, requester).await?,
+            (Some(open_inode), _) => {
+                self.committer
+                    .commit_with(&open_inode, operation, requester)
+                    .await?
+            }
             (None, Requester::Path(began)) => {
                 self.metadata
                     .mutate_since(began, Command::single(operation), &[])
@@ -170,8 +174,8 @@ impl<C: Cluster> Filesystem<C> {
         // The kernel reads this before a write, even if the cluster is unreachable. A stale result is safe, because a file that is
         // open for writing here cannot be executed here.
         if name.as_bytes() == CAPABILITY
-            && let Some(node) = self.mount.open.find(inode)
-            && node.state.lock().has_no_capability_for_writers()
+            && let Some(open_inode) = self.mount.open.find(inode)
+            && open_inode.state.lock().has_no_capability_for_writers()
         {
             return Err(FsError::NoAttribute);
         }
@@ -210,10 +214,10 @@ impl<C: Cluster> Filesystem<C> {
             return self.change(inode, operation, Requester::Nobody).await.map(drop);
         }
         // An attribute may mark a file as complete, so it must not overtake the writes before it.
-        let is_in_order = self.mount.open.find(inode).is_none_or(|node| {
-            let has_queued_data = node.state.lock().pending.queued().is_some();
+        let is_in_order = self.mount.open.find(inode).is_none_or(|open_inode| {
+            let has_queued_data = open_inode.state.lock().pending.queued().is_some();
             let has_changes = has_queued_data || self.mount.leases.lock().queue.changes(inode);
-            has_changes && self.write_back.defer_content(&node)
+            has_changes && self.write_back.defer_content(&open_inode)
         });
         if is_in_order
             && self

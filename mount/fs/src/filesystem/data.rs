@@ -70,17 +70,17 @@ impl<C: Cluster> Filesystem<C> {
             return Err(FsError::NotPermitted);
         }
         let rule = file.flags.access_time;
-        if self.mount.options.access_times && rule != AccessTime::Never && !file.node.inode.is_past() {
+        if self.mount.options.access_times && rule != AccessTime::Never && !file.open_inode.inode.is_past() {
             self.mount
                 .access_times
-                .note_read(&file.node, rule, self.mount.cluster.now());
+                .note_read(&file.open_inode, rule, self.mount.cluster.now());
         }
         let bytes = self
             .reads
             .read_current(&file, offset, length, order, reader)
             .await;
-        if !file.flags.direct || file.node.state.lock().has_cached_reads {
-            self.pages.expire_unleased(&file.node);
+        if !file.flags.direct || file.open_inode.state.lock().has_cached_reads {
+            self.pages.expire_unleased(&file.open_inode);
         }
         bytes
     }
@@ -88,14 +88,14 @@ impl<C: Cluster> Filesystem<C> {
     /// Records that the next read through `handle` fills the kernel's page cache. Even a handle with O_DIRECT can be mapped.
     pub fn note_cached_read(&self, handle: Handle) {
         if let Ok(file) = self.mount.open.get(handle) {
-            file.node.state.lock().has_cached_reads = true;
+            file.open_inode.state.lock().has_cached_reads = true;
         }
     }
 
     /// Returns the last size of the handle's file that the kernel was told.
     pub fn reported_size(&self, handle: Handle) -> Option<u64> {
         let file = self.mount.open.get(handle).ok()?;
-        file.node.state.lock().tail.reported_size()
+        file.open_inode.state.lock().tail.reported_size()
     }
 
     /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the data with this `version`
@@ -159,9 +159,9 @@ impl<C: Cluster> Filesystem<C> {
         let may_defer = file.flags.append && !file.flags.direct && !file.flags.sync;
         match position {
             WritePosition::End { .. }
-                if may_defer && self.write_back.defer_append(&file.node, &data, privileges) =>
+                if may_defer && self.write_back.defer_append(&file.open_inode, &data, privileges) =>
             {
-                self.mount.open.page_versions.forget(file.node.inode);
+                self.mount.open.page_versions.forget(file.open_inode.inode);
             }
             WritePosition::End { more_bytes, .. } => {
                 Box::pin(self.committer.append(&file, data, privileges, more_bytes)).await?;
@@ -178,19 +178,19 @@ impl<C: Cluster> Filesystem<C> {
         }
         if position == WritePosition::At(offset) && file.flags.append {
             // These bytes bypassed the kernel's page cache, where another handle may just have cached the old ones.
-            self.mount.open.page_versions.forget(file.node.inode);
-            self.pages.drop_pages(&file.node, offset).await;
+            self.mount.open.page_versions.forget(file.open_inode.inode);
+            self.pages.drop_pages(&file.open_inode, offset).await;
         } else if file.flags.direct && !file.flags.append {
             Box::pin(
                 self.pages
-                    .drop_overwritten(&file.node, offset..offset + u64::from(length)),
+                    .drop_overwritten(&file.open_inode, offset..offset + u64::from(length)),
             )
             .await;
         }
         self.prepare_reply(&file, position, offset + u64::from(length), order)
             .await;
         if matches!(position, WritePosition::End { .. }) {
-            file.node.state.lock().pending.append_replied();
+            file.open_inode.state.lock().pending.append_replied();
         }
         Ok(length)
     }
@@ -200,14 +200,14 @@ impl<C: Cluster> Filesystem<C> {
         if file.flags.append {
             // The write bypassed the page cache, so the kernel holds no page lock until the reply.
             return match position {
-                WritePosition::At(_) => self.pages.prepare_size(&file.node, end).await,
-                WritePosition::End { .. } => self.pages.prepare_append_reply(&file.node, end).await,
+                WritePosition::At(_) => self.pages.prepare_size(&file.open_inode, end).await,
+                WritePosition::End { .. } => self.pages.prepare_append_reply(&file.open_inode, end).await,
             };
         }
         match position {
-            WritePosition::At(_) => Box::pin(self.pages.prepare_write_reply(&file.node, end)).await,
+            WritePosition::At(_) => Box::pin(self.pages.prepare_write_reply(&file.open_inode, end)).await,
             WritePosition::End { offset, .. } => {
-                let mut state = file.node.state.lock();
+                let mut state = file.open_inode.state.lock();
                 // The kernel's pages have the bytes at `offset`.
                 state.tail.record_short_read(offset, order);
                 state.tail.report_write(end);
@@ -221,7 +221,7 @@ impl<C: Cluster> Filesystem<C> {
         let file = self.locks.file_of_request(handle)?;
         let length = u32::try_from(data.len()).map_err(|_| FsError::InvalidArgument)?;
         let size = file
-            .node
+            .open_inode
             .state
             .lock()
             .attributes()
@@ -234,7 +234,7 @@ impl<C: Cluster> Filesystem<C> {
                 .await
                 .inspect_err(|error| {
                     if !file.is_fenced() {
-                        self.mount.open.failures.record(file.node.inode, *error)
+                        self.mount.open.failures.record(file.open_inode.inode, *error)
                     }
                 })?;
         }
@@ -255,7 +255,7 @@ impl<C: Cluster> Filesystem<C> {
         if file.flags.direct && matches!(position, WritePosition::At(_)) {
             // The write is committed already, and an fsync would wait for the next group.
             file.note_sync();
-            return self.write_back.report_to_sync(file.node.inode);
+            return self.write_back.report_to_sync(file.open_inode.inode);
         }
         // O_DIRECT may have been set after the open, as InnoDB does.
         let bypasses_page_cache = file.flags.append || file.flags.direct || flags.direct;
@@ -289,14 +289,14 @@ impl<C: Cluster> Filesystem<C> {
         if !file.flags.write {
             return Err(FsError::NotPermitted);
         }
-        let (node, end) = (&file.node, range.end()?);
+        let (open_inode, end) = (&file.open_inode, range.end()?);
         if !how.clears && !self.cluster().checks_allocations() {
-            self.require_space(node, range.length).await?;
+            self.require_space(open_inode, range.length).await?;
         }
         let mut offset = range.offset;
         while offset < end {
             let allocate = Operation::Allocate {
-                inode: Target::Inode(node.inode),
+                inode: Target::Inode(open_inode.inode),
                 range: FileRange {
                     offset,
                     length: end - offset,
@@ -308,7 +308,7 @@ impl<C: Cluster> Filesystem<C> {
             offset += self.process(&file, allocate).await?;
         }
         if how.extends {
-            self.pages.prepare_size(node, end).await;
+            self.pages.prepare_size(open_inode, end).await;
         }
         Ok(())
     }
@@ -329,7 +329,7 @@ impl<C: Cluster> Filesystem<C> {
         if !source.flags.read || !copy.flags.write {
             return Err(FsError::NotPermitted);
         }
-        let left = source.node.state.lock().size().saturating_sub(range.offset);
+        let left = source.open_inode.state.lock().size().saturating_sub(range.offset);
         // For a short range, let the kernel fall back to reading and writing. The data then shares the command that creates the
         // file, and with `durability=fsync` the write does not wait at all.
         let written_bytes_max = match self.mount.options.durability {
@@ -338,20 +338,22 @@ impl<C: Cluster> Filesystem<C> {
         };
         // Refused data can be read, but has no chunks to share.
         if left.min(range.length) <= u64::from(written_bytes_max)
-            || source.node.state.lock().pending.refusal().is_some()
+            || source.open_inode.state.lock().pending.refusal().is_some()
         {
             return Err(FsError::NotSupported);
         }
-        self.committer.commit(&source.node, Scope::Everything).await?;
+        self.committer
+            .commit(&source.open_inode, Scope::Everything)
+            .await?;
         let share = Operation::CopyRange {
-            from: Target::Inode(source.node.inode),
+            from: Target::Inode(source.open_inode.inode),
             range,
-            to: Target::Inode(copy.node.inode),
+            to: Target::Inode(copy.open_inode.inode),
             to_offset,
             privileges,
         };
         let bytes = self.process(&copy, share).await?;
-        self.pages.prepare_size(&copy.node, to_offset + bytes).await;
+        self.pages.prepare_size(&copy.open_inode, to_offset + bytes).await;
         if self.mount.options.synchronous == Synchronous::Everything {
             self.fsync(to).await?;
         }
@@ -362,7 +364,11 @@ impl<C: Cluster> Filesystem<C> {
     async fn process(&self, file: &OpenFile<Put<C>>, operation: Operation) -> Result<u64, FsError> {
         let outcome = self
             .committer
-            .commit_with(&file.node, operation, Requester::Handle(file, WriteKind::Other))
+            .commit_with(
+                &file.open_inode,
+                operation,
+                Requester::Handle(file, WriteKind::Other),
+            )
             .await?;
         match outcome.results.last() {
             Some(OperationResult::Processed { bytes }) => Ok(*bytes),
@@ -377,8 +383,8 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Checks that the disks have space for `bytes`, less the bytes that the file already occupies. Ignores quotas.
-    async fn require_space(&self, node: &OpenInode<C>, bytes: u64) -> Result<(), FsError> {
-        let attributes = node.state.lock().attributes();
+    async fn require_space(&self, open_inode: &OpenInode<C>, bytes: u64) -> Result<(), FsError> {
+        let attributes = open_inode.state.lock().attributes();
         let written = attributes.map_or(0, |attributes| attributes.allocated_bytes);
         if bytes.saturating_sub(written) <= self.metadata.ask(Query::space()).await?.available_bytes {
             Ok(())
@@ -392,13 +398,13 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// [`FsError::BeyondEnd`] if there is none, or `from` is not in the file.
     pub async fn seek(&self, handle: Handle, from: u64, sought: Sought) -> Result<u64, FsError> {
-        let node = &self.locks.file_of_request(handle)?.node;
+        let open_inode = &self.locks.file_of_request(handle)?.open_inode;
         // A failure is recorded for the handles.
-        let _recorded = self.committer.commit(node, Scope::Everything).await;
+        let _recorded = self.committer.commit(open_inode, Scope::Everything).await;
         let mut at = from;
         loop {
-            let query = Query::extents(node.inode, at, FILE_BYTES_MAX, EXTENTS_REPLY_MAX);
-            let whole = Query::extents(node.inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX);
+            let query = Query::extents(open_inode.inode, at, FILE_BYTES_MAX, EXTENTS_REPLY_MAX);
+            let whole = Query::extents(open_inode.inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX);
             let page = match self.mount.leases.cached_reply(whole.query()) {
                 Some(Ok(Reply::Extents(page))) => page,
                 _ => self.metadata.ask(query).await?,

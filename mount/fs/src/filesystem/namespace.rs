@@ -174,16 +174,23 @@ impl<C: Cluster> Filesystem<C> {
             existing: IfExists::Refuse,
         };
         let stays_in_place = self.write_back.diverted().watch(parent);
-        let node = self.mount.open.find(inode);
-        if let Some(unnamed) = node.as_ref().filter(|node| node.state.lock().is_unlinked()) {
+        let open_inode = self.mount.open.find(inode);
+        if let Some(unnamed) = open_inode
+            .as_ref()
+            .filter(|open_inode| open_inode.state.lock().is_unlinked())
+        {
             // The first name publishes the file, so it must not appear if data was lost without the application knowing.
             self.committer.commit_before_change(unnamed).await?;
             if let Some(loss) = self.mount.open.failures.unsynced(inode) {
                 return Err(loss.error);
             }
         }
-        let outcome = match node.filter(|node| !self.write_back.defer_content(node)) {
-            Some(node) => self.committer.commit_with(&node, link, Requester::Nobody).await?,
+        let outcome = match open_inode.filter(|open_inode| !self.write_back.defer_content(open_inode)) {
+            Some(open_inode) => {
+                self.committer
+                    .commit_with(&open_inode, link, Requester::Nobody)
+                    .await?
+            }
             None => self.metadata.mutate(link).await?,
         };
         self.mount.recent_lookups.add(inode);
@@ -296,13 +303,16 @@ impl<C: Cluster> Filesystem<C> {
             // The rename reports the error.
             Err(_) => return Ok(None),
         };
-        let node = self.mount.open.find(inode);
-        if let Some(node) = node.as_ref().filter(|node| !self.write_back.defer_content(node)) {
-            self.committer.commit_before_change(node).await?;
+        let open_inode = self.mount.open.find(inode);
+        if let Some(open_inode) = open_inode
+            .as_ref()
+            .filter(|open_inode| !self.write_back.defer_content(open_inode))
+        {
+            self.committer.commit_before_change(open_inode).await?;
         }
         match self.mount.open.failures.unsynced(inode) {
             // The writer is about to publish the file, and has had no chance to see the error.
-            Some(loss) if node.is_some() && loss.reported_by == ReportedBy::Nothing => Err(loss.error),
+            Some(loss) if open_inode.is_some() && loss.reported_by == ReportedBy::Nothing => Err(loss.error),
             Some(loss) => Ok(Some(loss.error)),
             None if self.mount.open.failures.is_empty() => Ok(None),
             // The `fsync` of another process has not told the writer.
@@ -340,10 +350,10 @@ impl<C: Cluster> Filesystem<C> {
     fn record_unlinked(&self, inode: InodeNumber) {
         // This must precede the reply, which may let the last user of the inode continue and release it.
         self.mount.unlinked.add(inode, UnlinkedBy::ThisMount);
-        let Some(node) = self.mount.open.find(inode) else {
+        let Some(open_inode) = self.mount.open.find(inode) else {
             return self.mount.open.failures.forget(inode);
         };
-        if let Some(committed) = &mut node.state.lock().committed {
+        if let Some(committed) = &mut open_inode.state.lock().committed {
             committed.links = 0;
         }
     }

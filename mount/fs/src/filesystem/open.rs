@@ -84,12 +84,12 @@ impl<C: Cluster> Filesystem<C> {
         if flags.write && inode.is_past() {
             return Err(FsError::ReadOnly);
         }
-        let node = self.mount.open.acquire(inode);
+        let open_inode = self.mount.open.acquire(inode);
         let drop_id = self
-            .open_acquired(&node, flags)
+            .open_acquired(&open_inode, flags)
             .await
-            .inspect_err(|_| self.mount.open.release(&node))?;
-        let opened = self.opened(node, flags, drop_id);
+            .inspect_err(|_| self.mount.open.release(&open_inode))?;
+        let opened = self.opened(open_inode, flags, drop_id);
         self.metadata
             .prefetcher
             .note_open(&*self.mount.open.get(opened.handle)?);
@@ -118,17 +118,17 @@ impl<C: Cluster> Filesystem<C> {
             let Some((attributes, (extents, known_to))) = attributes.zip(lookup.extents.take()) else {
                 return Ok((lookup, None));
             };
-            let (node, version) = (
+            let (open_inode, version) = (
                 self.mount.open.acquire(attributes.inode),
                 attributes.content_version,
             );
             // The guard does not keep this session from releasing a file that it has unlinked itself.
-            if self.mount.recent_lookups.is_revoked(node.inode) {
+            if self.mount.recent_lookups.is_revoked(open_inode.inode) {
                 // A new upload may be revoked too, because the cluster polled for it before it was linked. A file that still has
                 // a name now that it is acquired is safe.
-                let now = self.metadata.attributes(node.inode).await;
+                let now = self.metadata.attributes(open_inode.inode).await;
                 if !now.is_ok_and(|now| now.links > 0) {
-                    self.mount.open.release(&node);
+                    self.mount.open.release(&open_inode);
                     continue;
                 }
             }
@@ -138,50 +138,58 @@ impl<C: Cluster> Filesystem<C> {
                 known_to,
             };
             self.reads
-                .keep_extents(&node, 0, Ok(page))
-                .inspect_err(|_| self.mount.open.release(&node))?;
-            let drop_id = self.mount.open.page_versions.opened(node.inode, version);
-            let opened = self.opened(node, OpenFlags::from(libc::O_RDONLY), drop_id);
+                .keep_extents(&open_inode, 0, Ok(page))
+                .inspect_err(|_| self.mount.open.release(&open_inode))?;
+            let drop_id = self.mount.open.page_versions.opened(open_inode.inode, version);
+            let opened = self.opened(open_inode, OpenFlags::from(libc::O_RDONLY), drop_id);
             return Ok((lookup, Some(opened.handle)));
         }
         Err(FsError::Stale)
     }
 
     /// Returns the id of the page drop that must happen first, if any.
-    async fn open_acquired(&self, node: &OpenInode<C>, flags: OpenFlags) -> Result<Option<DropId>, FsError> {
-        if self.mount.recent_lookups.is_doubted(node.inode) {
+    async fn open_acquired(
+        &self,
+        open_inode: &OpenInode<C>,
+        flags: OpenFlags,
+    ) -> Result<Option<DropId>, FsError> {
+        if self.mount.recent_lookups.is_doubted(open_inode.inode) {
             // The leader holds this query back until it has decided the removal. After ESTALE, the kernel repeats its lookup.
-            let current = interruptible(self.mount.cluster.ask(Query::attributes(node.inode)));
-            if Box::pin(current).await?.links == 0 && !self.mount.unlinked.holds(node.inode) {
+            let current = interruptible(self.mount.cluster.ask(Query::attributes(open_inode.inode)));
+            if Box::pin(current).await?.links == 0 && !self.mount.unlinked.holds(open_inode.inode) {
                 return Err(FsError::Stale);
             }
         }
         if flags.write {
             self.metadata
                 .prefetcher
-                .before_change(Kind::FileLeases, node.inode)
+                .before_change(Kind::FileLeases, open_inode.inode)
                 .await;
         }
         if flags.read {
-            self.metadata.prefetcher.before_open(node.inode).await;
-            self.reads.look_up_extents(node, 0, EXTENTS_OF_FILE_MAX).await?;
+            self.metadata.prefetcher.before_open(open_inode.inode).await;
+            self.reads
+                .look_up_extents(open_inode, 0, EXTENTS_OF_FILE_MAX)
+                .await?;
         } else {
-            let attributes = self.metadata.attributes(node.inode).await?;
-            node.state.lock().update_attributes(&attributes);
+            let attributes = self.metadata.attributes(open_inode.inode).await?;
+            open_inode.state.lock().update_attributes(&attributes);
         }
         if flags.write {
-            self.clear_absence(node, flags.process).await?;
+            self.clear_absence(open_inode, flags.process).await?;
         }
-        let committed = node.state.lock().committed.clone().ok_or(FsError::Io)?;
+        let committed = open_inode.state.lock().committed.clone().ok_or(FsError::Io)?;
         match committed.kind {
             FileKind::File => {}
             FileKind::Directory => return Err(FsError::IsDirectory),
             _ => return Err(FsError::InvalidArgument),
         }
         // An unlinked inode that is not held here may already be reported to the cluster as not in use.
-        let may_open =
-            || self.mount.unlinked.holds(node.inode) || self.mount.recent_lookups.may_open(node.inode);
-        if committed.links == 0 && self.mount.open.use_count(node.inode) == 1 && !may_open() {
+        let may_open = || {
+            self.mount.unlinked.holds(open_inode.inode)
+                || self.mount.recent_lookups.may_open(open_inode.inode)
+        };
+        if committed.links == 0 && self.mount.open.use_count(open_inode.inode) == 1 && !may_open() {
             return Err(FsError::Stale);
         }
         let is_in_directory = || {
@@ -191,31 +199,31 @@ impl<C: Cluster> Filesystem<C> {
                 .is_some_and(|scope| scope.root != InodeNumber::ROOT)
         };
         if flags.write && committed.links > 1 && is_in_directory() {
-            Box::pin(self.require_unshared(node.inode)).await?;
+            Box::pin(self.require_unshared(open_inode.inode)).await?;
         }
         Ok(self
             .mount
             .open
             .page_versions
-            .opened(node.inode, committed.content_version))
+            .opened(open_inode.inode, committed.content_version))
     }
 
     /// Keeps a new write handle from sharing the fate of older ones, and from committing what they have left in the buffer or in the
     /// kernel's pages.
-    async fn clear_absence(&self, node: &OpenInode<C>, process: u32) -> Result<(), FsError> {
-        if node.is_frozen() {
+    async fn clear_absence(&self, open_inode: &OpenInode<C>, process: u32) -> Result<(), FsError> {
+        if open_inode.is_frozen() {
             Box::pin(interruptible(self.mount.validate())).await?;
         }
-        if let Some((parent, name)) = self.recovery().name_of(node.inode) {
-            self.require_guarding_lock((parent, name.as_bytes()), Some(node.inode), || process)
+        if let Some((parent, name)) = self.recovery().name_of(open_inode.inode) {
+            self.require_guarding_lock((parent, name.as_bytes()), Some(open_inode.inode), || process)
                 .await?;
         }
-        if node.state.lock().pending.is_rejected() {
-            Box::pin(self.committer.commit_before_change(node)).await?;
+        if open_inode.state.lock().pending.is_rejected() {
+            Box::pin(self.committer.commit_before_change(open_inode)).await?;
         }
-        if self.mount.open.stale_mapper(node.inode).is_some() {
+        if self.mount.open.stale_mapper(open_inode.inode).is_some() {
             // The kernel writes dirty pages back before it drops them, which fails through a fenced handle.
-            self.pages.drop_pages(node, 0).await;
+            self.pages.drop_pages(open_inode, 0).await;
         }
         Ok(())
     }
@@ -233,9 +241,9 @@ impl<C: Cluster> Filesystem<C> {
             .map(drop)
     }
 
-    fn opened(&self, node: OpenInode<C>, flags: OpenFlags, drop_id: Option<DropId>) -> Opened {
+    fn opened(&self, open_inode: OpenInode<C>, flags: OpenFlags, drop_id: Option<DropId>) -> Opened {
         {
-            let mut state = node.state.lock();
+            let mut state = open_inode.state.lock();
             let size = state.size();
             state.tail.record_open(size);
             match drop_id {
@@ -245,7 +253,7 @@ impl<C: Cluster> Filesystem<C> {
             }
         }
         Opened {
-            handle: self.mount.open.add(node, flags, drop_id),
+            handle: self.mount.open.add(open_inode, flags, drop_id),
             direct_io: flags.append,
             parallel_writes: flags.direct && flags.write && !flags.append,
             // Reads from the page cache do not reach the mount, and would not update atime.
@@ -256,7 +264,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Returns the newest attributes known of an open file, without a query.
     pub fn known_attributes(&self, handle: Handle) -> Result<Attributes, FsError> {
         let file = self.mount.open.get(handle)?;
-        file.node.state.lock().attributes().ok_or(FsError::Stale)
+        file.open_inode.state.lock().attributes().ok_or(FsError::Stale)
     }
 
     /// Creates a regular file and opens it.
@@ -327,9 +335,9 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Opens a file that a command of this mount has just created.
     pub(super) fn open_created(&self, attributes: &Attributes, flags: OpenFlags) -> Opened {
-        let node = self.mount.open.acquire(attributes.inode);
+        let open_inode = self.mount.open.acquire(attributes.inode);
         {
-            let mut state = node.state.lock();
+            let mut state = open_inode.state.lock();
             state.update_attributes(attributes);
             state
                 .extents
@@ -339,7 +347,7 @@ impl<C: Cluster> Filesystem<C> {
             .open
             .page_versions
             .none_before(attributes.inode, attributes.content_version);
-        self.opened(node, flags, None)
+        self.opened(open_inode, flags, None)
     }
 
     /// Handles the close of a descriptor: commits the written data, or defers it to the write-back queue.
@@ -348,10 +356,13 @@ impl<C: Cluster> Filesystem<C> {
     /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported ([`crate::write::failures`]).
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
-        let (node, is_strict) = (&file.node, self.mount.options.durability == Durability::Close);
+        let (open_inode, is_strict) = (
+            &file.open_inode,
+            self.mount.options.durability == Durability::Close,
+        );
         if !file.flags.write {
             // Even a read-only open may have created the file.
-            return if is_strict && self.write_back.follows_queue(node.inode) {
+            return if is_strict && self.write_back.follows_queue(open_inode.inode) {
                 self.write_back
                     .commit_queue()
                     .await
@@ -360,12 +371,12 @@ impl<C: Cluster> Filesystem<C> {
                 Ok(())
             };
         }
-        let committed = if self.write_back.defer_content(node) {
+        let committed = if self.write_back.defer_content(open_inode) {
             Ok(())
         } else {
-            self.committer.commit(node, Scope::Everything).await
+            self.committer.commit(open_inode, Scope::Everything).await
         };
-        self.mount.leases.lock().queue.closed(node.inode);
+        self.mount.leases.lock().queue.closed(open_inode.inode);
         file.failures.report_to_close().and(committed)
     }
 
@@ -376,10 +387,10 @@ impl<C: Cluster> Filesystem<C> {
     /// The failure of this commit or of an earlier one that has not been reported to this handle.
     pub async fn fsync(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
-        if self.mount.prefers_inline(&file.node) {
-            self.mount.dirty.seal_inline(&file.node);
+        if self.mount.prefers_inline(&file.open_inode) {
+            self.mount.dirty.seal_inline(&file.open_inode);
         }
-        let committed = self.committer.commit(&file.node, Scope::Everything).await;
+        let committed = self.committer.commit(&file.open_inode, Scope::Everything).await;
         if committed.is_ok() {
             file.note_sync();
         }
@@ -388,7 +399,7 @@ impl<C: Cluster> Filesystem<C> {
         file.failures
             .report_to_sync()
             .and(committed)
-            .and(self.write_back.report_to_sync(file.node.inode))
+            .and(self.write_back.report_to_sync(file.open_inode.inode))
     }
 
     /// Releases a handle after its last descriptor is closed. Its locks stop conflicting as soon as this function returns, before the
@@ -410,21 +421,22 @@ impl<C: Cluster> Filesystem<C> {
         if !self.mount.dirty.is_empty() && self.mount.tenures.current().is_some() {
             self.mount.open.keep_closed(&file);
         }
-        self.locks.release_locks_of(handle, file.node.inode).await;
+        self.locks.release_locks_of(handle, file.open_inode.inode).await;
         let (is_dirty, is_unlinked) = {
-            let state = file.node.state.lock();
+            let state = file.open_inode.state.lock();
             // The release of another handle must not queue half of a rewrite.
             let is_rewritten = state.pending.buffer().truncation().is_some() && state.page_writers > 0;
             (!state.is_clean() && !is_rewritten, state.is_unlinked())
         };
         // Bytes written through a mapping may arrive after the close.
-        if is_dirty && !self.write_back.defer_content(&file.node) {
-            self.committer.commit_in_background(&file.node, Scope::Everything);
+        if is_dirty && !self.write_back.defer_content(&file.open_inode) {
+            self.committer
+                .commit_in_background(&file.open_inode, Scope::Everything);
         }
-        self.mount.leases.lock().queue.closed(file.node.inode);
-        self.mount.open.release(&file.node);
-        if is_unlinked && self.mount.open.use_count(file.node.inode) == 0 {
-            self.mount.unlinked.add_closed(file.node.inode);
+        self.mount.leases.lock().queue.closed(file.open_inode.inode);
+        self.mount.open.release(&file.open_inode);
+        if is_unlinked && self.mount.open.use_count(file.open_inode.inode) == 0 {
+            self.mount.unlinked.add_closed(file.open_inode.inode);
         }
         Ok(())
     }

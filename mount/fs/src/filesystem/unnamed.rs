@@ -231,20 +231,20 @@ impl<C: Cluster> Filesystem<C> {
         let file = self.locks.file_of_request(handle)?;
         // Checked before directories are created, because these would remain.
         file.failures.pending()?;
-        let node = &file.node;
+        let open_inode = &file.open_inode;
         let destination = self.make_excess_directories(destination).await?;
         self.write_back.commit_queue().await?;
-        let _lock = node.lock_after_append().await?;
-        let last = self.mount.dirty.seal(node, Scope::Everything);
+        let _lock = open_inode.lock_after_append().await?;
+        let last = self.mount.dirty.seal(open_inode, Scope::Everything);
         loop {
             file.failures.pending()?;
-            let packs = node.state.lock().pending.batch(last);
+            let packs = open_inode.state.lock().pending.batch(last);
             if packs.last().is_some_and(|youngest| youngest.sequence < last) {
-                self.committer.send_batch(node, &packs).await?;
+                self.committer.send_batch(open_inode, &packs).await?;
                 continue;
             }
             let add = |operations: &mut Vec<Operation>| {
-                let inode = Target::Inode(node.inode);
+                let inode = Target::Inode(open_inode.inode);
                 let changes = AttributeChanges {
                     mode: Some(new.mode),
                     uid: Some(new.uid),
@@ -255,12 +255,12 @@ impl<C: Cluster> Filesystem<C> {
                 destination.add_link(operations, inode);
             };
             // `send` checks the results of the puts.
-            interruptible(node.puts().map(Ok)).await?;
+            interruptible(open_inode.puts().map(Ok)).await?;
             check_interrupted()?;
             return entry_of(
                 &self
                     .mount
-                    .send(Part::buffered(node, &packs), &add, Requester::Nobody)
+                    .send(Part::buffered(open_inode, &packs), &add, Requester::Nobody)
                     .await?,
             );
         }
@@ -322,8 +322,8 @@ impl<C: Cluster> Filesystem<C> {
     /// chunk has ended, even if it has failed.
     pub fn put_written(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<C>, FsError> {
         let file = self.mount.open.get(handle)?;
-        let mut state = file.node.state.lock();
-        self.mount.dirty.put_all(&file.node, &mut state);
+        let mut state = file.open_inode.state.lock();
+        self.mount.dirty.put_all(&file.open_inode, &mut state);
         let put = state.pending.puts().values().next_back().cloned();
         Ok(OptionFuture::from(put).map(drop))
     }
@@ -338,10 +338,10 @@ impl<C: Cluster> Filesystem<C> {
         let file = self.mount.open.get(handle)?;
         {
             // A commit in flight needs its packs until the reply arrives.
-            let _lock = file.node.commit_lock.lock().await;
+            let _lock = file.open_inode.commit_lock.lock().await;
             self.mount
                 .dirty
-                .remove_all(&file.node, &mut file.node.state.lock());
+                .remove_all(&file.open_inode, &mut file.open_inode.state.lock());
         }
         self.release(handle).await
     }

@@ -80,7 +80,7 @@ impl<Put> OpenFiles<Put> {
 
     /// Fences the current write handles of `inode`.
     pub(crate) fn fence_writers(&self, inode: InodeNumber) {
-        self.fence(|file| file.node.inode == inode);
+        self.fence(|file| file.open_inode.inode == inode);
     }
 
     /// Returns the number of handles that were not fenced before.
@@ -100,7 +100,7 @@ impl<Put> OpenFiles<Put> {
     /// Returns a fenced or outdated process that may have modified the kernel's pages of `inode`.
     pub(crate) fn stale_mapper(&self, inode: InodeNumber) -> Option<u32> {
         let is_stale = |file: &&Arc<OpenFile<Put>>| {
-            file.node.inode == inode && file.flags.read && (file.is_fenced() || file.outdates_process())
+            file.open_inode.inode == inode && file.flags.read && (file.is_fenced() || file.outdates_process())
         };
         if self.use_count(inode) < 2 {
             return None;
@@ -147,7 +147,7 @@ impl<Put> OpenFiles<Put> {
             && tables
                 .files
                 .values()
-                .any(|file| file.node.inode == inode && file.is_fenced())
+                .any(|file| file.open_inode.inode == inode && file.is_fenced())
     }
 
     /// See [`crate::Filesystem::require_unfenced`].
@@ -160,10 +160,9 @@ impl<Put> OpenFiles<Put> {
             return Ok(());
         }
         let (process, tables) = (process(), self.tables.lock());
-        let own = tables
-            .files
-            .values()
-            .filter(|file| file.node.inode == inode && file.flags.write && file.flags.process == process);
+        let own = tables.files.values().filter(|file| {
+            file.open_inode.inode == inode && file.flags.write && file.flags.process == process
+        });
         if own.map(|file| file.is_fenced()).min() == Some(true) {
             Err(FsError::Io)
         } else {
@@ -180,14 +179,14 @@ impl<Put> OpenFiles<Put> {
             history.has_excluded |= mode == LockMode::Exclusive;
         }
         {
-            let state = &mut *locked.node.state.lock();
+            let state = &mut *locked.open_inode.state.lock();
             if let (true, Some(version)) = (state.is_clean(), state.committed_version()) {
                 state.base.locked_at(version);
             }
         }
-        if self.use_count(locked.node.inode) > 1 {
+        if self.use_count(locked.open_inode.inode) > 1 {
             for file in self.tables.lock().files.values() {
-                if file.node.inode == locked.node.inode && file.flags.process == process {
+                if file.open_inode.inode == locked.open_inode.inode && file.flags.process == process {
                     file.history.lock().is_outdated = false;
                 }
             }
@@ -200,7 +199,7 @@ impl<Put> OpenFiles<Put> {
         if file.flags.write && file.history.lock().is_strict {
             let closed = &mut self.tables.lock().closed;
             closed.retain(|other| {
-                (other.node.inode, other.flags.process) != (file.node.inode, file.flags.process)
+                (other.open_inode.inode, other.flags.process) != (file.open_inode.inode, file.flags.process)
             });
             closed.push(Arc::clone(file));
         }
@@ -211,7 +210,7 @@ impl<Put> OpenFiles<Put> {
         self.tables
             .lock()
             .closed
-            .retain(|file| !file.node.state.lock().is_clean());
+            .retain(|file| !file.open_inode.state.lock().is_clean());
     }
 
     pub(crate) fn handles(&self) -> Vec<(Handle, Arc<OpenFile<Put>>)> {
@@ -225,11 +224,11 @@ impl<Put> OpenFiles<Put> {
     }
 
     /// Returns the files that are open or dirty, and those of the remembered closed handles.
-    pub(crate) fn nodes_with_closed(&self) -> Vec<Arc<SharedInode<Put>>> {
+    pub(crate) fn open_inodes_with_closed(&self) -> Vec<Arc<SharedInode<Put>>> {
         let tables = self.tables.lock();
-        let closed = tables.closed.iter().map(|file| &file.node);
-        let all = closed.chain(tables.inodes.values().map(|entry| &entry.node));
-        BTreeMap::from_iter(all.map(|node| (node.inode, Arc::clone(node))))
+        let closed = tables.closed.iter().map(|file| &file.open_inode);
+        let all = closed.chain(tables.inodes.values().map(|entry| &entry.open_inode));
+        BTreeMap::from_iter(all.map(|open_inode| (open_inode.inode, Arc::clone(open_inode))))
             .into_values()
             .collect()
     }

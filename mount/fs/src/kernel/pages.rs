@@ -81,11 +81,11 @@ impl<C: Cluster> KernelPages<C> {
     /// Returns `attributes`, just received from the cluster, adjusted for uncommitted writes. Waits until the result can safely be
     /// reported to the kernel.
     pub(crate) async fn present(&self, attributes: Attributes) -> Attributes {
-        let (seen, node) = self.present_now(attributes, |_, _| ());
-        let Some(node) = node else { return seen };
-        self.drop_outdated(&node, seen.content_version).await;
-        if !node.state.lock().tail.try_report_attributes(seen.size) {
-            self.drop_and_report(&node, seen.size, PageTail::try_report_attributes)
+        let (seen, open_inode) = self.present_now(attributes, |_, _| ());
+        let Some(open_inode) = open_inode else { return seen };
+        self.drop_outdated(&open_inode, seen.content_version).await;
+        if !open_inode.state.lock().tail.try_report_attributes(seen.size) {
+            self.drop_and_report(&open_inode, seen.size, PageTail::try_report_attributes)
                 .await;
         }
         seen
@@ -93,36 +93,40 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Drops the pages of an open file if some may be older than `version`. Usually a recall has done that, but no mount gets a lease
     /// on a file that several mounts keep changing.
-    async fn drop_outdated(&self, node: &OpenInode<C>, version: u64) {
-        node.await_own_change(version).await;
-        if self.page_cache.get().is_none() || self.mount.open.page_versions.are_of(node.inode, version) {
+    async fn drop_outdated(&self, open_inode: &OpenInode<C>, version: u64) {
+        open_inode.await_own_change(version).await;
+        if self.page_cache.get().is_none() || self.mount.open.page_versions.are_of(open_inode.inode, version)
+        {
             return;
         }
-        node.state.lock().extents.clear();
-        self.drop_pages(node, 0).await;
-        self.mount.open.page_versions.none_before(node.inode, version);
+        open_inode.state.lock().extents.clear();
+        self.drop_pages(open_inode, 0).await;
+        self.mount
+            .open
+            .page_versions
+            .none_before(open_inode.inode, version);
     }
 
     /// Drops the file's pages shortly after a read if this mount has no lease on it, because no recall would announce a change.
-    pub(crate) fn expire_unleased(self: &Arc<Self>, node: &OpenInode<C>) {
+    pub(crate) fn expire_unleased(self: &Arc<Self>, open_inode: &OpenInode<C>) {
         if self.page_cache.get().is_none() {
             return;
         }
         // Check the lease without holding the state lock, which a recall takes.
-        let committed = node.state.lock().committed.clone();
+        let committed = open_inode.state.lock().committed.clone();
         let is_leased = committed.is_none_or(|committed| !self.mount.leases.lease_on(&committed).is_zero());
-        if is_leased || std::mem::replace(&mut node.state.lock().pages_expire, true) {
+        if is_leased || std::mem::replace(&mut open_inode.state.lock().pages_expire, true) {
             return;
         }
-        let (pages, node) = (Arc::clone(self), Arc::clone(node));
+        let (pages, open_inode) = (Arc::clone(self), Arc::clone(open_inode));
         quorumfs_runtime::spawn(async move {
             tokio::time::sleep(UNLEASED_PAGES_TIME).await;
             {
-                let mut state = node.state.lock();
+                let mut state = open_inode.state.lock();
                 state.pages_expire = false;
                 state.extents.clear();
             }
-            pages.drop_pages(&node, 0).await;
+            pages.drop_pages(&open_inode, 0).await;
         });
     }
 
@@ -152,45 +156,45 @@ impl<C: Cluster> KernelPages<C> {
         report: impl FnOnce(&mut PageTail, &mut Attributes),
     ) -> (Attributes, Option<OpenInode<C>>) {
         self.mount.access_times.complete(&mut attributes);
-        let Some(node) = self.mount.open.find(attributes.inode) else {
+        let Some(open_inode) = self.mount.open.find(attributes.inode) else {
             return (attributes, None);
         };
-        let mut state = node.state.lock();
+        let mut state = open_inode.state.lock();
         state.update_attributes(&attributes);
         let mut seen = state.attributes().unwrap_or(attributes);
         report(&mut state.tail, &mut seen);
         drop(state);
-        (seen, Some(node))
+        (seen, Some(open_inode))
     }
 
-    /// Waits until `size` may be reported for `node`. The caller holds neither the commit lock nor anything that a read waits for.
-    pub(crate) async fn prepare_size(&self, node: &OpenInode<C>, size: u64) {
-        if !node.state.lock().tail.try_report(size) {
-            Box::pin(self.drop_and_report(node, size, PageTail::try_report)).await;
+    /// Waits until `size` may be reported for `open_inode`. The caller holds neither the commit lock nor anything that a read waits for.
+    pub(crate) async fn prepare_size(&self, open_inode: &OpenInode<C>, size: u64) {
+        if !open_inode.state.lock().tail.try_report(size) {
+            Box::pin(self.drop_and_report(open_inode, size, PageTail::try_report)).await;
         }
     }
 
     /// Like [`KernelPages::prepare_size`], for the reply to an append that the kernel believes to end at `end`. The kernel holds the
     /// inode's lock until that reply, so the stored byte cannot undo a later write or truncation on this mount.
-    pub(crate) async fn prepare_append_reply(&self, node: &OpenInode<C>, end: u64) {
+    pub(crate) async fn prepare_append_reply(&self, open_inode: &OpenInode<C>, end: u64) {
         let last = {
-            let state = node.state.lock();
+            let state = open_inode.state.lock();
             // A held or deferred append has no offset yet.
             state
                 .last_appended
                 .filter(|last| state.is_clean() && (end..state.size()).contains(&last.at))
         };
-        self.prepare_size(node, last.map_or(end, |last| last.at + 1))
+        self.prepare_size(open_inode, last.map_or(end, |last| last.at + 1))
             .await;
         if let Some(last) = last
             && let Some(page_cache) = self.page_cache.get().cloned()
         {
-            let node = Arc::clone(node);
+            let open_inode = Arc::clone(open_inode);
             let stored = quorumfs_runtime::blocking(move || {
-                page_cache.store_last_byte(node.inode, last.at, last.byte);
+                page_cache.store_last_byte(open_inode.inode, last.at, last.byte);
                 // Another mount may have overwritten the byte since.
-                if node.state.lock().committed_version() != Some(last.version) {
-                    page_cache.drop_range(node.inode, last.at..last.at + 1);
+                if open_inode.state.lock().committed_version() != Some(last.version) {
+                    page_cache.drop_range(open_inode.inode, last.at..last.at + 1);
                 }
             });
             let _ = stored.await;
@@ -200,24 +204,24 @@ impl<C: Cluster> KernelPages<C> {
     /// Drops the pages that prevent reporting `size`, unless `try_report` succeeds meanwhile.
     async fn drop_and_report(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         size: u64,
         try_report: fn(&mut PageTail, u64) -> bool,
     ) {
-        let lock = Arc::clone(&node.page_drop_lock).lock_owned().await;
-        if try_report(&mut node.state.lock().tail, size) {
+        let lock = Arc::clone(&open_inode.page_drop_lock).lock_owned().await;
+        if try_report(&mut open_inode.state.lock().tail, size) {
             return;
         }
         let Some(page_cache) = self.page_cache.get().cloned() else {
-            let mut state = node.state.lock();
+            let mut state = open_inode.state.lock();
             state.tail.begin_drop(size);
             state.tail.end_drop(Instant::now());
             state.tail.report(size);
             return;
         };
-        let last = tokio::time::timeout(LAST_BYTE_TIMEOUT, self.reads.last_byte(node)).await;
+        let last = tokio::time::timeout(LAST_BYTE_TIMEOUT, self.reads.last_byte(open_inode)).await;
         let last = last.ok().flatten();
-        let (_, done) = spawn_drop::<C>(node, lock, page_cache, size, DropScope::FromZeros { last });
+        let (_, done) = spawn_drop::<C>(open_inode, lock, page_cache, size, DropScope::FromZeros { last });
         // This fails only when the runtime shuts down, and then no reply is sent.
         let _ = done.await;
     }
@@ -225,26 +229,26 @@ impl<C: Cluster> KernelPages<C> {
     /// Like [`KernelPages::prepare_size`], for the reply to a page-cache write that ends at offset `end`. Only one page may need to be
     /// dropped: the page that a short read padded with zeros after the write was sent. The kernel may hold the locks of other pages
     /// of the write until the reply.
-    pub(crate) async fn prepare_write_reply(&self, node: &OpenInode<C>, end: u64) {
+    pub(crate) async fn prepare_write_reply(&self, open_inode: &OpenInode<C>, end: u64) {
         let page_cache = {
-            let tail = &mut node.state.lock().tail;
+            let tail = &mut open_inode.state.lock().tail;
             match self.page_cache.get() {
                 Some(page_cache) if tail.has_zeros_below(end) => Arc::clone(page_cache),
                 _ => return tail.report_write(end),
             }
         };
         let page_drop = async {
-            let lock = Arc::clone(&node.page_drop_lock).lock_owned().await;
-            if !node.state.lock().tail.has_zeros_below(end) {
+            let lock = Arc::clone(&open_inode.page_drop_lock).lock_owned().await;
+            if !open_inode.state.lock().tail.has_zeros_below(end) {
                 return None;
             }
-            let (dropped, done) = spawn_drop::<C>(node, lock, page_cache, end, DropScope::OnePage);
+            let (dropped, done) = spawn_drop::<C>(open_inode, lock, page_cache, end, DropScope::OnePage);
             dropped.await.ok().map(|()| done)
         };
         if let Ok(Some(done)) = tokio::time::timeout(WRITTEN_TIMEOUT, page_drop).await {
             let _ = done.await;
         }
-        node.state.lock().tail.report_write(end);
+        open_inode.state.lock().tail.report_write(end);
     }
 
     /// Invalidates the data of open files that another session has changed. The future waits for the kernel to drop their pages, but
@@ -259,14 +263,14 @@ impl<C: Cluster> KernelPages<C> {
         let open: Vec<_> = changed
             .filter_map(|recalled| self.mount.open.find(recalled.inode))
             .collect();
-        for node in &open {
-            node.state.lock().extents.clear();
+        for open_inode in &open {
+            open_inode.state.lock().extents.clear();
         }
         let pages = Arc::clone(self);
         async move {
-            for node in open {
+            for open_inode in open {
                 let pages = Arc::clone(&pages);
-                let dropped = quorumfs_runtime::spawn(async move { pages.drop_pages(&node, 0).await });
+                let dropped = quorumfs_runtime::spawn(async move { pages.drop_pages(&open_inode, 0).await });
                 // The drop continues after a timeout.
                 let _ = tokio::time::timeout(RECALLED_TIMEOUT, dropped).await;
             }
@@ -274,20 +278,20 @@ impl<C: Cluster> KernelPages<C> {
     }
 
     /// Drops the pages that a direct write has outdated. The kernel has done so before the write, but may have read them again since.
-    pub(crate) async fn drop_overwritten(&self, node: &OpenInode<C>, range: Range<u64>) {
-        let has_cached_reads = node.state.lock().has_cached_reads;
+    pub(crate) async fn drop_overwritten(&self, open_inode: &OpenInode<C>, range: Range<u64>) {
+        let has_cached_reads = open_inode.state.lock().has_cached_reads;
         if has_cached_reads && let Some(page_cache) = self.page_cache.get().cloned() {
-            let inode = node.inode;
+            let inode = open_inode.inode;
             let dropped = quorumfs_runtime::blocking(move || page_cache.drop_range(inode, range));
             // The drop continues after a timeout.
             let _ = tokio::time::timeout(OVERWRITTEN_TIMEOUT, dropped).await;
         }
     }
 
-    /// Drops pages of `node` from the offset `from` on, because they may be stale.
-    pub(crate) async fn drop_pages(&self, node: &OpenInode<C>, from: u64) {
+    /// Drops pages of `open_inode` from the offset `from` on, because they may be stale.
+    pub(crate) async fn drop_pages(&self, open_inode: &OpenInode<C>, from: u64) {
         if let Some(page_cache) = self.page_cache.get().cloned() {
-            let inode = node.inode;
+            let inode = open_inode.inode;
             let _ = quorumfs_runtime::blocking(move || page_cache.drop_from(inode, from)).await;
         }
     }
@@ -301,22 +305,22 @@ enum DropScope {
     OnePage,
 }
 
-/// Drops pages of `node`, and waits for readers that may still copy from them. With `DropScope::FromZeros`, ends the drop and
+/// Drops pages of `open_inode`, and waits for readers that may still copy from them. With `DropScope::FromZeros`, ends the drop and
 /// records `size` as reported under one lock, so no other size can be reported between those two steps. Runs to completion on a
 /// thread that may wait for the kernel, even if no caller waits any more. Returns a receiver that resolves when the pages are
 /// dropped, and the handle of the whole task.
 fn spawn_drop<C: Cluster>(
-    node: &OpenInode<C>,
+    open_inode: &OpenInode<C>,
     lock: OwnedMutexGuard<()>,
     page_cache: Arc<dyn PageCache>,
     size: u64,
     scope: DropScope,
 ) -> (oneshot::Receiver<()>, Blocking<()>) {
-    let node = Arc::clone(node);
+    let open_inode = Arc::clone(open_inode);
     let (dropped, is_dropped) = oneshot::channel();
     let done = quorumfs_runtime::blocking(move || {
         let (from, readers) = {
-            let mut state = node.state.lock();
+            let mut state = open_inode.state.lock();
             let newest = state.size().max(size);
             (
                 state.tail.begin_drop(newest),
@@ -324,25 +328,25 @@ fn spawn_drop<C: Cluster>(
             )
         };
         match scope {
-            DropScope::FromZeros { .. } => page_cache.drop_from(node.inode, from),
-            DropScope::OnePage => page_cache.drop_range(node.inode, from..from + 1),
+            DropScope::FromZeros { .. } => page_cache.drop_from(open_inode.inode, from),
+            DropScope::OnePage => page_cache.drop_range(open_inode.inode, from..from + 1),
         }
         // The caller may have timed out.
         let _ = dropped.send(());
         page_cache.wait_for_readers(&readers);
         if let DropScope::FromZeros { last: Some(last) } = &scope {
             let is_newest = {
-                let state = node.state.lock();
+                let state = open_inode.state.lock();
                 state.page_writers == 0
                     && state.pending.buffer().truncation().is_none()
                     && state.committed_version() == Some(last.version)
             };
             if is_newest {
-                page_cache.store_last_byte(node.inode, last.at, last.byte);
+                page_cache.store_last_byte(open_inode.inode, last.at, last.byte);
             }
         }
         {
-            let mut state = node.state.lock();
+            let mut state = open_inode.state.lock();
             state.tail.end_drop(Instant::now());
             if let DropScope::FromZeros { .. } = scope {
                 state.tail.report(size);

@@ -42,7 +42,7 @@ impl<C: Cluster> FileLocks<C> {
         wanted: WantedLock,
         waits: bool,
     ) -> Result<(), FsError> {
-        let inode = self.file_of_request(handle)?.node.inode;
+        let inode = self.file_of_request(handle)?.open_inode.inode;
         let (parent, name) = match place {
             Some(place) if !inode.is_past() => place,
             _ => return self.lock(handle, wanted, waits).await,
@@ -81,7 +81,10 @@ impl<C: Cluster> FileLocks<C> {
             && lock.session != self.mount.cluster.session()
         {
             lock.mode = LockMode::Exclusive;
-            explain_refusal(&self.locked_file(self.file_of_request(handle)?.node.inode), &name);
+            explain_refusal(
+                &self.locked_file(self.file_of_request(handle)?.open_inode.inode),
+                &name,
+            );
         }
         Ok(found)
     }
@@ -146,8 +149,8 @@ impl<C: Cluster> FileLocks<C> {
     /// Commits all dirty files if the host lock of `file` has been dropped. SQLite never locks its log, and closes it after the index.
     pub(super) async fn commit_for_next_host(&self, file: &LockedFile) -> Result<(), FsError> {
         if file.hosting.has_left.load(SeqCst) {
-            for node in self.mount.dirty.nodes() {
-                match self.commit_for_others(node.inode).await {
+            for open_inode in self.mount.dirty.open_inodes() {
+                match self.commit_for_others(open_inode.inode).await {
                     Err(error) if error.is_undecided() => return Err(error),
                     // An unrelated file that the cluster refuses must not keep the database here.
                     _ => {}

@@ -251,14 +251,14 @@ impl LockTable {
     /// Fails with [`FsError::Io`] if a lock on the file was lost, because another mount may have changed the file since.
     pub fn check_fence<Put>(
         &self,
-        node: &SharedInode<Put>,
+        open_inode: &SharedInode<Put>,
         session: impl Fn() -> SessionId,
     ) -> Result<(), FsError> {
-        let locked_in = node.state.lock().pending.locked_in();
+        let locked_in = open_inode.state.lock().pending.locked_in();
         let handles = self.handles.lock();
-        let of_file = handles.values().filter(|(inode, _)| *inode == node.inode);
+        let of_file = handles.values().filter(|(inode, _)| *inode == open_inode.inode);
         let mut sessions = of_file.map(|(_, taken_in)| *taken_in).chain(locked_in);
-        if sessions.all(|taken_in| self.survives(node.inode, taken_in, session())) {
+        if sessions.all(|taken_in| self.survives(open_inode.inode, taken_in, session())) {
             Ok(())
         } else {
             Err(FsError::Io)

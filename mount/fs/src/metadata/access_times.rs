@@ -34,8 +34,8 @@ struct Times {
 }
 
 impl AccessTimes {
-    pub(crate) fn note_read<Put>(&self, node: &SharedInode<Put>, rule: AccessTime, now: Timestamp) {
-        let mut state = node.state.lock();
+    pub(crate) fn note_read<Put>(&self, open_inode: &SharedInode<Put>, rule: AccessTime, now: Timestamp) {
+        let mut state = open_inode.state.lock();
         let Some(committed) = &mut state.committed else {
             return;
         };
@@ -43,7 +43,7 @@ impl AccessTimes {
         self.complete(committed);
         if rule == AccessTime::Strict || counts(committed, now) {
             committed.atime = now;
-            self.add(node.inode, now);
+            self.add(open_inode.inode, now);
         }
     }
 

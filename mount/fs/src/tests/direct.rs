@@ -27,8 +27,8 @@ async fn write_together(
     length: usize,
 ) -> Vec<Result<(), FsError>> {
     let handles = join_all(pages.iter().map(|_| open_direct(mount, inode))).await;
-    let node = mount.mount.open.find(inode).unwrap();
-    let in_flight = node.commit_lock.lock().await;
+    let open_inode = mount.mount.open.find(inode).unwrap();
+    let in_flight = open_inode.commit_lock.lock().await;
     let write = async |(page, handle): (&usize, Handle)| {
         try_write(mount, handle, (page * length) as u64, &vec![*page as u8; length]).await
     };

@@ -267,7 +267,7 @@ impl World {
                     Scope::Sealed
                 };
                 fs.committer
-                    .commit_in_background(&fs.mount.open.get(open.handle).unwrap().node, scope);
+                    .commit_in_background(&fs.mount.open.get(open.handle).unwrap().open_inode, scope);
             }
             Step::Close { handle } => {
                 if handle < self.open.len() {

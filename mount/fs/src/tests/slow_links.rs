@@ -98,11 +98,11 @@ async fn failed_puts_are_repeated_concurrently_and_in_order() {
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (inode, handle) = create(&fs, "file").await;
     let data = pattern(20 * MIB as usize, 1);
-    let node = fs.mount.open.find(inode).unwrap();
-    let no_commits = node.commit_lock.lock().await;
+    let open_inode = fs.mount.open.find(inode).unwrap();
+    let no_commits = open_inode.commit_lock.lock().await;
     *cluster.put_fault.lock() = Some(FsError::ChunkDead);
     write(&fs, handle, 0, &data).await;
-    let puts = Vec::from_iter(node.state.lock().pending.puts().values().cloned());
+    let puts = Vec::from_iter(open_inode.state.lock().pending.puts().values().cloned());
     futures::future::join_all(puts).await;
     assert_eq!(cluster.puts_begun.swap(0, Relaxed), 20);
 

@@ -56,18 +56,22 @@ impl<C: Cluster> Committer<C> {
     }
 
     /// Commits the bytes written before the call that are within `scope`.
-    pub(crate) async fn commit(self: &Arc<Self>, node: &OpenInode<C>, scope: Scope) -> Result<(), FsError> {
-        if self.write_back.goes_with_queue(node.inode) {
-            let committed = Box::pin(self.commit_with_queue(node, scope)).await;
-            if committed.inspect_err(|_| node.state.lock().pending.commit_later())? {
+    pub(crate) async fn commit(
+        self: &Arc<Self>,
+        open_inode: &OpenInode<C>,
+        scope: Scope,
+    ) -> Result<(), FsError> {
+        if self.write_back.goes_with_queue(open_inode.inode) {
+            let committed = Box::pin(self.commit_with_queue(open_inode, scope)).await;
+            if committed.inspect_err(|_| open_inode.state.lock().pending.commit_later())? {
                 return Ok(());
             }
         }
         if !self.keeps_bytes() || self.mount.options.call_timeout.is_none() {
-            return Box::pin(self.commit_directly(node, scope, None)).await;
+            return Box::pin(self.commit_directly(open_inode, scope, None)).await;
         }
         let committer = Arc::clone(self);
-        let (file, (behind_queue, passed)) = (Arc::clone(node), oneshot::channel());
+        let (file, (behind_queue, passed)) = (Arc::clone(open_inode), oneshot::channel());
         let committed =
             spawn_commit(async move { committer.commit_directly(&file, scope, Some(behind_queue)).await });
         // The commit first waits for the queue, and from then on depends only on the puts of its own file.
@@ -76,7 +80,7 @@ impl<C: Cluster> Committer<C> {
             .within_call_time(|| self.write_back.awaited_by_queue(), passed)
             .await?;
         self.write_back
-            .within_call_time(|| node.awaited(), interruptible(committed))
+            .within_call_time(|| open_inode.awaited(), interruptible(committed))
             .await
     }
 
@@ -84,9 +88,12 @@ impl<C: Cluster> Committer<C> {
     ///
     /// # Errors
     /// Fails if the data is still uncommitted. The change must not be made then.
-    pub(crate) async fn commit_before_change(self: &Arc<Self>, node: &OpenInode<C>) -> Result<(), FsError> {
-        match self.commit(node, Scope::Everything).await {
-            Err(error) if !node.state.lock().is_clean() => Err(error),
+    pub(crate) async fn commit_before_change(
+        self: &Arc<Self>,
+        open_inode: &OpenInode<C>,
+    ) -> Result<(), FsError> {
+        match self.commit(open_inode, Scope::Everything).await {
+            Err(error) if !open_inode.state.lock().is_clean() => Err(error),
             _ => Ok(()),
         }
     }
@@ -96,77 +103,77 @@ impl<C: Cluster> Committer<C> {
         self.mount.options.durability == Durability::Fsync
     }
 
-    /// Tries to commit the data of `node` as part of the write-back queue. Returns false if it needs a direct commit.
-    async fn commit_with_queue(&self, node: &OpenInode<C>, scope: Scope) -> Result<bool, FsError> {
+    /// Tries to commit the data of `open_inode` as part of the write-back queue. Returns false if it needs a direct commit.
+    async fn commit_with_queue(&self, open_inode: &OpenInode<C>, scope: Scope) -> Result<bool, FsError> {
         if scope != Scope::Everything {
             return Ok(false);
         }
         // Finish the puts first, so that entries of other applications do not wait for them. The commit checks their results.
-        self.mount.dirty.seal(node, scope);
+        self.mount.dirty.seal(open_inode, scope);
         self.write_back
-            .within_call_time(|| node.awaited(), interruptible(node.puts().map(Ok)))
+            .within_call_time(|| open_inode.awaited(), interruptible(open_inode.puts().map(Ok)))
             .await?;
-        if !self.write_back.append_content(node, Waiting::Caller) {
+        if !self.write_back.append_content(open_inode, Waiting::Caller) {
             return Ok(false);
         }
         self.write_back.commit_queue().await?;
         if self.mount.options.durability == Durability::Close {
             // This close must also commit the attributes that were set meanwhile.
-            self.write_back.commit_before(node.inode).await?;
+            self.write_back.commit_before(open_inode.inode).await?;
         }
-        Ok(node.state.lock().pending.refusal().is_none())
+        Ok(open_inode.state.lock().pending.refusal().is_none())
     }
 
     /// Commits outside the queue. Drops `behind_queue` once the entries that must come first are committed.
     async fn commit_directly(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         scope: Scope,
         behind_queue: Option<oneshot::Sender<()>>,
     ) -> Result<(), FsError> {
-        let direct = self.write_back.begin_direct_commit(node, scope).await?;
+        let direct = self.write_back.begin_direct_commit(open_inode, scope).await?;
         drop(behind_queue);
         let _lock = self
             .write_back
-            .within_call_time(|| node.awaited(), node.lock_after_append())
+            .within_call_time(|| open_inode.awaited(), open_inode.lock_after_append())
             .await?;
-        self.commit_up_to(node, self.write_back.last_in_order(&direct))
+        self.commit_up_to(open_inode, self.write_back.last_in_order(&direct))
             .await
     }
 
     /// Commits in a background task, unless one is already waiting to commit this file; that task's scope is then widened to
     /// include `scope`.
-    pub(crate) fn commit_in_background(self: &Arc<Self>, node: &OpenInode<C>, scope: Scope) {
-        if let Some(last) = self.write_back.queue_appends(node) {
+    pub(crate) fn commit_in_background(self: &Arc<Self>, open_inode: &OpenInode<C>, scope: Scope) {
+        if let Some(last) = self.write_back.queue_appends(open_inode) {
             drop(self.write_back.start_commits(last));
-            if node.state.lock().pending.unentered_bytes() == 0 {
+            if open_inode.state.lock().pending.unentered_bytes() == 0 {
                 return;
             }
         }
-        if !node.state.lock().pending.request_background(scope) {
+        if !open_inode.state.lock().pending.request_background(scope) {
             return;
         }
-        let (committer, node) = (Arc::clone(self), Arc::clone(node));
+        let (committer, open_inode) = (Arc::clone(self), Arc::clone(open_inode));
         let committing = async move {
             // Acquired before the commit is announced, so that the write-back queue never waits for a permit.
             let _permit = committer.background.acquire().await;
-            let Ok(mut direct) = committer.write_back.begin_direct_commit(&node, scope).await else {
-                node.state.lock().pending.take_background();
+            let Ok(mut direct) = committer.write_back.begin_direct_commit(&open_inode, scope).await else {
+                open_inode.state.lock().pending.take_background();
                 return;
             };
             let is_behind = {
-                let _lock = node.lock_in_background().await;
-                direct.scope = node.state.lock().pending.take_background().unwrap_or(scope);
+                let _lock = open_inode.lock_in_background().await;
+                direct.scope = open_inode.state.lock().pending.take_background().unwrap_or(scope);
                 let last = committer.write_back.last_in_order(&direct);
-                let is_behind = last < node.state.lock().pending.buffer().last_sequence();
+                let is_behind = last < open_inode.state.lock().pending.buffer().last_sequence();
                 // A failure is recorded for the handles, or its data is retried by age.
-                let _recorded = committer.commit_up_to(&node, last).await;
-                is_behind && node.state.lock().pending.refusal().is_none()
+                let _recorded = committer.commit_up_to(&open_inode, last).await;
+                is_behind && open_inode.state.lock().pending.refusal().is_none()
             };
             drop(direct);
             if is_behind {
                 // Writers may be waiting for the buffer space of these packs.
-                committer.commit_in_background(&node, Scope::Sealed);
+                committer.commit_in_background(&open_inode, Scope::Sealed);
             }
         };
         if self.keeps_bytes() {
@@ -177,19 +184,19 @@ impl<C: Cluster> Committer<C> {
     }
 
     /// Commits the packs up to the sequence `last`; the caller holds the commit lock.
-    async fn commit_up_to(&self, node: &OpenInode<C>, last: u64) -> Result<(), FsError> {
-        self.drop_if_deleted(node);
-        let mut result = self.commit_held_append(node).await;
-        if node.state.lock().pending.held_append().is_some() {
+    async fn commit_up_to(&self, open_inode: &OpenInode<C>, last: u64) -> Result<(), FsError> {
+        self.drop_if_deleted(open_inode);
+        let mut result = self.commit_held_append(open_inode).await;
+        if open_inode.state.lock().pending.held_append().is_some() {
             return result;
         }
         loop {
-            let packs = next_ready_batch::<C>(&node.state.lock(), last);
+            let packs = next_ready_batch::<C>(&open_inode.state.lock(), last);
             if packs.is_empty() {
                 return result;
             }
-            let sent = self.send_batch(node, &packs).await;
-            match node.state.lock().pending.refusal() {
+            let sent = self.send_batch(open_inode, &packs).await;
+            match open_inode.state.lock().pending.refusal() {
                 None => result = result.and(sent),
                 // The oldest pack alone may still fit.
                 Some(_) if packs.len() > 1 => {}
@@ -199,69 +206,83 @@ impl<C: Cluster> Committer<C> {
     }
 
     /// Commits `packs`, or settles their failure; the caller holds the commit lock.
-    pub(crate) async fn send_batch(&self, node: &OpenInode<C>, packs: &[Arc<Pack>]) -> Result<(), FsError> {
+    pub(crate) async fn send_batch(
+        &self,
+        open_inode: &OpenInode<C>,
+        packs: &[Arc<Pack>],
+    ) -> Result<(), FsError> {
         match self
             .mount
-            .send(Part::buffered(node, packs), &|_| {}, Requester::Nobody)
+            .send(Part::buffered(open_inode, packs), &|_| {}, Requester::Nobody)
             .await
         {
             Ok(_) => Ok(()),
-            Err(error) => Err(self.write_back.settle_failure(node, packs, error).await),
+            Err(error) => Err(self.write_back.settle_failure(open_inode, packs, error).await),
         }
     }
 
     /// Drops the refused data of a file that was closed and deleted, which would otherwise keep the file's space from being freed.
-    fn drop_if_deleted(&self, node: &OpenInode<C>) {
-        if node.state.lock().pending.refusal().is_none() || self.mount.open.use_count(node.inode) > 0 {
+    fn drop_if_deleted(&self, open_inode: &OpenInode<C>) {
+        if open_inode.state.lock().pending.refusal().is_none()
+            || self.mount.open.use_count(open_inode.inode) > 0
+        {
             return;
         }
         let (here, elsewhere) = self.mount.unlinked.all();
-        let state = &mut *node.state.lock();
-        if here.contains(&node.inode)
-            || (!state.pending.is_rejected() && (state.is_unlinked() || elsewhere.contains(&node.inode)))
+        let state = &mut *open_inode.state.lock();
+        if here.contains(&open_inode.inode)
+            || (!state.pending.is_rejected()
+                && (state.is_unlinked() || elsewhere.contains(&open_inode.inode)))
         {
-            self.mount.dirty.remove_all(node, state);
+            self.mount.dirty.remove_all(open_inode, state);
         }
     }
 
-    /// Sends `operation`, which refers to `node`, together with the commit of the bytes written before the call: in the same command,
+    /// Sends `operation`, which refers to `open_inode`, together with the commit of the bytes written before the call: in the same command,
     /// unless the cluster rejects that.
     pub(crate) async fn commit_with(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         operation: Operation,
         requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
-        let rejections = node.state.lock().pending.rejections();
-        let direct = self.write_back.announce_direct_commit(node, Scope::Everything);
+        let rejections = open_inode.state.lock().pending.rejections();
+        let direct = self
+            .write_back
+            .announce_direct_commit(open_inode, Scope::Everything);
         self.write_back
             .commit_before_operations(std::slice::from_ref(&operation))
             .await?;
         let _lock = self
             .write_back
-            .within_call_time(|| node.awaited(), node.lock_after_append())
+            .within_call_time(|| open_inode.awaited(), open_inode.lock_after_append())
             .await?;
         let last = self.write_back.last_in_order(&direct);
         let add = |operations: &mut Vec<Operation>| operations.push(operation.clone());
-        let packs = node.state.lock().pending.whole_batch(last).unwrap_or_default();
+        let packs = open_inode
+            .state
+            .lock()
+            .pending
+            .whole_batch(last)
+            .unwrap_or_default();
         if !packs.is_empty() && check_interrupted().is_ok() {
             // Written bytes are not dropped when the caller of the operation is interrupted.
             match self
                 .mount
-                .send(Part::buffered(node, &packs), &add, requester)
+                .send(Part::buffered(open_inode, &packs), &add, requester)
                 .await
             {
                 Ok(outcome) => return Ok(outcome),
                 // They are sent separately, to find out which of the two was rejected.
                 Err(error) if is_rejection(error) => {}
-                Err(error) => return Err(self.write_back.settle_failure(node, &packs, error).await),
+                Err(error) => return Err(self.write_back.settle_failure(open_inode, &packs, error).await),
             }
         }
         // Lost data is recorded for the handles, and does not concern the operation.
-        let _recorded = self.commit_up_to(node, last).await;
+        let _recorded = self.commit_up_to(open_inode, last).await;
         check_interrupted()?;
         let drops_refused = {
-            let state = node.state.lock();
+            let state = open_inode.state.lock();
             match state.pending.refusal() {
                 // The operation was meant for the rejected data.
                 _ if state.pending.rejections() != rejections => return Err(FsError::Io),
@@ -272,15 +293,15 @@ impl<C: Cluster> Committer<C> {
                 refusal => refusal.is_some(),
             }
         };
-        let sent = interruptible(self.mount.send(Part::buffered(node, &[]), &add, requester)).await;
-        let state = &mut *node.state.lock();
+        let sent = interruptible(self.mount.send(Part::buffered(open_inode, &[]), &add, requester)).await;
+        let state = &mut *open_inode.state.lock();
         if let (Operation::SetAttributes { changes, .. }, Some(_), Ok(_)) =
             (&operation, state.pending.refusal(), &sent)
         {
             state.pending.attributes_set(changes);
         }
         if drops_refused && sent.is_ok() {
-            self.mount.dirty.change(node, state, |pending| {
+            self.mount.dirty.change(open_inode, state, |pending| {
                 pending.settle_append();
                 pending.settle(last);
             });
@@ -288,58 +309,60 @@ impl<C: Cluster> Committer<C> {
         sent.map_err(|error| state.explain(error))
     }
 
-    /// Waits until the mount can buffer more data of `node`, and commits all dirty files meanwhile. Any put helps to free space.
+    /// Waits until the mount can buffer more data of `open_inode`, and commits all dirty files meanwhile. Any put helps to free space.
     /// Returns false if the buffers are full of refused data.
-    async fn has_buffer_space(self: &Arc<Self>, node: &OpenInode<C>) -> Result<bool, FsError> {
+    async fn has_buffer_space(self: &Arc<Self>, open_inode: &OpenInode<C>) -> Result<bool, FsError> {
         let commit_all = || {
-            for dirty in self.mount.dirty.nodes() {
+            for dirty in self.mount.dirty.open_inodes() {
                 self.commit_in_background(&dirty, Scope::Everything);
             }
         };
-        let space = self.mount.dirty.wait_for_space(node, commit_all).map(Ok);
+        let space = self.mount.dirty.wait_for_space(open_inode, commit_all).map(Ok);
         self.write_back
             .within_call_time(|| Awaited::All, interruptible(space))
             .await
     }
 
     /// Commits the held append, if any; the caller holds the commit lock.
-    async fn commit_held_append(&self, node: &OpenInode<C>) -> Result<(), FsError> {
-        let Some(held) = node.state.lock().pending.close_append() else {
+    async fn commit_held_append(&self, open_inode: &OpenInode<C>) -> Result<(), FsError> {
+        let Some(held) = open_inode.state.lock().pending.close_append() else {
             return Ok(());
         };
         let source = Source::Append(held.privileges);
         match self
             .mount
-            .send_unbuffered(node, (0, held.joined()), source, Requester::Nobody)
+            .send_unbuffered(open_inode, (0, held.joined()), source, Requester::Nobody)
             .await
         {
             Ok(()) => Ok(()),
-            Err(error) => Err(self.write_back.settle_failure(node, &[], error).await),
+            Err(error) => Err(self.write_back.settle_failure(open_inode, &[], error).await),
         }
     }
 
-    /// Announces a write to `node` that bypasses the buffer, and commits the entries of the queue that must precede it.
+    /// Announces a write to `open_inode` that bypasses the buffer, and commits the entries of the queue that must precede it.
     async fn begin_unbuffered<'a>(
         self: &'a Arc<Self>,
-        node: &'a OpenInode<C>,
+        open_inode: &'a OpenInode<C>,
     ) -> Result<DirectCommit<'a, C>, FsError> {
-        if self.mount.options.call_timeout.is_some() && !node.state.lock().pending.buffer().is_clean() {
+        if self.mount.options.call_timeout.is_some() && !open_inode.state.lock().pending.buffer().is_clean() {
             // Unlike `commit_earlier`, this commit goes on if the call times out.
-            self.commit_before_change(node).await?;
+            self.commit_before_change(open_inode).await?;
         }
-        self.write_back.begin_direct_commit(node, Scope::Everything).await
+        self.write_back
+            .begin_direct_commit(open_inode, Scope::Everything)
+            .await
     }
 
     /// Commits the buffered data that precedes the write of `direct`, and returns its last pack. The caller holds the commit lock.
     async fn commit_earlier(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         direct: &DirectCommit<'_, C>,
     ) -> Result<u64, FsError> {
         let last = self.write_back.last_in_order(direct);
         // Lost data is recorded for the handles.
-        let _recorded = self.commit_up_to(node, last).await;
-        let refusal = node.state.lock().pending.refusal();
+        let _recorded = self.commit_up_to(open_inode, last).await;
+        let refusal = open_inode.state.lock().pending.refusal();
         refusal.map_or(Ok(last), |refusal| Err(refusal.error))
     }
 }

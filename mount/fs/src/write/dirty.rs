@@ -1,6 +1,6 @@
 //! Buffers and seals written data, starts its puts, and limits the total amount of dirty data.
 //!
-//! Invariant: a file is in `Totals::nodes` if and only if it has uncommitted data, and its memory footprint counts towards the
+//! Invariant: a file is in `Totals::open_inodes` if and only if it has uncommitted data, and its memory footprint counts towards the
 //! limit. The lock on the totals is taken while a file's state is locked, and no other lock is taken under it.
 
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ const RESERVE_DIVISOR: u64 = 16;
 #[derive(Debug)]
 struct Totals<Put> {
     bytes: u64,
-    nodes: BTreeMap<InodeNumber, Arc<SharedInode<Put>>>,
+    open_inodes: BTreeMap<InodeNumber, Arc<SharedInode<Put>>>,
 }
 
 /// Maximum number of puts in flight for one file. That saturates the network and the disks; more would only delay the puts and
@@ -55,7 +55,7 @@ impl<C: Cluster> DirtyData<C> {
             options,
             totals: Mutex::new(Totals {
                 bytes: 0,
-                nodes: BTreeMap::new(),
+                open_inodes: BTreeMap::new(),
             }),
             freed: Notify::default(),
             added: Arc::default(),
@@ -63,10 +63,10 @@ impl<C: Cluster> DirtyData<C> {
         }
     }
 
-    /// Applies `change` to the pending writes of `node`, whose locked state is `state`, and charges the difference in memory.
+    /// Applies `change` to the pending writes of `open_inode`, whose locked state is `state`, and charges the difference in memory.
     pub(super) fn change<T>(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
         change: impl FnOnce(&mut PendingWrites<Put<C>>) -> T,
     ) -> T {
@@ -80,12 +80,14 @@ impl<C: Cluster> DirtyData<C> {
         let mut totals = self.totals.lock();
         totals.bytes = totals.bytes - before + after;
         if after == 0 {
-            totals.nodes.remove(&node.inode);
+            totals.open_inodes.remove(&open_inode.inode);
         } else if before == 0 {
-            totals.nodes.insert(node.inode, Arc::clone(node));
+            totals
+                .open_inodes
+                .insert(open_inode.inode, Arc::clone(open_inode));
             self.added.notify_one();
         }
-        Mark::new(self.options.at_risk, Risk::DirtyData).set(!totals.nodes.is_empty());
+        Mark::new(self.options.at_risk, Risk::DirtyData).set(!totals.open_inodes.is_empty());
         if after < before {
             self.freed.notify_waiters();
         }
@@ -93,12 +95,12 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// Returns the files with dirty bytes.
-    pub(crate) fn nodes(&self) -> Vec<OpenInode<C>> {
-        self.totals.lock().nodes.values().cloned().collect()
+    pub(crate) fn open_inodes(&self) -> Vec<OpenInode<C>> {
+        self.totals.lock().open_inodes.values().cloned().collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.totals.lock().nodes.is_empty()
+        self.totals.lock().open_inodes.is_empty()
     }
 
     /// Returns the charged bytes of all files.
@@ -106,22 +108,26 @@ impl<C: Cluster> DirtyData<C> {
         self.totals.lock().bytes
     }
 
-    /// Waits until there is space for more dirty data of `node`. Calls `write_back_all` whenever there is none. Returns false
+    /// Waits until there is space for more dirty data of `open_inode`. Calls `write_back_all` whenever there is none. Returns false
     /// if refused data fills the buffers, because that may never leave.
-    pub(crate) async fn wait_for_space(&self, node: &SharedInode<Put<C>>, write_back_all: impl Fn()) -> bool {
+    pub(crate) async fn wait_for_space(
+        &self,
+        open_inode: &SharedInode<Put<C>>,
+        write_back_all: impl Fn(),
+    ) -> bool {
         let kept = self.options.dirty_bytes_max / RESERVE_DIVISOR;
         loop {
             // Subscribe before the check, so that no notification is missed.
             let freed = self.freed.notified();
-            let is_large = node.state.lock().pending.footprint_bytes() >= kept;
+            let is_large = open_inode.state.lock().pending.footprint_bytes() >= kept;
             if self.bytes() + if is_large { kept } else { 0 } < self.options.dirty_bytes_max {
                 return true;
             }
-            let refused_bytes = |node: &OpenInode<C>| {
-                let pending = &node.state.lock().pending;
+            let refused_bytes = |open_inode: &OpenInode<C>| {
+                let pending = &open_inode.state.lock().pending;
                 pending.refusal().map_or(0, |_| pending.footprint_bytes())
             };
-            if self.nodes().iter().map(refused_bytes).sum::<u64>() > self.options.dirty_bytes_max / 2 {
+            if self.open_inodes().iter().map(refused_bytes).sum::<u64>() > self.options.dirty_bytes_max / 2 {
                 return false;
             }
             write_back_all();
@@ -133,30 +139,32 @@ impl<C: Cluster> DirtyData<C> {
         &self.drain_limit
     }
 
-    /// Writes `data` to the buffer of `node`, whose locked state is `state`, and starts the puts of full chunks.
+    /// Writes `data` to the buffer of `open_inode`, whose locked state is `state`, and starts the puts of full chunks.
     pub(crate) fn add_to_buffer(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
         offset: u64,
         data: Bytes,
         privileges: Privileges,
     ) {
         let attributes = self.attributes_of_write(privileges);
-        let full = self.change(node, state, |pending| pending.write(offset, data, attributes));
-        self.start_puts(node, state, &full);
+        let full = self.change(open_inode, state, |pending| {
+            pending.write(offset, data, attributes)
+        });
+        self.start_puts(open_inode, state, &full);
     }
 
-    /// Adds a truncation to the buffer of `node`, whose locked state is `state`.
+    /// Adds a truncation to the buffer of `open_inode`, whose locked state is `state`.
     pub(crate) fn truncate(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
         privileges: Privileges,
         name: Option<(InodeNumber, Name)>,
     ) {
         let attributes = self.attributes_of_write(privileges);
-        self.change(node, state, |pending| pending.truncate(attributes, name));
+        self.change(open_inode, state, |pending| pending.truncate(attributes, name));
     }
 
     pub(super) fn attributes_of_write(&self, privileges: Privileges) -> WriteAttributes {
@@ -167,46 +175,46 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// Seals the bytes of `scope`; returns the sequence of the last pack to commit.
-    pub(crate) fn seal(&self, node: &OpenInode<C>, scope: Scope) -> u64 {
-        let mut state = node.state.lock();
+    pub(crate) fn seal(&self, open_inode: &OpenInode<C>, scope: Scope) -> u64 {
+        let mut state = open_inode.state.lock();
         match scope {
-            Scope::Everything => self.seal_locked(node, &mut state),
+            Scope::Everything => self.seal_locked(open_inode, &mut state),
             Scope::Sealed => state.pending.buffer().last_sequence(),
         }
     }
 
-    /// Like [`DirtyData::seal`], for all bytes. `state` is the locked state of `node`.
-    pub(crate) fn seal_locked(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) -> u64 {
-        self.put_all(node, state);
+    /// Like [`DirtyData::seal`], for all bytes. `state` is the locked state of `open_inode`.
+    pub(crate) fn seal_locked(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) -> u64 {
+        self.put_all(open_inode, state);
         state.pending.commit_now();
         state.pending.buffer().last_sequence()
     }
 
     /// Seals all bytes and starts their puts, although no commit follows.
-    pub(crate) fn put_all(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
-        let packs = self.change(node, state, PendingWrites::seal);
-        self.start_puts(node, state, &packs);
+    pub(crate) fn put_all(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+        let packs = self.change(open_inode, state, PendingWrites::seal);
+        self.start_puts(open_inode, state, &packs);
     }
 
     /// Like [`DirtyData::put_all`], but avoids the puts if one command can carry the bytes.
-    pub(crate) fn seal_inline(&self, node: &OpenInode<C>) {
-        let state = &mut *node.state.lock();
-        self.change(node, state, PendingWrites::seal_inline);
-        self.put_all(node, state);
+    pub(crate) fn seal_inline(&self, open_inode: &OpenInode<C>) {
+        let state = &mut *open_inode.state.lock();
+        self.change(open_inode, state, PendingWrites::seal_inline);
+        self.put_all(open_inode, state);
     }
 
     /// Starts the puts of these packs. Small packs are sent inside the command instead.
-    fn start_puts(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
+    fn start_puts(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
         for pack in packs.iter().filter(|pack| !pack.is_inline()) {
             let (cluster, payload) = (Arc::clone(&self.cluster), pack.payload.clone());
-            let (place, drain_limit) = (pack.place(node.inode), Arc::clone(&self.drain_limit));
+            let (place, drain_limit) = (pack.place(open_inode.inode), Arc::clone(&self.drain_limit));
             let earlier = state.pending.puts().values().nth_back(FILE_PUTS_MAX - 1).cloned();
             let limit = if earlier.is_some() {
                 self.options.call_timeout
             } else {
                 None
             };
-            let upload = node.uploads.begin();
+            let upload = open_inode.uploads.begin();
             let put = async move {
                 let _upload = upload;
                 let bytes = payload.len() as u64;
@@ -236,15 +244,20 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// Removes the packs up to `last` from the buffer; the caller holds the commit lock.
-    pub(crate) fn remove_packs_to(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>, last: u64) {
-        self.change(node, state, |pending| pending.settle(last));
+    pub(crate) fn remove_packs_to(
+        &self,
+        open_inode: &OpenInode<C>,
+        state: &mut InodeState<Put<C>>,
+        last: u64,
+    ) {
+        self.change(open_inode, state, |pending| pending.settle(last));
     }
 
-    /// Keeps the data of `node`, which could not be stored because of `error`, for later attempts. The caller holds the commit lock.
-    pub(crate) fn keep_refused(&self, node: &OpenInode<C>, error: FsError) {
-        let mut state = node.state.lock();
+    /// Keeps the data of `open_inode`, which could not be stored because of `error`, for later attempts. The caller holds the commit lock.
+    pub(crate) fn keep_refused(&self, open_inode: &OpenInode<C>, error: FsError) {
+        let mut state = open_inode.state.lock();
         if state.pending.refusal().is_none() {
-            tracing::warn!(inode = %node.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
+            tracing::warn!(inode = %open_inode.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
             self.freed.notify_waiters();
         }
         let content_version = state.committed_version().unwrap_or(0);
@@ -254,11 +267,11 @@ impl<C: Cluster> DirtyData<C> {
         });
     }
 
-    /// Seals all data of `node` for the recovery directory, and returns the last pack. The caller holds the commit lock.
-    pub(crate) fn seal_for_recovery(&self, node: &OpenInode<C>) -> u64 {
-        let state = &mut *node.state.lock();
+    /// Seals all data of `open_inode` for the recovery directory, and returns the last pack. The caller holds the commit lock.
+    pub(crate) fn seal_for_recovery(&self, open_inode: &OpenInode<C>) -> u64 {
+        let state = &mut *open_inode.state.lock();
         let end = state.committed_size();
-        self.change(node, state, |pending| {
+        self.change(open_inode, state, |pending| {
             pending.begin_saving(end);
             pending.seal();
             pending.buffer().last_sequence()
@@ -266,8 +279,8 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// Removes all pending data; the caller holds the commit lock.
-    pub(crate) fn remove_all(&self, node: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
-        self.change(node, state, |pending| {
+    pub(crate) fn remove_all(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+        self.change(open_inode, state, |pending| {
             pending.seal();
             pending.settle(pending.buffer().last_sequence());
             pending.settle_append();

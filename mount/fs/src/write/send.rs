@@ -73,15 +73,15 @@ pub(crate) enum Source {
 
 /// Packs of one file that are committed together.
 pub(crate) struct Part<'a, C: Cluster> {
-    pub(crate) node: &'a OpenInode<C>,
+    pub(crate) open_inode: &'a OpenInode<C>,
     pub(crate) packs: &'a [Arc<Pack>],
     pub(crate) source: Source,
 }
 
 impl<'a, C: Cluster> Part<'a, C> {
-    pub(crate) fn buffered(node: &'a OpenInode<C>, packs: &'a [Arc<Pack>]) -> Self {
+    pub(crate) fn buffered(open_inode: &'a OpenInode<C>, packs: &'a [Arc<Pack>]) -> Self {
         Part {
-            node,
+            open_inode,
             packs,
             source: Source::Buffer,
         }
@@ -111,7 +111,7 @@ impl<'a, C: Cluster> Part<'a, C> {
         extents: Vec<Extent>,
         WriteAttributes { mtime, privileges }: WriteAttributes,
     ) -> Operation {
-        let inode = Target::Inode(self.node.inode);
+        let inode = Target::Inode(self.open_inode.inode);
         match self.source {
             Source::Append(_) => Operation::Append {
                 inode,
@@ -135,8 +135,13 @@ impl<'a, C: Cluster> Part<'a, C> {
 
     /// Whether quota was available when the data was accepted.
     fn is_admitted(&self) -> bool {
-        self.youngest_buffered()
-            .is_none_or(|youngest| self.node.state.lock().pending.is_admitted(youngest.sequence))
+        self.youngest_buffered().is_none_or(|youngest| {
+            self.open_inode
+                .state
+                .lock()
+                .pending
+                .is_admitted(youngest.sequence)
+        })
     }
 }
 
@@ -175,8 +180,8 @@ impl<C: Cluster> Mount<C> {
     /// Whether data that a caller waits for is split into inline chunks. A file that is written only once stays in one chunk, which is
     /// cheaper to read. Nodes that name no tenure may be too old for such commands. On nearly full disks, small chunks waste too much: they
     /// lengthen the log, and their space returns only when their segment is rewritten.
-    pub(crate) fn prefers_inline(&self, node: &OpenInode<C>) -> bool {
-        let is_rewritten = node.state.lock().committed_size() > 0;
+    pub(crate) fn prefers_inline(&self, open_inode: &OpenInode<C>) -> bool {
+        let is_rewritten = open_inode.state.lock().committed_size() > 0;
         is_rewritten
             && self.tenures.current().is_some()
             && self.space.everywhere() != Some(super::space::Space::TightDisks)
@@ -196,15 +201,23 @@ impl<C: Cluster> Mount<C> {
     /// Sends `data`, which is not in the write buffer, in one command. An append that succeeds settles the held append.
     pub(crate) async fn send_unbuffered(
         &self,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         (offset, data): (u64, Bytes),
         source: Source,
         requester: Requester<'_, C>,
     ) -> Result<(), FsError> {
         let packs = &packs_of(offset, data);
-        self.send(Part { node, packs, source }, &|_| {}, requester)
-            .await
-            .map(drop)
+        self.send(
+            Part {
+                open_inode,
+                packs,
+                source,
+            },
+            &|_| {},
+            requester,
+        )
+        .await
+        .map(drop)
     }
 
     /// Like [`Self::send`], for packs of several files. The command begins with the queue entries in `before`.
@@ -223,17 +236,17 @@ impl<C: Cluster> Mount<C> {
         let chunks = self.put_chunks(parts, Puts::Started).await?;
         let attributes = Vec::from_iter(parts.iter().map(|part| match part.source {
             Source::Buffer if part.packs.is_empty() => self.dirty.attributes_of_write(Privileges::Keep),
-            Source::Buffer => part.node.state.lock().pending.begin_command(),
+            Source::Buffer => part.open_inode.state.lock().pending.begin_command(),
             Source::Write(privileges) | Source::Append(privileges) => {
                 self.dirty.attributes_of_write(privileges)
             }
         }));
         for part in parts {
-            part.node.state.lock().base.begin_command();
+            part.open_inode.state.lock().base.begin_command();
         }
         let sent = Box::pin(self.send_writes(parts, chunks, &attributes, before, add, requester)).await;
         for part in parts {
-            let mut state = part.node.state.lock();
+            let mut state = part.open_inode.state.lock();
             state.pending.end_command(sent.is_err());
             if !sent.as_ref().is_err_and(|error| error.is_undecided()) {
                 state.base.command_decided();
@@ -254,7 +267,7 @@ impl<C: Cluster> Mount<C> {
         let (mut retries, mut overdraws) = (ChunkRetries::default(), false);
         // A release waits for the queue, so the queue must not wait for a release.
         let mut releases = match parts.first() {
-            Some(part) if before.through == 0 => self.releases_for(part.node),
+            Some(part) if before.through == 0 => self.releases_for(part.open_inode),
             _ => None,
         };
         loop {
@@ -269,7 +282,7 @@ impl<C: Cluster> Mount<C> {
                 for (pack, chunk) in part.data().iter().zip(chunks) {
                     written.extend(pack.extents(chunk.id()));
                     add_chunk::<C>(&mut command, &mut stored, pack, chunk);
-                    tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.node.inode, "committing the chunk");
+                    tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.open_inode.inode, "committing the chunk");
                 }
                 if !part.packs.is_empty() {
                     let write = part.operation(written.clone(), *attributes);
@@ -340,8 +353,8 @@ impl<C: Cluster> Mount<C> {
             Operation::SetAttributes { inode, .. } => self.open.find(inode.number()?),
             _ => None,
         });
-        let mut nodes = changed.chain(parts.iter().map(|part| Arc::clone(part.node)));
-        if nodes.any(|node| node.state.lock().pending.is_rejected()) {
+        let mut open_inodes = changed.chain(parts.iter().map(|part| Arc::clone(part.open_inode)));
+        if open_inodes.any(|open_inode| open_inode.state.lock().pending.is_rejected()) {
             Err(FsError::Stale)
         } else {
             Ok(())
@@ -356,9 +369,9 @@ impl<C: Cluster> Mount<C> {
         tenure: Option<Tenure>,
         overdraws: bool,
     ) -> impl Iterator<Item = Operation> + use<C> {
-        let inode = part.node.inode;
+        let inode = part.open_inode.inode;
         let is_removed_here = self.unlinked.holds(inode);
-        let state = part.node.state.lock();
+        let state = part.open_inode.state.lock();
         let (mut version, mut marker, mut name) = (None, None, None);
         if let Some(youngest) = part.youngest_buffered() {
             let pending = &state.pending;
@@ -418,10 +431,10 @@ impl<C: Cluster> Mount<C> {
         .flatten()
     }
 
-    /// If `node` has no name, returns [`crate::metadata::unlinked::Unlinked::releases`]. Temporary files that were just closed still count
+    /// If `open_inode` has no name, returns [`crate::metadata::unlinked::Unlinked::releases`]. Temporary files that were just closed still count
     /// towards its quota, so a write that exceeds the quota is repeated once after their release.
-    fn releases_for(&self, node: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {
-        let is_unlinked = node.state.lock().is_unlinked();
+    fn releases_for(&self, open_inode: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {
+        let is_unlinked = open_inode.state.lock().is_unlinked();
         is_unlinked.then(|| self.unlinked.releases().boxed())
     }
 
@@ -432,9 +445,10 @@ impl<C: Cluster> Mount<C> {
             || part
                 .packs
                 .last()
-                .is_some_and(|youngest| !part.node.state.lock().pending.is_acknowledged(youngest));
+                .is_some_and(|youngest| !part.open_inode.state.lock().pending.is_acknowledged(youngest));
         if may_be_locked {
-            self.lock_table.check_fence(part.node, || self.cluster.session())
+            self.lock_table
+                .check_fence(part.open_inode, || self.cluster.session())
         } else {
             Ok(())
         }
@@ -456,24 +470,30 @@ impl<C: Cluster> Mount<C> {
     }
 
     async fn chunk_of(&self, part: &Part<'_, C>, pack: &Pack, which: Puts) -> Result<C::Chunk, FsError> {
-        let node = part.node;
+        let open_inode = part.open_inode;
         if pack.is_inline() {
             return Ok(self.cluster.new_chunk(pack.payload.clone(), None));
         }
-        let started = node.state.lock().pending.puts().get(&pack.sequence).cloned();
+        let started = open_inode
+            .state
+            .lock()
+            .pending
+            .puts()
+            .get(&pack.sequence)
+            .cloned();
         if let (Puts::Started, Source::Buffer, Some(put)) = (which, part.source, started) {
             match put.await {
                 // Repeat the put if its session has ended, if this commit has no time limit, or if the data must not be lost.
                 Err(FsError::ChunkDead) => {}
                 Err(FsError::TimedOut) if !has_time_limit() => {}
-                Err(_) if node.state.lock().pending.is_acknowledged(pack) => {}
+                Err(_) if open_inode.state.lock().pending.is_acknowledged(pack) => {}
                 chunk => return chunk,
             }
         }
-        let _upload = node.uploads.begin();
+        let _upload = open_inode.uploads.begin();
         let place = match part.source {
             Source::Append(_) => None,
-            _ => pack.place(node.inode),
+            _ => pack.place(open_inode.inode),
         };
         Box::pin(self.put_new_chunk(pack, place, &mut ChunkRetries::default())).await
     }
@@ -520,14 +540,17 @@ impl<C: Cluster> Mount<C> {
 
     /// Records the committed packs: removes them from the buffer and updates what is cached of the file.
     fn record_committed(&self, part: &Part<'_, C>, extents: &[Extent], outcome: &Outcome, resizes: bool) {
-        let Part { node, packs, .. } = *part;
+        let Part {
+            open_inode, packs, ..
+        } = *part;
         {
-            let mut state = node.state.lock();
+            let mut state = open_inode.state.lock();
             if let Some(youngest) = part.youngest_buffered() {
-                self.dirty.remove_packs_to(node, &mut state, youngest.sequence);
+                self.dirty
+                    .remove_packs_to(open_inode, &mut state, youngest.sequence);
             }
             let known = state.committed_version();
-            if let Some(attributes) = outcome.attributes_of(node.inode) {
+            if let Some(attributes) = outcome.attributes_of(open_inode.inode) {
                 if resizes || !packs.is_empty() {
                     state.content_committed(attributes, u64::from(resizes) + u64::from(!packs.is_empty()))
                 } else {
@@ -549,12 +572,14 @@ impl<C: Cluster> Mount<C> {
                 // A command with extents created this version, even if another reply reported it first. After a command that changed
                 // no data, a new version is the work of another mount.
                 if !packs.is_empty() || (resizes && known.is_some_and(|known| known + 1 == after)) {
-                    self.open.page_versions.changed_here(node.inode, after - 1, after);
+                    self.open
+                        .page_versions
+                        .changed_here(open_inode.inode, after - 1, after);
                 }
             }
         }
-        node.patched.notify_waiters();
-        self.open.bound_extents(node);
+        open_inode.patched.notify_waiters();
+        self.open.bound_extents(open_inode);
     }
 
     /// Caches the extents of a file that was just written, and the `chunks` of a small one, for reads after it has been closed.
@@ -562,15 +587,14 @@ impl<C: Cluster> Mount<C> {
         if !self.leases.takes_leases {
             return;
         }
-        let Some(file) = outcome.attributes_of(part.node.inode) else {
+        let Some(file) = outcome.attributes_of(part.open_inode.inode) else {
             return;
         };
-        let extents =
-            part.node
-                .state
-                .lock()
-                .extents
-                .all(file.content_version, file.size, EXTENTS_OF_FILE_MAX as usize);
+        let extents = part.open_inode.state.lock().extents.all(
+            file.content_version,
+            file.size,
+            EXTENTS_OF_FILE_MAX as usize,
+        );
         let Some(extents) = extents else {
             return;
         };
@@ -583,9 +607,9 @@ impl<C: Cluster> Mount<C> {
     }
 
     /// Drops the `packs` whose commit has failed, or the held append if there are none, and records the failure for every handle.
-    pub(crate) fn discard_failed(&self, node: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
+    pub(crate) fn discard_failed(&self, open_inode: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
         let bytes: usize = match packs {
-            [] => node
+            [] => open_inode
                 .state
                 .lock()
                 .pending
@@ -593,27 +617,31 @@ impl<C: Cluster> Mount<C> {
                 .map_or(0, HeldAppend::bytes),
             _ => packs.iter().map(|pack| pack.payload.len()).sum(),
         };
-        tracing::warn!(inode = %node.inode, bytes, %error, "cannot commit written data; it is lost, and the application gets an error");
-        let mut state = node.state.lock();
+        tracing::warn!(inode = %open_inode.inode, bytes, %error, "cannot commit written data; it is lost, and the application gets an error");
+        let mut state = open_inode.state.lock();
         // ESTALE would be misleading: the handle is valid, but data that was acknowledged is lost.
         let is_late =
             error == FsError::Stale && (state.pending.queued().is_some() || state.lost_with.is_some());
         let error = if is_late { FsError::Io } else { error };
-        self.open.failures.record(node.inode, error);
+        self.open.failures.record(open_inode.inode, error);
         match packs.last() {
-            Some(youngest) => self.dirty.remove_packs_to(node, &mut state, youngest.sequence),
-            None => self.dirty.change(node, &mut state, PendingWrites::settle_append),
+            Some(youngest) => self
+                .dirty
+                .remove_packs_to(open_inode, &mut state, youngest.sequence),
+            None => self
+                .dirty
+                .change(open_inode, &mut state, PendingWrites::settle_append),
         }
         drop(state);
-        self.open.page_versions.forget(node.inode);
+        self.open.page_versions.forget(open_inode.inode);
     }
 
     /// Like [`Self::record_committed`], for an append.
     fn record_appended(&self, part: &Part<'_, C>, mut extents: Vec<Extent>, outcome: &Outcome) {
-        let node = part.node;
-        let mut state = node.state.lock();
+        let open_inode = part.open_inode;
+        let mut state = open_inode.state.lock();
         if let Some(OperationResult::Appended { offset }) = outcome.results.last()
-            && let Some(attributes) = outcome.attributes_of(node.inode)
+            && let Some(attributes) = outcome.attributes_of(open_inode.inode)
         {
             extents.iter_mut().for_each(|extent| extent.file_offset += offset);
             state.extents.patch(attributes.content_version, &extents);
@@ -626,12 +654,13 @@ impl<C: Cluster> Mount<C> {
                 byte: *byte,
             });
         }
-        self.dirty.change(node, &mut state, PendingWrites::settle_append);
+        self.dirty
+            .change(open_inode, &mut state, PendingWrites::settle_append);
         drop(state);
-        node.patched.notify_waiters();
-        self.open.bound_extents(node);
+        open_inode.patched.notify_waiters();
+        self.open.bound_extents(open_inode);
         // The kernel may have cached the bytes at another offset.
-        self.open.page_versions.forget(node.inode);
+        self.open.page_versions.forget(open_inode.inode);
     }
 }
 

@@ -51,9 +51,9 @@ impl<C: Cluster> Mount<C> {
     }
 
     fn freeze(&self, last_contact: Timestamp) {
-        for node in self.open.nodes_with_closed() {
-            let is_locked = self.lock_table.is_locked(node.inode);
-            let state = &mut *node.state.lock();
+        for open_inode in self.open.open_inodes_with_closed() {
+            let is_locked = self.lock_table.is_locked(open_inode.inode);
+            let state = &mut *open_inode.state.lock();
             if let Some(known) = &state.committed {
                 state.base.freeze(
                     known,
@@ -103,11 +103,11 @@ impl<C: Cluster> Mount<C> {
             return Ok(());
         }
         confirmed?;
-        let written = BTreeSet::from_iter(self.absent_writers().iter().map(|file| file.node.inode));
+        let written = BTreeSet::from_iter(self.absent_writers().iter().map(|file| file.open_inode.inode));
         let mut queries = Vec::new();
-        for node in self.open.nodes_with_closed() {
-            if written.contains(&node.inode) || !node.state.lock().is_clean() {
-                queries.push(self.if_changed(node));
+        for open_inode in self.open.open_inodes_with_closed() {
+            if written.contains(&open_inode.inode) || !open_inode.state.lock().is_clean() {
+                queries.push(self.if_changed(open_inode));
             }
         }
         let changed: Vec<_> = stream::iter(queries).buffered(QUERIES_MAX).try_collect().await?;
@@ -119,32 +119,32 @@ impl<C: Cluster> Mount<C> {
     /// Returns the write handles that have been open, and not fenced, during the absence.
     fn absent_writers(&self) -> Vec<Arc<OpenFile<Put<C>>>> {
         let mut files = self.open.files_with_closed();
-        files.retain(|file| file.flags.write && !file.is_fenced() && file.node.is_frozen());
+        files.retain(|file| file.flags.write && !file.is_fenced() && file.open_inode.is_frozen());
         files
     }
 
-    fn has_lost_lock(&self, node: &OpenInode<C>) -> bool {
+    fn has_lost_lock(&self, open_inode: &OpenInode<C>) -> bool {
         // The lock of a file without a name always ends with the session, and has excluded nobody else.
-        let is_unlinked = node.state.lock().is_unlinked();
+        let is_unlinked = open_inode.state.lock().is_unlinked();
         !is_unlinked
             && self
                 .lock_table
-                .check_fence(node, || self.cluster.session())
+                .check_fence(open_inode, || self.cluster.session())
                 .is_err()
     }
 
-    /// Returns the number of `node` if another client has changed it in a way that its writers do not expect.
-    async fn if_changed(&self, node: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
-        let base = node.state.lock().base.frozen();
+    /// Returns the number of `open_inode` if another client has changed it in a way that its writers do not expect.
+    async fn if_changed(&self, open_inode: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
+        let base = open_inode.state.lock().base.frozen();
         let is_exposed =
-            base.is_some_and(|base| base.is_named && (!base.was_locked || self.has_lost_lock(&node)));
-        if !is_exposed || self.leases.lock().queue.creates(node.inode) {
+            base.is_some_and(|base| base.is_named && (!base.was_locked || self.has_lost_lock(&open_inode)));
+        if !is_exposed || self.leases.lock().queue.creates(open_inode.inode) {
             return Ok(None);
         }
-        let found = unless_rejected(self.cluster.ask(Query::attributes(node.inode)).await)?;
+        let found = unless_rejected(self.cluster.ask(Query::attributes(open_inode.inode)).await)?;
         let is_changed = match found.filter(|found| found.links > 0) {
             Some(found) => {
-                let state = node.state.lock();
+                let state = open_inode.state.lock();
                 // An idle handle does not hear of the writes that other clients make while the mount is in contact.
                 let is_newer = |base: Frozen| {
                     base.content_version != found.content_version
@@ -153,23 +153,25 @@ impl<C: Cluster> Mount<C> {
                 !state.base.is_shared() && state.base.frozen().is_some_and(is_newer)
             }
             // This mount may have removed the file itself, and then forgotten a closed one.
-            None => !self.unlinked.holds(node.inode) && self.open.find(node.inode).is_some(),
+            None => !self.unlinked.holds(open_inode.inode) && self.open.find(open_inode.inode).is_some(),
         };
-        Ok(is_changed.then_some(node.inode))
+        Ok(is_changed.then_some(open_inode.inode))
     }
 
     /// Fences processes and rejects data, given the `changed` files. Returns the owners of the rejected files, and of all files
     /// that the affected processes have open.
     fn decide(&self, changed: &BTreeSet<InodeNumber>) -> BTreeSet<Option<u32>> {
-        let (writers, nodes) = (self.absent_writers(), self.open.nodes_with_closed());
+        let (writers, open_inodes) = (self.absent_writers(), self.open.open_inodes_with_closed());
         for file in &writers {
             let mut history = file.history.lock();
             (history.was_absent, history.is_unchecked) = (true, true);
-            history.is_outdated |= changed.contains(&file.node.inode);
+            history.is_outdated |= changed.contains(&file.open_inode.inode);
         }
         let (mut fenced, mut affected) = (BTreeSet::new(), Vec::new());
         for (handle, file) in self.open.handles() {
-            if self.lock_table.has_lost(handle, || self.cluster.session()) && self.has_lost_lock(&file.node) {
+            if self.lock_table.has_lost(handle, || self.cluster.session())
+                && self.has_lost_lock(&file.open_inode)
+            {
                 // Taken, so that the same loss does not fence the process again after its next absence.
                 let (locker, has_excluded) = {
                     let mut history = file.history.lock();
@@ -177,19 +179,19 @@ impl<C: Cluster> Mount<C> {
                 };
                 if let Some(locker) = locker {
                     if has_excluded {
-                        self.open.note_lost_lock(handle, locker, file.node.inode);
+                        self.open.note_lost_lock(handle, locker, file.open_inode.inode);
                     }
-                    affected.push(Arc::clone(&file.node));
+                    affected.push(Arc::clone(&file.open_inode));
                     fenced.insert(locker);
                     fenced.extend(file.flags.write.then_some(file.flags.process));
                 }
             }
         }
-        let writers_of = |inode| writers.iter().filter(move |file| file.node.inode == inode);
-        let mut undecided = nodes.clone();
-        undecided.retain(|node| {
-            let is_strict = writers_of(node.inode).any(|file| file.history.lock().is_strict);
-            let state = node.state.lock();
+        let writers_of = |inode| writers.iter().filter(move |file| file.open_inode.inode == inode);
+        let mut undecided = open_inodes.clone();
+        undecided.retain(|open_inode| {
+            let is_strict = writers_of(open_inode.inode).any(|file| file.history.lock().is_strict);
+            let state = open_inode.state.lock();
             state.base.frozen().is_some()
                 && !state.is_clean()
                 && (is_strict || !state.pending.has_only_appends())
@@ -202,28 +204,28 @@ impl<C: Cluster> Mount<C> {
                 .map(|file| file.flags.process),
         );
         // The data of a file cannot be told apart by process, so its rejection spreads to the other files of all its writers.
-        while let Some(at) = undecided.iter().position(|node| {
-            changed.contains(&node.inode)
-                || self.has_lost_lock(node)
-                || writers_of(node.inode).any(|file| conflicted.contains(&file.flags.process))
+        while let Some(at) = undecided.iter().position(|open_inode| {
+            changed.contains(&open_inode.inode)
+                || self.has_lost_lock(open_inode)
+                || writers_of(open_inode.inode).any(|file| conflicted.contains(&file.flags.process))
         }) {
-            let node = undecided.swap_remove(at);
-            node.state.lock().pending.reject();
-            affected.push(Arc::clone(&node));
-            fenced.extend(writers_of(node.inode).map(|file| file.flags.process));
+            let open_inode = undecided.swap_remove(at);
+            open_inode.state.lock().pending.reject();
+            affected.push(Arc::clone(&open_inode));
+            fenced.extend(writers_of(open_inode.inode).map(|file| file.flags.process));
             conflicted.extend(&fenced);
         }
         for process in &fenced {
             self.open.fence_process(*process);
         }
-        for node in &nodes {
-            node.state.lock().base.thaw();
+        for open_inode in &open_inodes {
+            open_inode.state.lock().base.thaw();
         }
         let mut files = self.open.files_with_closed();
         files.retain(|file| conflicted.contains(&file.flags.process));
-        let affected = affected.iter().chain(files.iter().map(|file| &file.node));
+        let affected = affected.iter().chain(files.iter().map(|file| &file.open_inode));
         affected
-            .map(|node| node.state.lock().committed.as_ref().map(|file| file.uid))
+            .map(|open_inode| open_inode.state.lock().committed.as_ref().map(|file| file.uid))
             .collect()
     }
 
@@ -233,7 +235,7 @@ impl<C: Cluster> Mount<C> {
         file: &OpenFile<Put<C>>,
         kind: WriteKind,
     ) -> Result<(), FsError> {
-        if file.node.is_frozen() {
+        if file.open_inode.is_frozen() {
             Box::pin(interruptible(self.validate())).await?;
         }
         self.open.admit_change(file, kind)

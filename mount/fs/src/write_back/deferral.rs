@@ -73,8 +73,9 @@ impl<C: Cluster> WriteBack<C> {
                 Operation::SetXattr { inode, name, .. } | Operation::RemoveXattr { inode, name },
             ) => {
                 let inode = inode.number()?;
-                let node = self.mount.open.find(inode);
-                let has_queued_data = node.is_some_and(|node| node.state.lock().pending.queued().is_some());
+                let open_inode = self.mount.open.find(inode);
+                let has_queued_data =
+                    open_inode.is_some_and(|open_inode| open_inode.state.lock().pending.queued().is_some());
                 let queue = &self.mount.leases.lock().queue;
                 // Other attributes may control access too, and a late change of them is not compared with the current value.
                 let is_safe_late = AclKind::of(name).is_some() || name.as_bytes().starts_with(b"user.");
@@ -139,11 +140,11 @@ impl<C: Cluster> WriteBack<C> {
             numbers.free.pop_front();
         }
         if let Operation::SetAttributes { inode, changes } = operation
-            && let Some(node) = inode.number().and_then(|inode| self.mount.open.find(inode))
+            && let Some(open_inode) = inode.number().and_then(|inode| self.mount.open.find(inode))
         {
             // This must happen before a commit can see the entry, because the command places earlier writes after the entry, where they
             // would otherwise override the new attributes.
-            node.state.lock().pending.attributes_set(changes);
+            open_inode.state.lock().pending.attributes_set(changes);
         }
         queue.based_on(view);
         queue.append_change(change, now, how);
@@ -284,15 +285,15 @@ impl<C: Cluster> WriteBack<C> {
             .close_until(Instant::now() + LEAVING_TIME);
     }
 
-    /// Defers the bytes written to `node`, if its close may return before their commit. Returns false if they must be committed.
-    pub(crate) fn defer_content(self: &Arc<Self>, node: &OpenInode<C>) -> bool {
-        self.mount.options.durability == Durability::Fsync && self.append_content(node, Waiting::Nobody)
+    /// Defers the bytes written to `open_inode`, if its close may return before their commit. Returns false if they must be committed.
+    pub(crate) fn defer_content(self: &Arc<Self>, open_inode: &OpenInode<C>) -> bool {
+        self.mount.options.durability == Durability::Fsync && self.append_content(open_inode, Waiting::Nobody)
     }
 
-    /// Queues the dirty data of `node`, if any. Returns false if the queue does not accept it.
-    pub(crate) fn append_content(self: &Arc<Self>, node: &OpenInode<C>, waiting: Waiting) -> bool {
+    /// Queues the dirty data of `open_inode`, if any. Returns false if the queue does not accept it.
+    pub(crate) fn append_content(self: &Arc<Self>, open_inode: &OpenInode<C>, waiting: Waiting) -> bool {
         {
-            let state = node.state.lock();
+            let state = open_inode.state.lock();
             // A shell closes one descriptor of a redirection before anything is written, so a truncation keeps waiting for data.
             if state.is_clean()
                 || (waiting == Waiting::Nobody && state.pending.buffer().ends_with_truncation())
@@ -302,26 +303,27 @@ impl<C: Cluster> WriteBack<C> {
         }
         let lease = self.mount.leases.lease_number();
         let leased = &mut *self.mount.leases.lock();
-        self.queue_other_appends(&mut leased.queue, Some(node.inode));
-        let state = &mut *node.state.lock();
+        self.queue_other_appends(&mut leased.queue, Some(open_inode.inode));
+        let state = &mut *open_inode.state.lock();
         // Seal under both locks, so that no append can be deferred between sealing and adding the entry.
-        self.mount.dirty.seal_locked(node, state);
+        self.mount.dirty.seal_locked(open_inode, state);
         // There may be nothing new: a commit may have finished meanwhile, and a release follows the close that queued the data.
         if state.is_clean() || state.pending.is_entered(waiting) {
             return true;
         }
-        let Some(tenure) = lease.and_then(|lease| self.admit(leased, lease, node, state, 0, waiting)) else {
+        let Some(tenure) = lease.and_then(|lease| self.admit(leased, lease, open_inode, state, 0, waiting))
+        else {
             return false;
         };
         // If a file was truncated in order to be rewritten, a crash must not leave it empty.
-        if state.is_left_empty() && waiting == Waiting::Nobody && !leased.queue.is_private(node.inode) {
+        if state.is_left_empty() && waiting == Waiting::Nobody && !leased.queue.is_private(open_inode.inode) {
             return false;
         }
         state.defer(tenure, waiting, state.pending.has_only_appends());
         let queue = &mut leased.queue;
         queue.based_on(&leased.view);
-        queue.take_appending(node.inode);
-        add_entry(queue, node, state);
+        queue.take_appending(open_inode.inode);
+        add_entry(queue, open_inode, state);
         let is_due = queue.last().is_multiple_of(BATCH_ENTRIES)
             || !state.pending.puts().is_empty()
             || self.is_half_full(queue, 0);
@@ -331,11 +333,11 @@ impl<C: Cluster> WriteBack<C> {
         true
     }
 
-    /// Appends `data` to `node` without a commit, if this mount is the only writer, the append is short, and both the durability
+    /// Appends `data` to `open_inode` without a commit, if this mount is the only writer, the append is short, and both the durability
     /// mode and the queue allow it. Returns whether the append was deferred.
     pub(crate) fn defer_append(
         self: &Arc<Self>,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         data: &Bytes,
         privileges: Privileges,
     ) -> bool {
@@ -350,10 +352,10 @@ impl<C: Cluster> WriteBack<C> {
             return false;
         };
         let leased = &mut *self.mount.leases.lock();
-        self.queue_other_rewrite(&mut leased.queue, node.inode);
-        let state = &mut *node.state.lock();
+        self.queue_other_rewrite(&mut leased.queue, open_inode.inode);
+        let state = &mut *open_inode.state.lock();
         let length = data.len() as u64;
-        let Some(tenure) = self.admit(leased, lease, node, state, length, Waiting::Nobody) else {
+        let Some(tenure) = self.admit(leased, lease, open_inode, state, length, Waiting::Nobody) else {
             return false;
         };
         let offset = state.size();
@@ -363,9 +365,9 @@ impl<C: Cluster> WriteBack<C> {
         let are_appends = state.pending.has_only_appends();
         self.mount
             .dirty
-            .add_to_buffer(node, state, offset, data.clone(), privileges);
+            .add_to_buffer(open_inode, state, offset, data.clone(), privileges);
         state.defer(tenure, Waiting::Nobody, are_appends);
-        self.note_unentered(leased, node, state, |queue, bytes| {
+        self.note_unentered(leased, open_inode, state, |queue, bytes| {
             self.is_half_full(queue, bytes) && bytes > APPEND_BYTES_MAX as u64 / 4
         });
         true
@@ -383,11 +385,11 @@ impl<C: Cluster> WriteBack<C> {
             })
     }
 
-    /// Calls `write`, which adds up to `length` bytes to the buffer of `node`, if the allowance of the write leases covers them.
+    /// Calls `write`, which adds up to `length` bytes to the buffer of `open_inode`, if the allowance of the write leases covers them.
     /// Returns whether it did. The data is then committed before the leases are returned.
     pub(crate) fn write_within_allowance(
         self: &Arc<Self>,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         length: u64,
         write: impl FnOnce(&mut InodeState<Put<C>>),
     ) -> bool {
@@ -396,14 +398,16 @@ impl<C: Cluster> WriteBack<C> {
             return false;
         };
         let leased = &mut *self.mount.leases.lock();
-        self.queue_other_rewrite(&mut leased.queue, node.inode);
-        let state = &mut *node.state.lock();
-        let Some(tenure) = self.admit(leased, lease, node, state, length, Waiting::Caller) else {
+        self.queue_other_rewrite(&mut leased.queue, open_inode.inode);
+        let state = &mut *open_inode.state.lock();
+        let Some(tenure) = self.admit(leased, lease, open_inode, state, length, Waiting::Caller) else {
             return false;
         };
         write(state);
         state.defer(tenure, Waiting::Caller, false);
-        self.note_unentered(leased, node, state, |_, bytes| bytes > terms.allowance.bytes / 4);
+        self.note_unentered(leased, open_inode, state, |_, bytes| {
+            bytes > terms.allowance.bytes / 4
+        });
         true
     }
 
@@ -414,62 +418,64 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Counts the deferred bytes of `node` that are no entry yet, or starts their commit if that `is_due`.
+    /// Counts the deferred bytes of `open_inode` that are no entry yet, or starts their commit if that `is_due`.
     fn note_unentered(
         self: &Arc<Self>,
         leased: &mut Leased<C>,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
         is_due: impl FnOnce(&WriteBackQueue<OpenInode<C>>, u64) -> bool,
     ) {
         let (queue, bytes) = (&mut leased.queue, state.pending.unentered_bytes());
         queue.based_on(&leased.view);
-        queue.take_appending(node.inode);
+        queue.take_appending(open_inode.inode);
         if is_due(queue, bytes) {
-            self.mount.dirty.seal_locked(node, state);
-            add_entry(queue, node, state);
+            self.mount.dirty.seal_locked(open_inode, state);
+            add_entry(queue, open_inode, state);
             drop(self.start_commits(queue.last()));
         } else {
-            queue.add_appending(node.inode, Arc::clone(node), bytes);
+            queue.add_appending(open_inode.inode, Arc::clone(open_inode), bytes);
         }
     }
 
-    /// Empties `node` without a commit, if it is open for writing and both the settings and the queue allow it. Returns the file's
+    /// Empties `open_inode` without a commit, if it is open for writing and both the settings and the queue allow it. Returns the file's
     /// committed attributes if the truncation was deferred.
-    pub(crate) fn defer_truncation(&self, node: &OpenInode<C>, privileges: Privileges) -> Option<Attributes> {
+    pub(crate) fn defer_truncation(
+        &self,
+        open_inode: &OpenInode<C>,
+        privileges: Privileges,
+    ) -> Option<Attributes> {
+        let settings = self.mount.cluster.write_terms()?.settings;
         // Only a committed truncation makes the loss of earlier data irrelevant.
         if self.mount.options.durability != Durability::Fsync
-            || !self
-                .mount
-                .cluster
-                .write_terms()?
-                .settings
-                .is_on(Setting::DeferRewrites)
-            || self.mount.open.failures.contains(node.inode)
+            || !settings.is_on(Setting::DeferRewrites)
+            || self.mount.open.failures.contains(open_inode.inode)
         {
             return None;
         }
         let lease = self.mount.leases.lease_number()?;
         let leased = &mut *self.mount.leases.lock();
         self.queue_other_appends(&mut leased.queue, None);
-        let state = &mut *node.state.lock();
+        let state = &mut *open_inode.state.lock();
         if state.page_writers == 0 || state.pending.unentered_bytes() > 0 {
             return None;
         }
-        let tenure = self.admit(leased, lease, node, state, 0, Waiting::Nobody)?;
+        let tenure = self.admit(leased, lease, open_inode, state, 0, Waiting::Nobody)?;
         // Later changes are predicted from the cache, which would still show the privileges.
         let is_plain = |file: &Attributes| file.mode == without_privileges(file.mode) && !file.has_capability;
         let committed = state.committed.clone().filter(is_plain)?;
         // Nobody else can rename a file whose creation is still queued.
-        let name = if leased.queue.creates(node.inode) {
+        let name = if leased.queue.creates(open_inode.inode) {
             None
         } else {
-            self.recovery.name_of(node.inode)
+            self.recovery.name_of(open_inode.inode)
         };
-        self.mount.dirty.truncate(node, state, privileges, name);
+        self.mount.dirty.truncate(open_inode, state, privileges, name);
         state.defer(tenure, Waiting::Nobody, false);
         leased.queue.based_on(&leased.view);
-        leased.queue.begin_rewrite(node.inode, Arc::clone(node));
+        leased
+            .queue
+            .begin_rewrite(open_inode.inode, Arc::clone(open_inode));
         Some(committed)
     }
 
@@ -478,10 +484,10 @@ impl<C: Cluster> WriteBack<C> {
     pub(crate) fn queue_rewrite(self: &Arc<Self>, inode: InodeNumber) {
         let rewrite = self.mount.leases.lock().queue.rewrite();
         if rewrite.is_some_and(|file| file.inode == inode)
-            && let Some(node) = self.mount.open.find(inode)
-            && !self.defer_content(&node)
+            && let Some(open_inode) = self.mount.open.find(inode)
+            && !self.defer_content(&open_inode)
         {
-            node.state.lock().pending.commit_later();
+            open_inode.state.lock().pending.commit_later();
         }
     }
 
@@ -490,20 +496,24 @@ impl<C: Cluster> WriteBack<C> {
         &self,
         Leased { view, queue, .. }: &mut Leased<C>,
         lease: u64,
-        node: &OpenInode<C>,
+        open_inode: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
         more: u64,
         waiting: Waiting,
     ) -> Option<Tenure> {
         let terms = self.mount.cluster.write_terms()?;
-        state.update_attributes(&view.attributes(lease, node.inode)?);
-        let counted = queue.appending().get(&node.inode).map_or(0, |(_, bytes)| *bytes);
+        state.update_attributes(&view.attributes(lease, open_inode.inode)?);
+        let counted = queue
+            .appending()
+            .get(&open_inode.inode)
+            .map_or(0, |(_, bytes)| *bytes);
         let growth = Allowance {
             bytes: (state.pending.unentered_bytes() + more).saturating_sub(counted),
             inodes: 0,
         };
         // Data written under a lock is discarded if the session expires, so the application must wait for the result.
-        let is_locked = || state.pending.locked_in().is_some() || self.mount.lock_table.is_locked(node.inode);
+        let is_locked =
+            || state.pending.locked_in().is_some() || self.mount.lock_table.is_locked(open_inode.inode);
         let (mut allowance, entries_max) = self.queue_limits(&terms)?;
         if more > 0 && waiting == Waiting::Caller {
             // A plain write promises no commit within a second, so only its close is subject to the drain limit.
@@ -513,7 +523,7 @@ impl<C: Cluster> WriteBack<C> {
             && state.base.frozen().is_none()
             && state.pending.may_defer()
             && (waiting == Waiting::Caller || !is_locked())
-            && self.own_quota(queue, node.inode).is_some();
+            && self.own_quota(queue, open_inode.inode).is_some();
         is_taken.then_some(terms.tenure)
     }
 
@@ -527,9 +537,9 @@ impl<C: Cluster> WriteBack<C> {
         limits.is_some_and(|(allowance, _)| queue.content_bytes() + bytes > allowance.bytes / 2)
     }
 
-    /// Turns the deferred appends of `node`, if any, into an entry, and returns the number of the last entry.
-    pub(crate) fn queue_appends(&self, node: &OpenInode<C>) -> Option<u64> {
-        self.add_appends(&mut self.mount.leases.lock().queue, node.inode)
+    /// Turns the deferred appends of `open_inode`, if any, into an entry, and returns the number of the last entry.
+    pub(crate) fn queue_appends(&self, open_inode: &OpenInode<C>) -> Option<u64> {
+        self.add_appends(&mut self.mount.leases.lock().queue, open_inode.inode)
     }
 
     /// Turns all deferred appends into entries, and records that other mounts may learn of all new inodes. Returns the number of the
@@ -569,29 +579,29 @@ impl<C: Cluster> WriteBack<C> {
         Some(queue.last())
     }
 
-    /// Begins a direct commit of `node`, and commits the entries that must precede it. The caller must hold no commit lock.
+    /// Begins a direct commit of `open_inode`, and commits the entries that must precede it. The caller must hold no commit lock.
     pub(crate) async fn begin_direct_commit<'a>(
         self: &'a Arc<Self>,
-        node: &'a OpenInode<C>,
+        open_inode: &'a OpenInode<C>,
         scope: Scope,
     ) -> Result<DirectCommit<'a, C>, FsError> {
-        let direct = self.announce_direct_commit(node, scope);
-        self.commit_before(node.inode).await?;
+        let direct = self.announce_direct_commit(open_inode, scope);
+        self.commit_before(open_inode.inode).await?;
         Ok(direct)
     }
 
     /// Like [`Self::begin_direct_commit`], but leaves it to the caller to wait for the queue.
     pub(crate) fn announce_direct_commit<'a>(
         &'a self,
-        node: &'a OpenInode<C>,
+        open_inode: &'a OpenInode<C>,
         scope: Scope,
     ) -> DirectCommit<'a, C> {
-        node.state.lock().pending.begin_direct_commit();
-        self.queue_appends(node);
-        let last = self.mount.dirty.seal(node, scope);
+        open_inode.state.lock().pending.begin_direct_commit();
+        self.queue_appends(open_inode);
+        let last = self.mount.dirty.seal(open_inode, scope);
         DirectCommit {
             open: &self.mount.open,
-            node,
+            open_inode,
             scope,
             last,
         }
@@ -600,10 +610,10 @@ impl<C: Cluster> WriteBack<C> {
     /// Returns the last pack that `direct` commits; the caller holds the commit lock. Bytes that were written during the wait are
     /// included, unless they would overtake an entry.
     pub(crate) fn last_in_order(&self, direct: &DirectCommit<'_, C>) -> u64 {
-        let node = direct.node;
-        let last = self.mount.dirty.seal(node, direct.scope);
-        if last > direct.last && self.follows_queue(node.inode) {
-            node.state.lock().pending.commit_later();
+        let open_inode = direct.open_inode;
+        let last = self.mount.dirty.seal(open_inode, direct.scope);
+        if last > direct.last && self.follows_queue(open_inode.inode) {
+            open_inode.state.lock().pending.commit_later();
             direct.last
         } else {
             last
@@ -624,7 +634,7 @@ fn is_surely_permitted(scope: quorumfs_proto::scope::Scope, operation: &Operatio
 /// ends, remaining data is committed by age, and a file that is closed and clean is forgotten.
 pub(crate) struct DirectCommit<'a, C: Cluster> {
     open: &'a OpenFiles<Put<C>>,
-    node: &'a OpenInode<C>,
+    open_inode: &'a OpenInode<C>,
     pub(crate) scope: Scope,
     /// The last pack that was sealed before the wait for the queue.
     pub(crate) last: u64,
@@ -632,18 +642,18 @@ pub(crate) struct DirectCommit<'a, C: Cluster> {
 
 impl<C: Cluster> Drop for DirectCommit<'_, C> {
     fn drop(&mut self) {
-        self.node.state.lock().pending.end_direct_commit();
-        self.open.remove_if_idle(self.node);
+        self.open_inode.state.lock().pending.end_direct_commit();
+        self.open.remove_if_idle(self.open_inode);
     }
 }
 
-/// Adds an entry for the queued packs of `node`, unless entries cover them already.
+/// Adds an entry for the queued packs of `open_inode`, unless entries cover them already.
 fn add_entry<Put>(
     queue: &mut WriteBackQueue<Arc<SharedInode<Put>>>,
-    node: &Arc<SharedInode<Put>>,
+    open_inode: &Arc<SharedInode<Put>>,
     state: &mut InodeState<Put>,
 ) {
     if let Some((last, bytes)) = state.pending.take_entry() {
-        queue.append_content(Arc::clone(node), last, bytes);
+        queue.append_content(Arc::clone(open_inode), last, bytes);
     }
 }

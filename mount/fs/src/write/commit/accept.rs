@@ -25,9 +25,9 @@ impl<C: Cluster> Committer<C> {
         privileges: Privileges,
         page_write: Option<PageWrite>,
     ) -> Result<(), FsError> {
-        let (node, end) = (&file.node, offset + data.len() as u64);
+        let (open_inode, end) = (&file.open_inode, offset + data.len() as u64);
         // With O_DIRECT, other mounts see the data when the write returns.
-        let may_buffer = !file.flags.direct && self.has_buffer_space(node).await?;
+        let may_buffer = !file.flags.direct && self.has_buffer_space(open_inode).await?;
         self.mount.require_writable(file, WriteKind::Other).await?;
         let note_pages = |state: &mut InodeState<Put<C>>, size_before| {
             if let Some(sent) = page_write {
@@ -38,18 +38,19 @@ impl<C: Cluster> Committer<C> {
             note_pages(state, state.size());
             self.mount
                 .dirty
-                .add_to_buffer(node, state, offset, data, privileges);
+                .add_to_buffer(open_inode, state, offset, data, privileges);
         };
-        let fits = match may_buffer.then(|| self.write_back.space_for(node.inode)) {
+        let fits = match may_buffer.then(|| self.write_back.space_for(open_inode.inode)) {
             Some(Space::Ample) => true,
             Some(Space::TightQuota) => {
-                let is_allocated = node.state.lock().is_allocated(offset..end);
+                let is_allocated = open_inode.state.lock().is_allocated(offset..end);
                 // An overwrite joins the deferred bytes before it, which it would otherwise have to seal.
-                let wants_allowance = !is_allocated || node.state.lock().pending.has_unsealed_deferrals();
+                let wants_allowance =
+                    !is_allocated || open_inode.state.lock().pending.has_unsealed_deferrals();
                 if wants_allowance
                     && self
                         .write_back
-                        .write_within_allowance(node, end - offset, |state| add(state, data.clone()))
+                        .write_within_allowance(open_inode, end - offset, |state| add(state, data.clone()))
                 {
                     return Ok(());
                 }
@@ -58,12 +59,12 @@ impl<C: Cluster> Committer<C> {
             Some(Space::TightDisks) | None => false,
         };
         if fits {
-            self.buffer(node, |state| add(state, data));
+            self.buffer(open_inode, |state| add(state, data));
             return Ok(());
         }
-        let size_before = node.state.lock().size();
+        let size_before = open_inode.state.lock().size();
         Box::pin(self.write_through(file, (offset, data), privileges)).await?;
-        note_pages(&mut node.state.lock(), size_before);
+        note_pages(&mut open_inode.state.lock(), size_before);
         Ok(())
     }
 
@@ -74,41 +75,41 @@ impl<C: Cluster> Committer<C> {
         offset: u64,
         data: Bytes,
     ) -> Result<(), FsError> {
-        let (node, end) = (&file.node, offset + data.len() as u64);
-        let may_buffer = self.has_buffer_space(node).await?;
+        let (open_inode, end) = (&file.open_inode, offset + data.len() as u64);
+        let may_buffer = self.has_buffer_space(open_inode).await?;
         self.mount.require_writable(file, WriteKind::Other).await?;
         // The kernel writes pages back through the handle that was mapped last, whoever has modified them.
-        self.mount.open.require_fresh_pages(node.inode)?;
+        self.mount.open.require_fresh_pages(open_inode.inode)?;
         if !may_buffer {
             return Box::pin(self.write_through(file, (offset, data), Privileges::Keep)).await;
         }
-        let is_ample = self.write_back.space_for(node.inode) == Space::Ample;
-        self.buffer(node, |state| {
+        let is_ample = self.write_back.space_for(open_inode.inode) == Space::Ample;
+        self.buffer(open_inode, |state| {
             if !is_ample && state.pending.is_admitted(u64::MAX) && !state.is_allocated(offset..end) {
                 // The earlier data must not wait for quota with these pages.
-                self.mount.dirty.put_all(node, state);
+                self.mount.dirty.put_all(open_inode, state);
                 state.pending.end_admission();
             }
             self.mount
                 .dirty
-                .add_to_buffer(node, state, offset, data, Privileges::Keep);
+                .add_to_buffer(open_inode, state, offset, data, Privileges::Keep);
         });
         Ok(())
     }
 
-    /// Calls `add`, which writes to the buffer of `node`, and starts a commit if one is due.
-    fn buffer(self: &Arc<Self>, node: &OpenInode<C>, add: impl FnOnce(&mut InodeState<Put<C>>)) {
+    /// Calls `add`, which writes to the buffer of `open_inode`, and starts a commit if one is due.
+    fn buffer(self: &Arc<Self>, open_inode: &OpenInode<C>, add: impl FnOnce(&mut InodeState<Put<C>>)) {
         let due = {
-            let state = &mut *node.state.lock();
+            let state = &mut *open_inode.state.lock();
             if state.pending.has_unsealed_deferrals() {
                 // The queue has admitted those bytes, but not this write.
-                self.mount.dirty.put_all(node, state);
+                self.mount.dirty.put_all(open_inode, state);
             }
             add(state);
             state.pending.buffer().due()
         };
         if let Some(scope) = due {
-            self.commit_in_background(node, scope);
+            self.commit_in_background(open_inode, scope);
         }
     }
 }

@@ -42,12 +42,12 @@ impl<C: Cluster> Committer<C> {
         privileges: Privileges,
         more_bytes: Option<u64>,
     ) -> Result<(), FsError> {
-        let node = &file.node;
-        if self.join_held_append(node, &data, privileges) {
+        let open_inode = &file.open_inode;
+        if self.join_held_append(open_inode, &data, privileges) {
             // Not interruptible: the first part may already have been acknowledged to another caller.
-            uninterruptible(self.write_back.commit_before(node.inode)).await?;
-            let _lock = node.commit_lock.lock().await;
-            let is_closed = node
+            uninterruptible(self.write_back.commit_before(open_inode.inode)).await?;
+            let _lock = open_inode.commit_lock.lock().await;
+            let is_closed = open_inode
                 .state
                 .lock()
                 .pending
@@ -57,47 +57,51 @@ impl<C: Cluster> Committer<C> {
                 // Another caller has committed it. A failure is recorded for the handles.
                 return Ok(());
             }
-            let committed = self.commit_held_append(node).await;
+            let committed = self.commit_held_append(open_inode).await;
             // Both parts are kept if there is no space, so the application must not repeat the second.
-            return if node.state.lock().pending.refusal().is_some() {
+            return if open_inode.state.lock().pending.refusal().is_some() {
                 Ok(())
             } else {
                 committed
             };
         }
-        let may_continue = may_continue(data.len(), more_bytes) && self.has_buffer_space(node).await?;
+        let may_continue = may_continue(data.len(), more_bytes) && self.has_buffer_space(open_inode).await?;
         // Earlier writes may determine the end of the file.
-        let direct = self.begin_unbuffered(node).await?;
+        let direct = self.begin_unbuffered(open_inode).await?;
         let _lock = self
             .write_back
-            .within_call_time(|| node.awaited(), node.lock_commits())
+            .within_call_time(|| open_inode.awaited(), open_inode.lock_commits())
             .await?;
-        self.commit_earlier(node, &direct).await?;
-        if may_continue && self.quotas_fit_append(node).await? {
+        self.commit_earlier(open_inode, &direct).await?;
+        if may_continue && self.quotas_fit_append(open_inode).await? {
             self.mount.require_writable(file, WriteKind::Append).await?;
-            self.mount.dirty.change(node, &mut node.state.lock(), |pending| {
-                pending.hold_append(data, privileges, more_bytes.is_some())
-            });
+            self.mount
+                .dirty
+                .change(open_inode, &mut open_inode.state.lock(), |pending| {
+                    pending.hold_append(data, privileges, more_bytes.is_some())
+                });
             return Ok(());
         }
         while !data.is_empty() {
             let part = data.split_to(data.len().min(APPEND_BYTES_MAX));
             let requester = Requester::Handle(file, WriteKind::Append);
-            interruptible(
-                self.mount
-                    .send_unbuffered(node, (0, part), Source::Append(privileges), requester),
-            )
+            interruptible(self.mount.send_unbuffered(
+                open_inode,
+                (0, part),
+                Source::Append(privileges),
+                requester,
+            ))
             .await?;
         }
         Ok(())
     }
 
-    /// Whether a whole append to `node` fits its quotas. Holding its first part accepts it, and sending that alone would split it.
-    async fn quotas_fit_append(&self, node: &OpenInode<C>) -> Result<bool, FsError> {
-        if self.write_back.space_for(node.inode) == Space::Ample {
+    /// Whether a whole append to `open_inode` fits its quotas. Holding its first part accepts it, and sending that alone would split it.
+    async fn quotas_fit_append(&self, open_inode: &OpenInode<C>) -> Result<bool, FsError> {
+        if self.write_back.space_for(open_inode.inode) == Space::Ample {
             return Ok(true);
         }
-        let quotas = interruptible(self.mount.cluster.ask(Query::quotas(node.inode))).await?;
+        let quotas = interruptible(self.mount.cluster.ask(Query::quotas(open_inode.inode))).await?;
         Ok(quotas.iter().all(|quota| {
             quota
                 .limits
@@ -107,11 +111,11 @@ impl<C: Cluster> Committer<C> {
     }
 
     /// See [`crate::write::pending::PendingWrites::join_append`].
-    fn join_held_append(&self, node: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
-        let mut state = node.state.lock();
+    fn join_held_append(&self, open_inode: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
+        let mut state = open_inode.state.lock();
         let committed = state.committed_size();
-        node.append_closed.notify_waiters();
-        self.mount.dirty.change(node, &mut state, |pending| {
+        open_inode.append_closed.notify_waiters();
+        self.mount.dirty.change(open_inode, &mut state, |pending| {
             pending.join_append(data, privileges, committed)
         })
     }

@@ -26,8 +26,8 @@ impl<C: Cluster> Committer<C> {
         (offset, data): (u64, Bytes),
         privileges: Privileges,
     ) -> Result<(), FsError> {
-        let node = &file.node;
-        let direct = self.begin_unbuffered(node).await?;
+        let open_inode = &file.open_inode;
+        let direct = self.begin_unbuffered(open_inode).await?;
         let own = Arc::new(WaitingWrite {
             file: Arc::clone(file),
             offset,
@@ -36,18 +36,18 @@ impl<C: Cluster> Committer<C> {
             after: direct.last,
             outcome: OnceLock::new(),
         });
-        let _offer = node.waiting_writes.offer(&own);
+        let _offer = open_inode.waiting_writes.offer(&own);
         let lock = self
             .write_back
-            .within_call_time(|| node.awaited(), node.lock_commits())
+            .within_call_time(|| open_inode.awaited(), open_inode.lock_commits())
             .await;
         if let Some(outcome) = own.outcome.get() {
             return *outcome;
         }
         let _lock = lock?;
-        let committed = self.commit_earlier(node, &direct).await?;
+        let committed = self.commit_earlier(open_inode, &direct).await?;
         check_interrupted()?;
-        let mut group = node.waiting_writes.take_group(&own, committed);
+        let mut group = open_inode.waiting_writes.take_group(&own, committed);
         group.retain(|write| {
             let lost = write.file.failures.report_to_write();
             lost.inspect_err(|error| write.decide(Err(*error))).is_ok()
@@ -75,10 +75,18 @@ impl<C: Cluster> Committer<C> {
         group: &[Arc<WaitingWrite<crate::handles::OpenFile<Put<C>>>>],
         requester: Requester<'_, C>,
     ) -> Result<(), FsError> {
-        let (node, source) = (&group[0].file.node, Source::Write(group[0].privileges));
+        let (open_inode, source) = (&group[0].file.open_inode, Source::Write(group[0].privileges));
         let writes = group.iter().map(|write| (write.offset, write.data.clone()));
-        let packs = &packs_of_all(writes, self.mount.prefers_inline(node));
-        let sent = self.mount.send(Part { node, packs, source }, &|_| {}, requester);
+        let packs = &packs_of_all(writes, self.mount.prefers_inline(open_inode));
+        let sent = self.mount.send(
+            Part {
+                open_inode,
+                packs,
+                source,
+            },
+            &|_| {},
+            requester,
+        );
         sent.await.map(drop)
     }
 }
