@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::{Method, StatusCode, Uri};
+use axum::http::{Method, Uri};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get, options};
 use tower_http::catch_panic::CatchPanicLayer;
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
 use utoipa_axum::routes;
 
-use crate::files::error::{self, ApiError};
+use crate::files::error::{self, ApiError, ErrorCode};
 use crate::files::{Gateway, RestState, Service, origin};
 use crate::openapi::with_empty_path;
 use crate::rest::{archive, download, durability, list, quota, settings, status, upload};
@@ -94,13 +94,14 @@ async fn explain_full_disks(State(service): State<Arc<Service>>, response: Respo
 
 async fn not_found(uri: Uri) -> ApiError {
     let message = format!("there is no endpoint {}", uri.path());
-    ApiError::not_found("no_such_endpoint", message)
+    ErrorCode::NoSuchEndpoint.because(message)
         .hint("the main endpoints are /upload/PATH, /download/PATH, /files and /status; /openapi.json describes all of them")
 }
 
 async fn method_not_allowed(method: Method, uri: Uri) -> ApiError {
     let message = format!("{} does not support {method}", uri.path());
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
+    ErrorCode::MethodNotAllowed
+        .because(message)
         .hint("the Allow header lists the supported methods")
 }
 

@@ -3,6 +3,7 @@
 //! Invariant: the cluster issues no certificate that it cannot list. A renewal adds to the provenance of a key, and never replaces it.
 
 use quorumfs_metadata::identities::{CertificateRecord, Credentials, Identities, Provenance};
+use quorumfs_node_gateway::files::error::ErrorCode;
 use quorumfs_proto::Timestamp;
 use quorumfs_runtime::tls::issue::Subject;
 use quorumfs_runtime::tls::{Certificates, certificates_in};
@@ -51,13 +52,16 @@ pub(crate) fn record_issued(
 ) -> Result<(), IdentityError> {
     let issued = certificates_in(pem).into_iter().next();
     let Some(issued) = issued.and_then(|issued| describe(tls, &issued, provenance, now)) else {
-        return refuse("invalid_parameter", "the nodes could not use such a certificate");
+        return refuse(
+            ErrorCode::InvalidParameter,
+            "the nodes could not use such a certificate",
+        );
     };
     if record(identities, credentials, issued) {
         return Ok(());
     }
     refuse(
-        "too_many_keys",
+        ErrorCode::TooManyKeys,
         format!("the cluster lists {CERTIFICATES_MAX} certificates; revoke one with `quorumfs tls revoke`"),
     )
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quorumfs_metadata::identities::{Authority, Identities, InvitationRecord, NodeKeys, Rotation, Stage};
 use quorumfs_metadata::{ClusterKey, TokenId};
+use quorumfs_node_gateway::files::error::ErrorCode;
 use quorumfs_proto::{Member, NodeId, Sha256, Timestamp};
 use quorumfs_runtime::tls::issue::new_authority;
 use quorumfs_runtime::tls::{CertificateFacts, Fingerprint, fingerprints_in};
@@ -26,14 +27,14 @@ const KEPT_AFTER_EXPIRY: Duration = Duration::from_hours(7 * 24);
 pub(crate) enum IdentityError {
     /// The API's error code, and the reason with its remedy.
     #[error("{1}")]
-    Refused(&'static str, String),
+    Refused(ErrorCode, String),
     #[error("not all nodes support invitations yet")]
     Unsupported,
     #[error("{0}")]
     Unavailable(String),
 }
 
-pub(crate) fn refuse<T>(code: &'static str, reason: impl Into<String>) -> Result<T, IdentityError> {
+pub(crate) fn refuse<T>(code: ErrorCode, reason: impl Into<String>) -> Result<T, IdentityError> {
     Err(IdentityError::Refused(code, reason.into()))
 }
 
@@ -41,7 +42,7 @@ pub(crate) fn refuse<T>(code: &'static str, reason: impl Into<String>) -> Result
 pub(crate) fn require_no_theft(identities: &Identities) -> Result<(), IdentityError> {
     identities
         .require_no_theft()
-        .or_else(|reason| refuse("rotation_refused", reason))
+        .or_else(|reason| refuse(ErrorCode::RotationRefused, reason))
 }
 
 /// Describes the CA with this certificate and key, which are in PEM format.
@@ -70,7 +71,7 @@ pub(crate) fn issuer(
     match &identities.authority {
         Some(ca) if has_switched || own.is_some_and(|own| own.issuer == Some(ca.fingerprint)) => Ok(ca),
         _ => refuse(
-            "no_authority",
+            ErrorCode::NoAuthority,
             "the cluster does not hold the key of its CA; run `quorumfs tls adopt` where that key is, or \
             replace the CA with `quorumfs tls rotate`",
         ),
@@ -151,7 +152,7 @@ pub(crate) fn invite(
         });
         let Some(slot) = (1..=SLOT_MAX).find(|slot| !taken.contains(slot)) else {
             return refuse(
-                "too_many_invitations",
+                ErrorCode::TooManyInvitations,
                 "no slot is free; revoke unused invitations",
             );
         };
@@ -164,7 +165,7 @@ pub(crate) fn invite(
             .filter(|(_, other)| other.redeemed_by.is_some() && other.node.is_none());
         let Some((&oldest, _)) = used.min_by_key(|(_, other)| other.created) else {
             return refuse(
-                "too_many_invitations",
+                ErrorCode::TooManyInvitations,
                 format!("the cluster has {INVITATIONS_MAX} invitations; revoke one first"),
             );
         };
@@ -202,7 +203,7 @@ pub(crate) fn redeem(
         Some(_) => "has expired",
     };
     refuse(
-        "invitation_refused",
+        ErrorCode::InvitationRefused,
         format!("the invitation {reason}; get a new one with `quorumfs invite`"),
     )
 }
@@ -217,7 +218,7 @@ pub(crate) fn revoke_unused(
     note_members(identities, members);
     if let Some(NodeId { slot, .. }) = user_of(identities, key) {
         return refuse(
-            "key_in_use",
+            ErrorCode::KeyInUse,
             format!("node {slot} uses this key; `quorumfs members remove {slot}` revokes it"),
         );
     }
@@ -232,7 +233,7 @@ pub(crate) fn revoke(
 ) -> Result<(), IdentityError> {
     if identities.revoked.len() >= REVOKED_MAX && !identities.revoked.contains_key(&key) {
         return refuse(
-            "too_many_keys",
+            ErrorCode::TooManyKeys,
             format!("{REVOKED_MAX} keys are revoked; replace the CA with `quorumfs tls rotate`"),
         );
     }
@@ -335,7 +336,7 @@ pub(crate) fn begin_rotation(
     });
     if stolen_at.is_some() && rotation.stolen_at.is_none() {
         return refuse(
-            "rotation_refused",
+            ErrorCode::RotationRefused,
             "the stolen node may know the CA of the rotation in progress; finish or cancel that first",
         );
     }
@@ -365,7 +366,7 @@ pub(crate) fn switch(identities: &mut Identities, members: &BTreeSet<NodeId>) ->
         | Some(Rotation {
             stage: Stage::Withdraw,
             ..
-        }) => return refuse("rotation_refused", "no rotation is in progress"),
+        }) => return refuse(ErrorCode::RotationRefused, "no rotation is in progress"),
         Some(rotation) if is_complete(rotation, members) => {
             enter(rotation, Stage::Issue);
             identities.authority = Some(rotation.next.clone());
@@ -377,7 +378,7 @@ pub(crate) fn switch(identities: &mut Identities, members: &BTreeSet<NodeId>) ->
         }
         Some(_) => {
             return refuse(
-                "rotation_refused",
+                ErrorCode::RotationRefused,
                 "not all nodes trust the new CA yet; repeat `quorumfs tls rotate`",
             );
         }
@@ -401,7 +402,7 @@ pub(crate) fn cancel_rotation(identities: &mut Identities) -> Result<(), Identit
         ) => enter(rotation, Stage::Withdraw),
         Some(_) => {
             return refuse(
-                "rotation_refused",
+                ErrorCode::RotationRefused,
                 "nodes may already use the new CA, so the rotation can only be finished",
             );
         }

@@ -25,7 +25,7 @@ use super::object_metadata;
 use super::source::{Source, respond, since_in, version_of};
 use crate::files::access::{Caller, if_present};
 use crate::files::content::Content;
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::json_body::ReceivedBody;
 use crate::files::limiter::RequestPermit;
 
@@ -61,10 +61,11 @@ pub(crate) async fn fetch_for_backup(
     body: ReceivedBody,
 ) -> Result<Response, ApiError> {
     let since = since_in(&uri)?;
-    let body =
-        body.map_err(|rejected| ApiError::new(rejected.status(), "body_refused", rejected.body_text()))?;
+    let body = body
+        .map_err(|rejected| ApiError::new(rejected.status(), ErrorCode::BodyRefused, rejected.body_text()))?;
     let wants = Wants::of(&body).ok_or_else(|| {
-        ApiError::bad_request("body_refused", "the body is not a list of entries")
+        ErrorCode::BodyRefused
+            .because("the body is not a list of entries")
             .hint("this route serves `quorumfs backup`; use /download/PATH to read a file")
     })?;
     let progress = Arc::clone(&caller.progress);

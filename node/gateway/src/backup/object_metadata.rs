@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::files::access::{Access, Caller, if_exists, needs_newer_nodes};
 use crate::files::conditional::{Entry, Version};
 use crate::files::content::Content;
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::names_of;
 use crate::s3::hashing::digests_of;
@@ -124,10 +124,7 @@ pub(crate) async fn restore_s3_metadata(
     let path = names_of(&uri)?;
     let body: SavedMetadata = json_body(body, r#"{"metadata": "BASE64"}"#)?;
     let saved = Saved::decode(&body.metadata).ok_or_else(|| {
-        ApiError::bad_request(
-            "invalid_metadata",
-            "the saved metadata is corrupt, or is from a newer release",
-        )
+        ErrorCode::InvalidMetadata.because("the saved metadata is corrupt, or is from a newer release")
     })?;
     let access = caller.access().await?;
     if !access.has_objects {
@@ -135,9 +132,9 @@ pub(crate) async fn restore_s3_metadata(
     }
     let lookup = access.object(InodeNumber::ROOT, path.clone()).await?;
     let (Some(parent), Some(object)) = (lookup.directories.last(), &lookup.found) else {
-        return Err(
-            ApiError::not_found("not_found", "the path does not exist").hint("copy it from the backup first")
-        );
+        return Err(ErrorCode::NotFound
+            .because("the path does not exist")
+            .hint("copy it from the backup first"));
     };
     if object.record.is_some() || object.is_implicit {
         return Ok(Json(RestoredMetadata { restored: false }));
@@ -183,11 +180,9 @@ pub(crate) async fn restore_s3_metadata(
 }
 
 fn differs() -> ApiError {
-    ApiError::conflict(
-        "differs_from_backup",
-        "it differs from the version that was backed up",
-    )
-    .hint("to get that version back, copy it again with `cp -a`")
+    ErrorCode::DiffersFromBackup
+        .because("it differs from the version that was backed up")
+        .hint("to get that version back, copy it again with `cp -a`")
 }
 
 /// Reads `file`, and returns its MD5, or the MD5 of the MD5s of its `parts` if there are any.

@@ -14,7 +14,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Query, codec};
 
 use crate::connections::{ClientProgress, monitored_body};
 use crate::files::access::{Access, Caller, if_exists};
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::no_directory;
 use crate::files::omitted::{Omitted, lacks_excluded};
 use crate::files::pairs::is_hard_linked;
@@ -67,7 +67,7 @@ pub(super) fn since_in(uri: &Uri) -> Result<Option<Name>, ApiError> {
     };
     let since = query
         .strip_prefix("since=")
-        .ok_or_else(|| ApiError::bad_request("invalid_parameter", "the only parameter is since=NAME"))?;
+        .ok_or_else(|| ErrorCode::InvalidParameter.because("the only parameter is since=NAME"))?;
     snapshot_name(&query_value(since)?).map(Some)
 }
 

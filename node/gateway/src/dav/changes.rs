@@ -35,7 +35,7 @@ use crate::files::copying::{
     COMMAND_BYTES_MAX, Copier, CopyProgress, Directory, OPERATIONS_MAX, is_unprivileged_xattr, share_range,
 };
 use crate::files::entries::Entries;
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::omitted::{Omitted, would_lose_excluded};
 
@@ -63,7 +63,7 @@ impl Call {
     ) -> Result<Response, ApiError> {
         if !body.is_empty() {
             let message = "MKCOL with a request body is not supported";
-            return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body", message));
+            return Err(ErrorCode::Body.because(message));
         }
         if resource.found.is_some() {
             return Err(exists_already(&resource.names));
@@ -198,7 +198,8 @@ impl Call {
                 // Do not fall back to copy and delete, which could lose concurrent writes to the source.
                 Err(FsError::CrossesQuota) => {
                     let message = "a directory cannot be moved across a quota boundary, or out of a directory that is excluded from snapshots";
-                    return Err(ApiError::conflict("crosses_quota", message)
+                    return Err(ErrorCode::CrossesQuota
+                        .because(message)
                         .hint("copy the directory, then delete the original"));
                 }
                 Err(other) if is_outdated(other) => self.resolve_again(&mut paths).await?,
@@ -241,8 +242,10 @@ impl Call {
         let (into, parent) = self.entry(&paths.to).await?;
         if into.found.is_some() && !paths.may_replace {
             let message = format!("'{}' already exists", display_names(&into.path));
-            Err(ApiError::new(StatusCode::PRECONDITION_FAILED, "exists", message)
-                .hint("send Overwrite: T to replace it"))
+            Err(
+                ApiError::new(StatusCode::PRECONDITION_FAILED, ErrorCode::Exists, message)
+                    .hint("send Overwrite: T to replace it"),
+            )
         } else {
             Ok((into, parent))
         }
@@ -275,12 +278,12 @@ fn reject_overlap(from: &[Name], to: &[Name]) -> Result<(), ApiError> {
         display_names(from),
         display_names(to)
     );
-    Err(ApiError::forbidden("onto_itself", message))
+    Err(ErrorCode::OntoItself.because(message))
 }
 
 fn exists_already(names: &[Name]) -> ApiError {
     let message = format!("'{}' already exists", display_names(names));
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "exists", message)
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, ErrorCode::Exists, message)
 }
 
 /// A copy in progress.
@@ -558,5 +561,5 @@ fn has_acl(xattrs: &Xattrs, kind: AclKind) -> bool {
 /// Creates the 409 for a source that was removed during the copy.
 fn removed_meanwhile(what: &str) -> ApiError {
     let message = format!("{what} was removed or replaced while it was being copied; no copy was created");
-    ApiError::conflict("removed_meanwhile", message)
+    ErrorCode::RemovedMeanwhile.because(message)
 }

@@ -22,7 +22,7 @@ use super::syntax::responses::{active_lock, lock_reply};
 use super::{Call, bad_header, xml};
 use crate::files::access::{Access, changed_each_time, fs_result, needs_newer_nodes};
 use crate::files::conditional::{Guard, etag, precondition_error};
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::{display_names, require_file};
 use crate::files::times;
 
@@ -107,7 +107,7 @@ pub(super) async fn describe_lock_conflict(
             "'{}' is locked by {by}; the lock expires on {until} unless it is refreshed",
             display_names(path)
         );
-        return ApiError::new(StatusCode::LOCKED, "locked", message).hint("try again later");
+        return ErrorCode::Locked.because(message).hint("try again later");
     }
     error
 }
@@ -274,10 +274,7 @@ impl Call {
             .on(&resource.names)
             .find(|locked| Some(locked.lock.token) == token_of(token));
         let Some(LockedPath { path, lock }) = known.cloned() else {
-            return Err(ApiError::conflict(
-                "not_locked",
-                "this path has no lock with this token",
-            ));
+            return Err(ErrorCode::NotLocked.because("this path has no lock with this token"));
         };
         self.change_lock(path, PathLockAction::Release { token: lock.token })
             .await?;
@@ -289,7 +286,7 @@ impl Call {
         // but must not refresh or release that lock.
         if path.len() < self.access.caller.home.len() {
             let message = "the lock is on a parent of the directory to which the API token is restricted";
-            return Err(ApiError::forbidden("not_permitted", message));
+            return Err(ErrorCode::NotPermitted.because(message));
         }
         let operations = vec![Operation::LockPath { path, action }];
         match fs_result(self.access.apply(operations).await)? {
@@ -307,7 +304,7 @@ impl Call {
 }
 
 fn not_locked(message: &str) -> ApiError {
-    ApiError::new(StatusCode::PRECONDITION_FAILED, "not_locked", message)
+    ApiError::new(StatusCode::PRECONDITION_FAILED, ErrorCode::NotLocked, message)
 }
 
 /// Returns a token as a URI.

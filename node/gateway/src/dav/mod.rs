@@ -38,7 +38,7 @@ use crate::connections::BodyTimeout;
 use crate::files::Unprivileged;
 use crate::files::access::{Access, Caller};
 use crate::files::conditional::etag;
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate;
 use crate::files::path::FilePath;
 use crate::files::store::Parents;
@@ -89,7 +89,7 @@ pub(super) async fn serve(caller: Caller, request: Request) -> Result<Response, 
     changed.extend(destination(&call.headers).ok().flatten());
     let access = call.access.clone();
     match call.respond(resource, request).await {
-        Err(error) if error.code == "locked" => {
+        Err(error) if error.code == ErrorCode::Locked => {
             Err(locks::describe_lock_conflict(&access, &changed, error).await)
         }
         response => response,
@@ -125,10 +125,9 @@ impl Call {
             "UNLOCK" => self.unlock(resource).await,
             other => {
                 let message = format!("this WebDAV server does not support the {other} method");
-                Err(
-                    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
-                        .header(ALLOW, HeaderValue::from_static(METHODS)),
-                )
+                Err(ErrorCode::MethodNotAllowed
+                    .because(message)
+                    .header(ALLOW, HeaderValue::from_static(METHODS)))
             }
         }
     }
@@ -188,10 +187,7 @@ fn owner_of(request: &Request) -> Result<Option<Owner>, ApiError> {
         return Ok(None);
     };
     if request.extensions().get::<Unprivileged>().is_some() {
-        return Err(ApiError::forbidden(
-            "not_permitted",
-            "choosing an owner requires the scope admin",
-        ));
+        return Err(ErrorCode::NotPermitted.because("choosing an owner requires the scope admin"));
     }
     let owner = value.to_str().unwrap_or_default().parse();
     owner
@@ -200,12 +196,12 @@ fn owner_of(request: &Request) -> Result<Option<Owner>, ApiError> {
 }
 
 fn bad_header(name: &str, why: impl std::fmt::Display) -> ApiError {
-    ApiError::bad_request("invalid_header", format!("invalid {name} header: {why}"))
+    ErrorCode::InvalidHeader.because(format!("invalid {name} header: {why}"))
 }
 
 impl From<BadXml> for ApiError {
     fn from(error: BadXml) -> ApiError {
-        ApiError::bad_request("invalid_xml", error.to_string())
+        ErrorCode::InvalidXml.because(error.to_string())
     }
 }
 
@@ -217,7 +213,7 @@ async fn body_of(request: Request) -> Result<Bytes, ApiError> {
             return ApiError::body_timeout();
         }
         let message = format!("the body ended early, or is longer than {XML_BYTES_MAX} bytes: {error}");
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
+        ErrorCode::TooLarge.because(message)
     });
     Ok(body?.to_bytes())
 }

@@ -11,7 +11,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use super::Call;
 use crate::files::access::if_exists;
 use crate::files::conditional::Entry;
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate;
 use crate::files::path::{decode_names, encode_path, joined};
 
@@ -38,7 +38,7 @@ impl Resource {
 
     pub(super) fn not_found(&self) -> ApiError {
         let message = format!("'{}' does not exist", locate::display_names(&self.names));
-        ApiError::not_found("not_found", message)
+        ErrorCode::NotFound.because(message)
     }
 }
 
@@ -56,7 +56,7 @@ impl Call {
                 "the token does not grant access to '{}'",
                 locate::display_names(&resource.names)
             );
-            Err(ApiError::forbidden("not_permitted", message))
+            Err(ErrorCode::NotPermitted.because(message))
         }
     }
 
@@ -85,10 +85,9 @@ impl Call {
     /// missing or is not a directory.
     pub(super) async fn entry(&self, resource: &Resource) -> Result<(Entry, Attributes), ApiError> {
         let Some((_, parents)) = resource.names.split_last() else {
-            return Err(ApiError::forbidden(
-                "root",
-                "the root directory cannot be created, moved, replaced or deleted",
-            ));
+            return Err(
+                ErrorCode::Root.because("the root directory cannot be created, moved, replaced or deleted")
+            );
         };
         let parent = self
             .access
@@ -149,10 +148,8 @@ pub(super) fn names_in(url: &str) -> Result<Vec<Name>, ApiError> {
         .strip_prefix(PREFIX)
         .filter(|below| below.is_empty() || below.starts_with('/'));
     let Some(below) = below.filter(|below| !below.contains(['?', '#'])) else {
-        return Err(ApiError::bad_request(
-            "invalid_destination",
-            format!("'{url}' is not a path below {PREFIX}/ of this server"),
-        ));
+        return Err(ErrorCode::InvalidDestination
+            .because(format!("'{url}' is not a path below {PREFIX}/ of this server")));
     };
     decode_names(below.strip_prefix('/').unwrap_or(below))
 }

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use quorumfs_client::Client;
@@ -29,7 +28,7 @@ use quorumfs_proto::{
 use quorumfs_runtime::ToEnd;
 use tokio::runtime;
 
-use super::error::{ApiError, CallError};
+use super::error::{ApiError, CallError, ErrorCode};
 use super::limiter::{RequestLimiter, RequestPermit};
 use super::{ClientHandle, Service};
 use crate::connections::ClientProgress;
@@ -500,6 +499,7 @@ pub(crate) fn unless_outdated<T>(result: Result<T, CallError>) -> Result<Option<
 /// Creates the 501 for a feature that some nodes are too old to support.
 pub(crate) fn needs_newer_nodes(what: &str) -> ApiError {
     let message = format!("some nodes run an older version that does not support {what}");
-    ApiError::new(StatusCode::NOT_IMPLEMENTED, "not_supported", message)
+    ErrorCode::NotSupported
+        .because(message)
         .hint("finish the upgrade; `quorumfs status` shows the version of each node")
 }

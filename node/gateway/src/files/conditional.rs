@@ -7,15 +7,15 @@
 
 use std::time::SystemTime;
 
+use axum::http::HeaderMap;
 use axum::http::header::{ETAG, HeaderValue, IF_MATCH, IF_NONE_MATCH, RANGE};
-use axum::http::{HeaderMap, StatusCode};
 use headers::{ETag, HeaderMapExt as _, IfMatch, IfModifiedSince, IfNoneMatch, IfRange, IfUnmodifiedSince};
 use quorumfs_proto::command::{Condition, Held, SeenInode, Target};
 use quorumfs_proto::path_lock::{LockToken, PathUse};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Timestamp};
 
 use super::access::{Access, needs_newer_nodes};
-use super::error::ApiError;
+use super::error::{ApiError, ErrorCode};
 use super::range::{self, Selected};
 
 /// Returns the entity tag of a file's data.
@@ -126,13 +126,7 @@ pub(crate) fn precondition_error(found: Option<&Attributes>) -> ApiError {
 
 /// Creates a 412 that describes the current state of the path.
 pub(crate) fn precondition_failed(found: Option<&Attributes>) -> ApiError {
-    let failed = |why: &str| {
-        ApiError::new(
-            StatusCode::PRECONDITION_FAILED,
-            "precondition_failed",
-            format!("precondition failed: {why}"),
-        )
-    };
+    let failed = |why: &str| ErrorCode::PreconditionFailed.because(format!("precondition failed: {why}"));
     match found.map(etag) {
         Some(tag) => failed(&format!("the file's ETag is {tag}")).header(ETAG, ascii(tag)),
         None => failed("the file does not exist"),

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use quorumfs_api::errors::ErrorBody;
 use quorumfs_proto::FsError;
 
+pub use super::codes::ErrorCode;
 use crate::connections::BodyTimeout;
 
 /// The `Retry-After` value of a 503, in seconds: long enough for an election and the calls that waited for it.
@@ -21,25 +22,29 @@ pub struct ApiError {
     /// The status of the response.
     pub status: StatusCode,
     /// A stable, machine-readable error code.
-    pub code: &'static str,
+    pub code: ErrorCode,
     message: String,
     pub(crate) hint: Option<String>,
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
 }
 
+impl ErrorCode {
+    /// Creates an error with this code, its usual status and a human-readable message.
+    pub fn because(self, message: impl Into<String>) -> ApiError {
+        ApiError::new(self.status(), self, message)
+    }
+}
+
 impl ApiError {
     /// Creates the 408 for a request body that has stalled.
     pub fn body_timeout() -> ApiError {
-        ApiError::new(
-            StatusCode::REQUEST_TIMEOUT,
-            "body_timeout",
-            BodyTimeout.to_string(),
-        )
-        .hint("nothing was stored")
+        ErrorCode::BodyTimeout
+            .because(BodyTimeout.to_string())
+            .hint("nothing was stored")
     }
 
-    /// Creates an error with a human-readable message.
-    pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> ApiError {
+    /// Like [`ErrorCode::because`], with another status than the usual one of `code`.
+    pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> ApiError {
         ApiError {
             status,
             code,
@@ -63,34 +68,16 @@ impl ApiError {
 
     /// Creates a 503: the request cannot be served right now, because of `reason`.
     pub fn unavailable(reason: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
+        ErrorCode::Unavailable
+            .because(reason)
             .hint("try again later; `quorumfs status` or GET /status shows whether the cluster is available")
             .header(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S))
     }
 
-    /// Creates a 400: the request is invalid.
-    pub fn bad_request(code: &'static str, message: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::BAD_REQUEST, code, message)
-    }
-
-    /// Creates a 403: the client is not allowed to make this request.
-    pub fn forbidden(code: &'static str, message: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::FORBIDDEN, code, message)
-    }
-
-    /// Creates a 404: the target of the request does not exist.
-    pub fn not_found(code: &'static str, message: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::NOT_FOUND, code, message)
-    }
-
-    /// Creates a 409: the request conflicts with the current state.
-    pub fn conflict(code: &'static str, message: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::CONFLICT, code, message)
-    }
-
     /// Creates a 500: a bug or an unexpected failure in the node.
     pub fn internal(message: impl Into<String>) -> ApiError {
-        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
+        ErrorCode::Internal
+            .because(message)
             .hint("this is an internal error; see the node's log")
     }
 }
@@ -98,15 +85,15 @@ impl ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         if self.status == StatusCode::INTERNAL_SERVER_ERROR {
-            tracing::error!(code = self.code, message = %self.message, "HTTP request failed");
+            tracing::error!(code = self.code.name(), message = %self.message, "HTTP request failed");
         }
         let body = ErrorBody {
-            code: self.code.to_string(),
+            code: self.code.name().to_string(),
             message: self.message,
             hint: self.hint,
         };
         let mut response = (self.status, Json(&body)).into_response();
-        if body.code == "no_space" && body.hint.is_none() {
+        if self.code == ErrorCode::NoSpace && body.hint.is_none() {
             response.extensions_mut().insert(body);
         }
         response.headers_mut().extend(self.headers);
@@ -146,29 +133,26 @@ impl From<CallError> for ApiError {
 
 impl From<FsError> for ApiError {
     fn from(error: FsError) -> ApiError {
-        let (status, code) = match error {
-            FsError::NotFound => (StatusCode::NOT_FOUND, "not_found"),
-            FsError::Exists => (StatusCode::CONFLICT, "exists"),
-            FsError::NotDirectory => (StatusCode::CONFLICT, "not_a_directory"),
-            FsError::IsDirectory => (StatusCode::CONFLICT, "is_a_directory"),
-            FsError::NotEmpty => (StatusCode::CONFLICT, "directory_not_empty"),
-            FsError::TooManyLinks => (StatusCode::CONFLICT, "too_many_links"),
-            FsError::InvalidArgument | FsError::Range => (StatusCode::BAD_REQUEST, "invalid_argument"),
-            FsError::NameTooLong => (StatusCode::BAD_REQUEST, "name_too_long"),
-            FsError::NotPermitted | FsError::AccessDenied => (StatusCode::FORBIDDEN, "not_permitted"),
-            FsError::ReadOnly => (StatusCode::FORBIDDEN, "read_only"),
-            FsError::FileTooLarge | FsError::TooBig => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
-            FsError::NoSpace => (StatusCode::INSUFFICIENT_STORAGE, "no_space"),
+        let code = match error {
+            FsError::NotFound => ErrorCode::NotFound,
+            FsError::Exists => ErrorCode::Exists,
+            FsError::NotDirectory => ErrorCode::NotADirectory,
+            FsError::IsDirectory => ErrorCode::IsADirectory,
+            FsError::NotEmpty => ErrorCode::DirectoryNotEmpty,
+            FsError::TooManyLinks => ErrorCode::TooManyLinks,
+            FsError::InvalidArgument | FsError::Range => ErrorCode::InvalidArgument,
+            FsError::NameTooLong => ErrorCode::NameTooLong,
+            FsError::NotPermitted | FsError::AccessDenied => ErrorCode::NotPermitted,
+            FsError::ReadOnly => ErrorCode::ReadOnly,
+            FsError::FileTooLarge | FsError::TooBig => ErrorCode::TooLarge,
+            FsError::NoSpace => ErrorCode::NoSpace,
             FsError::QuotaExceeded => {
-                return ApiError::new(
-                    StatusCode::INSUFFICIENT_STORAGE,
-                    "quota_exceeded",
-                    error.to_string(),
-                )
-                .hint("run `quorumfs quota get` on the directory and its parents to see the limits");
+                return ErrorCode::QuotaExceeded
+                    .because(error.to_string())
+                    .hint("run `quorumfs quota get` on the directory and its parents to see the limits");
             }
-            FsError::CrossesQuota => (StatusCode::CONFLICT, "crosses_quota"),
-            FsError::NotSupported => (StatusCode::NOT_IMPLEMENTED, "not_supported"),
+            FsError::CrossesQuota => ErrorCode::CrossesQuota,
+            FsError::NotSupported => ErrorCode::NotSupported,
             FsError::TimedOut => return ApiError::unavailable(error.to_string()),
             // The inode or chunk no longer exists although this node had it open: the session of the node was lost, or
             // the file changed during each attempt.
@@ -176,20 +160,15 @@ impl From<FsError> for ApiError {
                 return ApiError::unavailable("the file was changed or removed during the request");
             }
             FsError::WouldBlock => {
-                return ApiError::new(
-                    StatusCode::LOCKED,
-                    "locked",
-                    "this file or directory is locked by another client",
-                )
-                .hint("try again later; a lock expires within an hour unless its owner refreshes it");
+                return ErrorCode::Locked
+                    .because("this file or directory is locked by another client")
+                    .hint("try again later; a lock expires within an hour unless its owner refreshes it");
             }
-            FsError::NoLocks => (StatusCode::INSUFFICIENT_STORAGE, "too_many_locks"),
+            FsError::NoLocks => ErrorCode::TooManyLocks,
             // `BeyondEnd` is unexpected here, because no HTTP request seeks for holes.
-            FsError::BeyondEnd | FsError::Deadlock | FsError::NoAttribute | FsError::Io => {
-                (StatusCode::INTERNAL_SERVER_ERROR, "io_error")
-            }
+            FsError::BeyondEnd | FsError::Deadlock | FsError::NoAttribute | FsError::Io => ErrorCode::IoError,
         };
-        ApiError::new(status, code, error.to_string())
+        code.because(error.to_string())
     }
 }
 

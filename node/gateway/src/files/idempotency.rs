@@ -6,10 +6,9 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
-use axum::http::StatusCode;
 use parking_lot::Mutex;
 
-use super::error::ApiError;
+use super::error::{ApiError, ErrorCode};
 
 /// The maximum key length. A UUID takes 36 bytes, and a hexadecimal SHA-256 takes 64.
 pub(crate) const KEY_BYTES_MAX: usize = 255;
@@ -77,17 +76,12 @@ impl<Reply: Clone> IdempotencyCache<Reply> {
                     key: key.to_string(),
                 }))
             }
-            Some((first, _)) if *first != subject => Err(ApiError::new(
-                StatusCode::UNPROCESSABLE_ENTITY,
-                "idempotency_key_reused",
-                "this Idempotency-Key was used for an upload with another path or size",
-            )
-            .hint("use a new key for each upload, and the same key only to repeat one")),
-            Some((_, None)) => Err(ApiError::conflict(
-                "upload_under_way",
-                "an upload with this Idempotency-Key is in progress",
-            )
-            .hint("repeat the request when the first one has ended")),
+            Some((first, _)) if *first != subject => Err(ErrorCode::IdempotencyKeyReused
+                .because("this Idempotency-Key was used for an upload with another path or size")
+                .hint("use a new key for each upload, and the same key only to repeat one")),
+            Some((_, None)) => Err(ErrorCode::UploadUnderWay
+                .because("an upload with this Idempotency-Key is in progress")
+                .hint("repeat the request when the first one has ended")),
             Some((_, Some(response))) => Ok(Lookup::Done(response.clone())),
         }
     }

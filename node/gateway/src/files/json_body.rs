@@ -4,7 +4,7 @@ use axum::extract::rejection::BytesRejection;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::error::ApiError;
+use super::error::{ApiError, ErrorCode};
 use crate::connections::BodyTimeout;
 
 /// The extractor for [`json_body`]. It keeps a rejection, so that the error can be reported as JSON.
@@ -17,10 +17,12 @@ pub fn json_body<T: DeserializeOwned>(body: ReceivedBody, example: &str) -> Resu
         if BodyTimeout::is_cause_of(&rejected) {
             return ApiError::body_timeout();
         }
-        ApiError::new(rejected.status(), "body_refused", rejected.body_text()).hint(hint())
+        ApiError::new(rejected.status(), ErrorCode::BodyRefused, rejected.body_text()).hint(hint())
     })?;
     serde_json::from_slice(&body).map_err(|error| {
-        ApiError::bad_request("invalid_json", format!("the body is not valid: {error}")).hint(hint())
+        ErrorCode::InvalidJson
+            .because(format!("the body is not valid: {error}"))
+            .hint(hint())
     })
 }
 

@@ -6,7 +6,7 @@
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 use super::access::{Access, if_exists};
-use super::error::ApiError;
+use super::error::{ApiError, ErrorCode};
 use super::path::{FilePath, display, joined};
 
 /// The result of resolving the path of a directory.
@@ -65,7 +65,8 @@ pub(crate) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attri
         Directory::Found(_) => "the parent directory has no such entry".to_string(),
     };
     let message = format!("'{}' does not exist: {why}", display_names(path.names()));
-    Err(ApiError::not_found("not_found", message)
+    Err(ErrorCode::NotFound
+        .because(message)
         .hint("paths begin at the root of the filesystem and are case-sensitive"))
 }
 
@@ -75,9 +76,7 @@ pub(crate) async fn is_symlink(access: &Access, names: &[Name], link: &Attribute
         Ok(target) => format!(" to '{}'", display(target.as_bytes())),
         Err(_) => String::new(),
     };
-    ApiError::conflict(
-        "symbolic_link",
-        format!("'{}' is a symbolic link{target}", display_names(names)),
+    ErrorCode::SymbolicLink.because(format!("'{}' is a symbolic link{target}", display_names(names)),
     )
     .hint("symbolic links are not followed over HTTP; use the path of the file itself (DELETE removes the link)")
 }
@@ -85,16 +84,14 @@ pub(crate) async fn is_symlink(access: &Access, names: &[Name], link: &Attribute
 /// Creates a 409: the directory `names` does not exist, and the request does not create it.
 pub(crate) fn no_directory(names: &[Name]) -> ApiError {
     let message = format!("the directory '{}' does not exist", display_names(names));
-    ApiError::conflict("no_directory", message).hint("create it first")
+    ErrorCode::NoDirectory.because(message).hint("create it first")
 }
 
 /// Creates a 409: the path `names` is a directory, but a file is required.
 pub(crate) fn is_directory(names: &[Name]) -> ApiError {
-    ApiError::conflict(
-        "is_a_directory",
-        format!("'{}' is a directory", display_names(names)),
-    )
-    .hint("specify a file inside it")
+    ErrorCode::IsADirectory
+        .because(format!("'{}' is a directory", display_names(names)))
+        .hint("specify a file inside it")
 }
 
 /// Fails with 409 unless `found` is a regular file.
@@ -113,7 +110,7 @@ pub(crate) async fn require_file(
                 display_names(names),
                 kind_name(special)
             );
-            Err(ApiError::conflict("not_a_file", message))
+            Err(ErrorCode::NotAFile.because(message))
         }
     }
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod access;
 mod chunk_buffers;
+pub(crate) mod codes;
 pub(crate) mod conditional;
 pub(crate) mod content;
 pub(crate) mod copying;

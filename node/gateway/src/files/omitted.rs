@@ -11,7 +11,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Query};
 use super::access::{Access, if_present};
 use super::conditional::ascii;
 use super::entries::Entries;
-use super::error::{ApiError, CallError};
+use super::error::{ApiError, CallError, ErrorCode};
 use super::locate::display_names;
 use super::path::encode_path;
 
@@ -157,19 +157,23 @@ impl Omitted {
 pub(crate) fn would_lose_excluded(path: &[Name]) -> ApiError {
     let path = display_names(path);
     let message = format!("replacing '/{path}' would destroy data that is excluded from snapshots");
-    ApiError::conflict("excluded", message)
+    ErrorCode::Excluded
+        .because(message)
         .hint("choose a destination that does not exist, or delete the current version first")
 }
 
 /// Returns the error for a backup of the directory `path`, whose contents no snapshot has.
 pub(crate) fn lacks_excluded(path: &[Name]) -> ApiError {
     let message = format!("'/{}' is excluded from snapshots", display_names(path));
-    ApiError::conflict("excluded", message).hint("`quorumfs snapshot include` ends an exclusion")
+    ErrorCode::Excluded
+        .because(message)
+        .hint("`quorumfs snapshot include` ends an exclusion")
 }
 
 fn would_lose_purged(path: &[Name]) -> ApiError {
     let path = display_names(path);
     let message = format!("the copy would delete '/{path}', which was purged from that snapshot");
-    ApiError::conflict("purged", message)
+    ErrorCode::Purged
+        .because(message)
         .hint("use `quorumfs restore`, which keeps that path, or choose a destination that does not exist")
 }

@@ -11,17 +11,15 @@ use axum::http::{HeaderMap, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 
-use super::error::ApiError;
+use super::error::ErrorCode;
 
 /// Rejects cross-site requests whose method could change state.
 pub async fn reject_cross_site(request: Request, next: Next) -> Response {
     if is_cross_site(request.method(), request.headers()) {
-        return ApiError::forbidden(
-            "cross_site",
-            "cross-site requests are not allowed with this method",
-        )
-        .hint("use this node's dashboard, or a client other than a browser")
-        .into_response();
+        return ErrorCode::CrossSite
+            .because("cross-site requests are not allowed with this method")
+            .hint("use this node's dashboard, or a client other than a browser")
+            .into_response();
     }
     next.run(request).await
 }

@@ -10,7 +10,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::{FsError, Name};
 
-use super::error::ApiError;
+use super::error::{ApiError, ErrorCode};
 
 /// The maximum length of a decoded path (Linux's PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;
@@ -55,7 +55,7 @@ pub enum PathError {
 
 impl From<PathError> for ApiError {
     fn from(error: PathError) -> ApiError {
-        ApiError::bad_request("invalid_path", error.to_string()).hint(
+        ErrorCode::InvalidPath.because(error.to_string()).hint(
             "a path consists of percent-encoded names of 1 to 255 bytes, separated by '/', as in docs/a%20b.txt",
         )
     }

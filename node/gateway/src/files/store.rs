@@ -28,7 +28,7 @@ use super::access::{
     unless_outdated,
 };
 use super::conditional::{Entry, Guard};
-use super::error::ApiError;
+use super::error::{ApiError, ErrorCode};
 use super::limiter::RequestPermit;
 use super::locate::{self, Directory, display_names};
 use super::path::FilePath;
@@ -285,7 +285,7 @@ impl Upload {
                     "'{}' is a {kind}, not a directory",
                     display_names(&parents[..=at])
                 );
-                return Err(ApiError::conflict("not_a_directory", message));
+                return Err(ErrorCode::NotADirectory.because(message));
             }
         };
         let existing = if_exists(existing)?;
@@ -403,8 +403,12 @@ impl Upload {
 
 fn exists(path: &FilePath) -> ApiError {
     let message = format!("'{}' already exists", display_names(path.names()));
-    ApiError::new(axum::http::StatusCode::PRECONDITION_FAILED, "exists", message)
-        .hint("with If-None-Match: * an existing file is not replaced; omit the header to replace it")
+    ApiError::new(
+        axum::http::StatusCode::PRECONDITION_FAILED,
+        ErrorCode::Exists,
+        message,
+    )
+    .hint("with If-None-Match: * an existing file is not replaced; omit the header to replace it")
 }
 
 /// Drops the attributes that describe the old data, such as file capabilities and signatures. The rest must fit into one command.

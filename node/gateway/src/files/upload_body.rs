@@ -14,7 +14,7 @@ use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 use tokio::time::Instant;
 
 use super::chunk_buffers::{ChunkBuffer, ChunkBuffers, Pace};
-use super::error::ApiError;
+use super::error::{ApiError, ErrorCode};
 use crate::connections::{BodyTimeout, ClientProgress, lingering};
 
 const CHUNK_BYTES: usize = CHUNK_BYTES_MAX as usize;
@@ -124,11 +124,9 @@ impl UploadBody {
                     if let Some(rejection) = causes.find_map(|cause| cause.downcast_ref::<ApiError>()) {
                         return Err(rejection.clone());
                     }
-                    return Err(ApiError::bad_request(
-                        "incomplete_body",
-                        format!("the body ended early: {error}"),
-                    )
-                    .hint("nothing was stored"));
+                    return Err(ErrorCode::IncompleteBody
+                        .because(format!("the body ended early: {error}"))
+                        .hint("nothing was stored"));
                 }
                 Some(None) => self.finish()?,
                 Some(Some(Err(_))) | None => return Err(ApiError::body_timeout()),
@@ -171,7 +169,9 @@ impl UploadBody {
             self.announced_bytes.unwrap_or_default(),
             self.received_bytes
         );
-        ApiError::bad_request("length_mismatch", message).hint("nothing was stored")
+        ErrorCode::LengthMismatch
+            .because(message)
+            .hint("nothing was stored")
     }
 }
 
@@ -232,7 +232,10 @@ mod tests {
         for (announced, sent) in [(10, 9), (10, 11), (0, 1), (1, 0)] {
             let mut body = UploadBody::new(body(vec![vec![1; sent]]), Some(announced), progress());
             let error = body.next_chunk().await.unwrap_err();
-            assert_eq!((error.status.as_u16(), error.code), (400, "length_mismatch"));
+            assert_eq!(
+                (error.status.as_u16(), error.code.name()),
+                (400, "length_mismatch")
+            );
         }
     }
 

@@ -21,7 +21,7 @@ use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, fs_result};
 use crate::files::content::Content;
 use crate::files::entries::StreamedPages;
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::limiter::RequestPermit;
 use crate::files::locate::find_entry;
 use crate::files::names_of;
@@ -170,7 +170,7 @@ fn options_in(query: &str) -> Result<Options, ApiError> {
             _ => {
                 let message =
                     format!("unknown parameter '{parameter}'; expected only=PATH, format=tar or format=zip");
-                return Err(ApiError::bad_request("invalid_parameter", message));
+                return Err(ErrorCode::InvalidParameter.because(message));
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile};
 use crate::files::conditional::{self, PreconditionResult, ascii, precondition_failed};
 use crate::files::content::Content;
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::path::FilePath;
 use crate::files::range::Selected;
 use crate::files::{SMALL_BYTES_MAX, locate, media, times};
@@ -172,10 +172,7 @@ fn validators(headers: &mut HeaderMap, attributes: &Attributes) {
 
 fn unsatisfiable(size: u64) -> ApiError {
     let message = format!("the range begins after the end of the file, which has {size} bytes");
-    ApiError::new(
-        StatusCode::RANGE_NOT_SATISFIABLE,
-        "range_not_satisfiable",
-        message,
-    )
-    .header(CONTENT_RANGE, ascii(format!("bytes */{size}")))
+    ErrorCode::RangeNotSatisfiable
+        .because(message)
+        .header(CONTENT_RANGE, ascii(format!("bytes */{size}")))
 }

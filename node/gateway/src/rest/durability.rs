@@ -9,7 +9,7 @@ use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::{Durability, FsError, Operation, Query};
 
 use crate::files::access::{Access, Caller, fs_result};
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 
 const EVICTION_S_MIN: u32 = *WriteBackSettings::EVICTION_S.start();
@@ -32,10 +32,9 @@ fn operations_of(change: DurabilityChange) -> Result<Vec<Operation>, ApiError> {
     }
     operations.extend(change.defer_rewrites.map(Operation::SetDefersRewrites));
     if operations.is_empty() {
-        return Err(
-            ApiError::bad_request("invalid_setting", "the body has no setting")
-                .hint(format!("send at least one of the fields of {EXAMPLE}")),
-        );
+        return Err(ErrorCode::InvalidSetting
+            .because("the body has no setting")
+            .hint(format!("send at least one of the fields of {EXAMPLE}")));
     }
     Ok(operations)
 }
@@ -43,13 +42,11 @@ fn operations_of(change: DurabilityChange) -> Result<Vec<Operation>, ApiError> {
 fn valid_eviction_s(seconds: i64) -> Result<u32, ApiError> {
     match u32::try_from(seconds) {
         Ok(seconds) if WriteBackSettings::EVICTION_S.contains(&seconds) => Ok(seconds),
-        _ => Err(ApiError::bad_request(
-            "invalid_setting",
-            format!("an eviction time of {seconds} s is out of range"),
-        )
-        .hint(format!(
-            "set eviction_s to between {EVICTION_S_MIN} and {EVICTION_S_MAX}"
-        ))),
+        _ => Err(ErrorCode::InvalidSetting
+            .because(format!("an eviction time of {seconds} s is out of range"))
+            .hint(format!(
+                "set eviction_s to between {EVICTION_S_MIN} and {EVICTION_S_MAX}"
+            ))),
     }
 }
 

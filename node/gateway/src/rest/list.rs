@@ -27,7 +27,7 @@ use self::natural::natural_key;
 use crate::files::access::{Access, Caller, if_exists};
 use crate::files::conditional::{ascii, etag};
 use crate::files::entries::Entries;
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::{display_names, kind_name};
 use crate::files::path::{ListPrefix, display, encode_path, joined, query_value};
 use crate::files::walk::{Depth, Step, Walk, WalkEntry};
@@ -151,7 +151,7 @@ async fn walked_page(
 /// Creates the 404 for a directory that does not exist.
 pub fn no_directory(path: &[Name]) -> ApiError {
     let path = display_names(path);
-    ApiError::not_found("not_found", format!("there is no directory '{path}'"))
+    ErrorCode::NotFound.because(format!("there is no directory '{path}'"))
 }
 
 pub(crate) fn file_entry(found: &WalkEntry) -> FileEntry {
@@ -526,7 +526,7 @@ fn is_true(name: &str, text: &str) -> Result<bool, ApiError> {
 
 fn invalid(message: impl Into<String>) -> ApiError {
     let kinds = KINDS.map(kind_name);
-    ApiError::bad_request("invalid_parameter", message).hint(format!(
+    ErrorCode::InvalidParameter.because(message).hint(format!(
         "dir=PATH, or prefix=PATH and recursive=true|false; glob=PATTERN, ignore_case=true, limit=1..{LIMIT_MAX}, after=PATH, \
          sort=name|natural|size|mtime, offset=N, kind=all or some of {}",
         kinds.join(",")

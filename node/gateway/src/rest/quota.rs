@@ -8,7 +8,7 @@ use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::{FsError, InodeNumber, Name, Operation};
 
 use crate::files::access::{Access, Caller};
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::locate::{self, display_names};
 use crate::files::path::FilePath;
@@ -30,7 +30,9 @@ fn api_error(error: CallError, path: &[Name]) -> ApiError {
         return error.into();
     }
     let message = format!("'/{}' has no quota of its own", display_names(path));
-    ApiError::not_found("no_quota", message).hint("set one with `quorumfs quota set` or a PUT request")
+    ErrorCode::NoQuota
+        .because(message)
+        .hint("set one with `quorumfs quota set` or a PUT request")
 }
 
 async fn change(caller: Caller, uri: &Uri, limits: Option<QuotaLimits>) -> Result<StatusCode, ApiError> {
@@ -125,17 +127,13 @@ pub(crate) async fn end_scope(caller: Caller, uri: Uri) -> Result<StatusCode, Ap
     let path = display_names(&path);
     match access.apply(vec![Operation::EndScope(inode)]).await {
         Ok(_) => Ok(StatusCode::NO_CONTENT),
-        Err(CallError::Rejected(FsError::NotEmpty)) => Err(ApiError::conflict(
-            "has_tokens",
-            format!("'/{path}' still has mount tokens"),
-        )
-        .hint("revoke them first; `quorumfs token list` shows them")),
+        Err(CallError::Rejected(FsError::NotEmpty)) => Err(ErrorCode::HasTokens
+            .because(format!("'/{path}' still has mount tokens"))
+            .hint("revoke them first; `quorumfs token list` shows them")),
         // At lower feature levels, a scope ends with its last token.
-        Err(CallError::Rejected(FsError::NoAttribute | FsError::NotSupported)) => Err(ApiError::not_found(
-            "no_scope",
-            format!("there is nothing to forget about '/{path}'"),
-        )
-        .hint("`quorumfs token forget` lists the directories")),
+        Err(CallError::Rejected(FsError::NoAttribute | FsError::NotSupported)) => Err(ErrorCode::NoScope
+            .because(format!("there is nothing to forget about '/{path}'"))
+            .hint("`quorumfs token forget` lists the directories")),
         Err(error) => Err(error.into()),
     }
 }

@@ -9,7 +9,7 @@ use quorumfs_proto::{FsError, Operation, Query};
 
 use super::durability::older_settings;
 use crate::files::access::{Caller, fs_result};
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 
 /// Returns the settings of the cluster.
@@ -49,7 +49,9 @@ pub(crate) async fn show(caller: Caller) -> Result<Json<ClusterSettingsView>, Ap
 pub(crate) async fn set(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let change: ClusterSettingsChange = json_body(body, r#"{"eviction_s": 15}"#)?;
     let values = change.validate().map_err(|message| {
-        ApiError::bad_request("invalid_setting", message).hint("`quorumfs settings` describes the settings")
+        ErrorCode::InvalidSetting
+            .because(message)
+            .hint("`quorumfs settings` describes the settings")
     })?;
     let operations = values
         .into_iter()

@@ -20,7 +20,7 @@ use super::{archive, download};
 use crate::connections::ClientProgress;
 use crate::files::access::{Access, Caller, changed_each_time, if_exists};
 use crate::files::conditional::etag;
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::path::{FilePath, PathError, encode_path, joined};
 use crate::files::{Gateway, locate, media};
 
@@ -105,7 +105,8 @@ impl Share {
 
 /// Creates the 403 for a link that is malformed, forged or revoked.
 pub fn invalid_link() -> ApiError {
-    ApiError::forbidden("invalid_link", "this link is incomplete or has been revoked")
+    ErrorCode::InvalidLink
+        .because("this link is incomplete or has been revoked")
         .hint("check that all of it was copied, or ask its sender for a new one")
 }
 
@@ -171,7 +172,8 @@ impl Gateway {
         let found = locate::find_entry(&access, &path).await?;
         if found.inode.snapshot() == Some(SnapshotId::LIST) || found.inode.in_present() == InodeNumber::ROOT {
             let message = "a link cannot share all snapshots at once, or the root in a snapshot";
-            return Err(ApiError::bad_request("invalid_path", message)
+            return Err(ErrorCode::InvalidPath
+                .because(message)
                 .hint("name a file or a directory in one snapshot, such as docs/.snapshots/NAME"));
         }
         if found.kind == FileKind::Directory {
@@ -214,10 +216,9 @@ impl Gateway {
             }
         };
         let response = served.map_err(|error| match error.status {
-            StatusCode::NOT_FOUND | StatusCode::CONFLICT => ApiError::not_found(
-                "not_found",
-                "the shared file or directory has been moved or deleted",
-            ),
+            StatusCode::NOT_FOUND | StatusCode::CONFLICT => {
+                ErrorCode::NotFound.because("the shared file or directory has been moved or deleted")
+            }
             StatusCode::SERVICE_UNAVAILABLE => {
                 ApiError::unavailable("the download is unavailable at the moment").hint("try again later")
             }

@@ -13,7 +13,7 @@ use quorumfs_proto::{FsError, Timestamp};
 
 use crate::files::access::{Caller, changed_each_time, fs_result};
 use crate::files::conditional::{self, Entry, Guard};
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::idempotency::{KEY_BYTES_MAX, Lookup, Subject};
 use crate::files::locate::{self, display_names};
 use crate::files::path::{FilePath, display};
@@ -141,18 +141,14 @@ fn reject_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
             .to_ascii_lowercase()
             .starts_with("multipart/")
     }) {
-        return Err(ApiError::new(
-            StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            "multipart",
-            "multipart forms are not supported: the body must be the content of the file",
-        )
-        .hint("with curl, use -T FILE or --data-binary @FILE instead of -F"));
+        return Err(ErrorCode::Multipart
+            .because("multipart forms are not supported: the body must be the content of the file")
+            .hint("with curl, use -T FILE or --data-binary @FILE instead of -F"));
     }
     if headers.contains_key(CONTENT_RANGE) {
-        return Err(ApiError::bad_request(
-            "partial_upload",
-            "Content-Range is not supported; upload the complete file",
-        ));
+        return Err(
+            ErrorCode::PartialUpload.because("Content-Range is not supported; upload the complete file")
+        );
     }
     Ok(())
 }
@@ -163,10 +159,7 @@ fn content_length(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     };
     let length: Option<u64> = value.to_str().ok().and_then(|text| text.trim().parse().ok());
     match length {
-        None => Err(ApiError::bad_request(
-            "content_length",
-            "Content-Length is not a number",
-        )),
+        None => Err(ErrorCode::ContentLength.because("Content-Length is not a number")),
         Some(length) if length > FILE_BYTES_MAX => Err(quorumfs_proto::FsError::FileTooLarge.into()),
         length => Ok(length),
     }
@@ -178,10 +171,9 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     };
     match value.to_str() {
         Ok(key) if !key.is_empty() && key.len() <= KEY_BYTES_MAX => Ok(Some(key)),
-        _ => Err(ApiError::bad_request(
-            "idempotency_key",
-            format!("Idempotency-Key must be 1 to {KEY_BYTES_MAX} printable characters"),
-        )),
+        _ => Err(ErrorCode::IdempotencyKey.because(format!(
+            "Idempotency-Key must be 1 to {KEY_BYTES_MAX} printable characters"
+        ))),
     }
 }
 
@@ -225,7 +217,8 @@ pub(crate) async fn delete(caller: Caller, request: Request) -> Result<StatusCod
             Ok(_) => return Ok(StatusCode::NO_CONTENT),
             Err(FsError::NotEmpty) => {
                 let message = format!("the directory '{}' is not empty", display_names(path.names()));
-                return Err(ApiError::conflict("directory_not_empty", message)
+                return Err(ErrorCode::DirectoryNotEmpty
+                    .because(message)
                     .hint("to delete it recursively, use `quorumfs rm -r` or WebDAV"));
             }
             Err(FsError::NotFound | FsError::IsDirectory | FsError::NotDirectory | FsError::Stale) => {}

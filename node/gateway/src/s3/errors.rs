@@ -6,11 +6,11 @@ use axum::http::StatusCode;
 use quorumfs_proto::FsError;
 
 use super::syntax::error::{Code, S3Error};
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 
 impl From<S3Error> for ApiError {
     fn from(error: S3Error) -> ApiError {
-        let mut carrier = ApiError::new(error.code.status(), error.code.name(), error.message);
+        let mut carrier = ErrorCode::S3(error.code).because(error.message);
         carrier.headers = error.headers;
         carrier
     }
@@ -18,10 +18,11 @@ impl From<S3Error> for ApiError {
 
 impl From<ApiError> for S3Error {
     fn from(error: ApiError) -> S3Error {
-        let closest = match (error.status, error.code) {
-            (_, "incomplete_body" | "length_mismatch") => Code::IncompleteBody,
-            (_, "name_too_long") => Code::KeyTooLongError,
-            (_, "quota_exceeded") => Code::QuotaExceeded,
+        let code = match (error.status, error.code) {
+            (_, ErrorCode::S3(code)) => code,
+            (_, ErrorCode::IncompleteBody | ErrorCode::LengthMismatch) => Code::IncompleteBody,
+            (_, ErrorCode::NameTooLong) => Code::KeyTooLongError,
+            (_, ErrorCode::QuotaExceeded) => Code::QuotaExceeded,
             (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => Code::AccessDenied,
             (StatusCode::NOT_FOUND, _) => Code::NoSuchKey,
             (StatusCode::REQUEST_TIMEOUT, _) => Code::RequestTimeout,
@@ -37,10 +38,10 @@ impl From<ApiError> for S3Error {
             _ => Code::InternalError,
         };
         S3Error {
-            code: Code::named(error.code).unwrap_or(closest),
+            code,
             message: match &error.hint {
                 Some(hint) => format!("{error}; {hint}"),
-                None if error.code == "no_space" => {
+                None if error.code == ErrorCode::NoSpace => {
                     format!("{error}; `quorumfs status` shows what uses the space")
                 }
                 None => error.to_string(),

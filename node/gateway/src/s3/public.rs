@@ -23,7 +23,7 @@ use super::syntax::object_headers;
 use super::syntax::operation::Operation;
 use super::syntax::settings::Readers;
 use crate::files::access::Access;
-use crate::files::error::ApiError;
+use crate::files::error::ErrorCode;
 
 /// If `head` is an unsigned read of an object in a public bucket, returns the visitor's identity and the bucket's directory.
 pub(super) async fn visitor(
@@ -59,7 +59,7 @@ pub(super) async fn visitor(
             if intent == Intent::Read && path.starts_with(&bucket.path) {
                 Ok(())
             } else {
-                Err(ApiError::forbidden("not_permitted", "the request must be signed"))
+                Err(ErrorCode::NotPermitted.because("the request must be signed"))
             }
         }),
     };

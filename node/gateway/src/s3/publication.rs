@@ -8,7 +8,7 @@ use quorumfs_proto::{FsError, InodeNumber, Name, Operation};
 use super::public::blocked_at;
 use super::syntax::key::bucket_name;
 use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::path::FilePath;
 use crate::files::path_of;
@@ -24,24 +24,18 @@ async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<Sta
     };
     Err(match error {
         FsError::NotFound | FsError::NotDirectory => no_directory(path.names()),
-        FsError::NoAttribute => ApiError::not_found(
-            "not_public",
-            format!("'/{}' is not public", display_names(path.names())),
-        )
-        .hint("`quorumfs public list` shows the public buckets"),
-        FsError::Exists => ApiError::conflict(
-            "name_in_use",
-            format!(
+        FsError::NoAttribute => ErrorCode::NotPublic
+            .because(format!("'/{}' is not public", display_names(path.names())))
+            .hint("`quorumfs public list` shows the public buckets"),
+        FsError::Exists => ErrorCode::NameInUse
+            .because(format!(
                 "another public bucket is called '{}', and a URL names only the bucket",
                 path.split().1
-            ),
-        )
-        .hint("rename the directory, or remove the other from `quorumfs public list`"),
-        FsError::TooBig => ApiError::conflict(
-            "too_many_buckets",
-            format!("{PUBLIC_BUCKETS_MAX} buckets are public already"),
-        )
-        .hint("remove one with `quorumfs public remove`"),
+            ))
+            .hint("rename the directory, or remove the other from `quorumfs public list`"),
+        FsError::TooBig => ErrorCode::TooManyBuckets
+            .because(format!("{PUBLIC_BUCKETS_MAX} buckets are public already"))
+            .hint("remove one with `quorumfs public remove`"),
         FsError::NotSupported => needs_newer_nodes("public buckets"),
         other => other.into(),
     })
@@ -71,11 +65,9 @@ pub(crate) async fn publish(caller: Caller, uri: Uri) -> Result<StatusCode, ApiE
         .iter()
         .all(|name| bucket_name(name.as_bytes()).is_ok())
     {
-        return Err(ApiError::bad_request(
-            "invalid_path",
-            "a public bucket must be an ordinary directory with a UTF-8 path",
-        )
-        .hint("to publish a snapshot, copy it first"));
+        return Err(ErrorCode::InvalidPath
+            .because("a public bucket must be an ordinary directory with a UTF-8 path")
+            .hint("to publish a snapshot, copy it first"));
     }
     // This also has a mount commit the directory, if it has only just created it.
     access
@@ -98,7 +90,8 @@ async fn require_unblocked(access: &Access, path: &[Name]) -> Result<(), ApiErro
         "the bucket '/{}' has a public access block",
         display_names(&path[..depth])
     );
-    Err(ApiError::conflict("public_access_blocked", message)
+    Err(ErrorCode::PublicAccessBlocked
+        .because(message)
         .hint("to publish it anyway, first run `aws s3api delete-public-access-block --bucket BUCKET`"))
 }
 

@@ -20,6 +20,7 @@ use super::syntax::error::{Code, S3Error};
 use super::syntax::object_headers;
 use crate::files::access::{ATTEMPTS_MAX, changed_each_time};
 use crate::files::conditional::{Guard, Version};
+use crate::files::error::ErrorCode;
 use crate::files::path::FilePath;
 use crate::files::store::{Parents, Staged, Target, Upload};
 use crate::files::upload_body::UploadBody;
@@ -124,7 +125,7 @@ impl ObjectWrite {
         let stored = loop {
             attempts += 1;
             match self.upload.try_link(staged, &self.target).await {
-                Err(error) if error.code == "quota_exceeded" && attempts < QUOTA_ATTEMPTS_MAX => {}
+                Err(error) if error.code == ErrorCode::QuotaExceeded && attempts < QUOTA_ATTEMPTS_MAX => {}
                 linked => break linked?,
             }
         };

@@ -16,7 +16,7 @@ use quorumfs_proto::snapshot::{
 use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 
 use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::names_of;
 
 impl Caller {
@@ -105,7 +105,8 @@ impl Access {
         let until = until.map_or_else(String::new, |time| {
             format!(" until {}", time.replace(".000000000", ""))
         });
-        ApiError::conflict("snapshot_locked", format!("snapshot '{name}' is locked{until}"))
+        ErrorCode::SnapshotLocked
+            .because(format!("snapshot '{name}' is locked{until}"))
             .hint("nobody can delete a locked snapshot or shorten its lock; wait until the lock ends")
     }
 
@@ -123,14 +124,13 @@ impl Access {
         let action = SnapshotAction::Create(name.clone(), kind);
         let create = |filesystem| without_time_limit(administer(filesystem, action, self.has_space_level));
         match fs_result(patient.change(create).await)? {
-            Err(FsError::Exists) => Err(ApiError::conflict(
-                "exists",
-                format!("snapshot '{name}' already exists"),
-            )
-            .hint("choose another name")),
+            Err(FsError::Exists) => Err(ErrorCode::Exists
+                .because(format!("snapshot '{name}' already exists"))
+                .hint("choose another name")),
             Err(FsError::TooManyLinks) => {
                 let message = format!("the limit of {SNAPSHOTS_MAX} snapshots has been reached");
-                Err(ApiError::conflict("too_many_snapshots", message)
+                Err(ErrorCode::TooManySnapshots
+                    .because(message)
                     .hint("delete some with `quorumfs snapshot delete`"))
             }
             Err(error) => Err(error.into()),
@@ -158,7 +158,7 @@ impl Access {
         let (mut name, mut number) = (first.clone(), 1);
         loop {
             match self.create_snapshot(snapshot_name(name.as_bytes())?, kind).await {
-                Err(error) if error.code == "exists" => number += 1,
+                Err(error) if error.code == ErrorCode::Exists => number += 1,
                 made => return made,
             }
             name = format!("{first}-{number}");
@@ -172,9 +172,7 @@ pub(crate) fn snapshot_name(text: &[u8]) -> Result<Name, ApiError> {
         .ok()
         .filter(|name| name.require_fit_for_snapshot().is_ok());
     name.ok_or_else(|| {
-        ApiError::bad_request(
-            "invalid_name",
-            format!("'{}' is not a valid snapshot name", String::from_utf8_lossy(text)),
+        ErrorCode::InvalidName.because(format!("'{}' is not a valid snapshot name", String::from_utf8_lossy(text)),
         )
         .hint(format!(
             r#"a name consists of 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes of printable text, is not . or .., and contains none of / \ : * ? " < > |"#
@@ -192,6 +190,7 @@ pub fn named_in(uri: &Uri) -> Result<Name, ApiError> {
 
 /// Returns the 404 for a snapshot that does not exist.
 pub fn no_snapshot(name: &Name) -> ApiError {
-    ApiError::not_found("no_snapshot", format!("there is no snapshot '{name}'"))
+    ErrorCode::NoSnapshot
+        .because(format!("there is no snapshot '{name}'"))
         .hint("`quorumfs snapshot list` shows the existing snapshots")
 }

@@ -22,7 +22,7 @@ use quorumfs_proto::{FsError, Query, Timestamp};
 
 use super::catalog::{named_in, no_snapshot, snapshot_name};
 use crate::files::access::Caller;
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body, json_body_or_none};
 
 /// Lists the snapshots, with their schedule and settings.
@@ -148,9 +148,7 @@ pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiEr
 pub(crate) async fn set_schedule(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let new: ScheduleView = json_body(body, r#"{"minutes": 60, "hours": 24, "days": 30}"#)?;
     if let Some(unknown) = new.time_zone.as_ref().filter(|name| TimeZone::get(name).is_err()) {
-        return Err(ApiError::bad_request(
-            "invalid_schedule",
-            format!("unknown time zone '{unknown}'"),
+        return Err(ErrorCode::InvalidSchedule.because(format!("unknown time zone '{unknown}'"),
         )
         .hint("use a name from the node's /usr/share/zoneinfo, such as Europe/Berlin; the tzdata package provides them"));
     }
@@ -167,7 +165,7 @@ pub(crate) async fn set_schedule(caller: Caller, body: ReceivedBody) -> Result<S
                 "the sum of minutes, hours and days must be at most {}",
                 Schedule::COUNT_MAX
             );
-            Err(ApiError::bad_request("invalid_schedule", message))
+            Err(ErrorCode::InvalidSchedule.because(message))
         }
         set => Ok(set.map(|_| StatusCode::NO_CONTENT)?),
     }
@@ -213,12 +211,12 @@ pub(crate) async fn set_settings(caller: Caller, body: ReceivedBody) -> Result<S
         mounts_may_delete: new.mounts_may_delete,
     });
     match access.change_snapshots(action).await? {
-        Err(FsError::Range) => Err(
-            ApiError::bad_request("invalid_settings", "a setting is out of range").hint(format!(
+        Err(FsError::Range) => Err(ErrorCode::InvalidSettings
+            .because("a setting is out of range")
+            .hint(format!(
                 "daily snapshots can be locked for 0 to {} days, and a cap is 1 to 100 percent",
                 SnapshotSettings::LOCK_DAYS_MAX
-            )),
-        ),
+            ))),
         set => Ok(set.map(|_| StatusCode::NO_CONTENT)?),
     }
 }
@@ -228,7 +226,7 @@ const DAY_S: i64 = 86_400;
 const UNCONFIRMED_DAYS_MAX: i64 = 366;
 
 fn invalid_lock(message: impl Into<String>) -> ApiError {
-    ApiError::bad_request("invalid_lock", message)
+    ErrorCode::InvalidLock.because(message)
 }
 
 fn lock_out_of_range() -> ApiError {
@@ -256,7 +254,7 @@ fn end_of(lock: &NewSnapshotLock, now: Timestamp) -> Result<Timestamp, ApiError>
             "this lock would last {} days, and nobody can undo it",
             duration_s / DAY_S
         );
-        return Err(ApiError::bad_request("long_lock", message).hint(
+        return Err(ErrorCode::LongLock.because(message).hint(
             r#"if that is intended, add --allow-long to the command, or "allow_long": true to the request"#,
         ));
     }

@@ -10,7 +10,7 @@ use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 
 use crate::files::access::{Access, Caller, fs_result};
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body_or_none};
 use crate::files::locate::{display_names, find_entry};
 use crate::files::names_of;
@@ -22,21 +22,17 @@ const FEATURE: &str = "excluding and purging paths";
 async fn omit(access: &Access, action: OmitAction, path: &str) -> Result<(), ApiError> {
     let is_purge = matches!(action, OmitAction::Purge { .. });
     match access.change_snapshots(SnapshotAction::Omit(action)).await? {
-        Err(FsError::NoAttribute) => Err(ApiError::not_found(
-            "not_excluded",
-            format!("'/{path}' has no exclusion of its own"),
+        Err(FsError::NoAttribute) => Err(ErrorCode::NotExcluded.because(format!("'/{path}' has no exclusion of its own"),
         )
         .hint("`quorumfs snapshot exclusions` lists the excluded directories")),
-        Err(FsError::NotPermitted) if is_purge => Err(ApiError::conflict(
-            "snapshot_locked",
-            format!("a locked snapshot contains '/{path}'"),
+        Err(FsError::NotPermitted) if is_purge => Err(ErrorCode::SnapshotLocked.because(format!("a locked snapshot contains '/{path}'"),
         )
         .hint(
             "nothing was purged; wait until the lock ends, or use skip_locked to purge the other snapshots",
         )),
         Err(FsError::TooManyLinks) => {
             let message = format!("the limit of {OMISSIONS_MAX} exclusions and purges has been reached");
-            Err(ApiError::conflict("too_many_omissions", message)
+            Err(ErrorCode::TooManyOmissions.because(message)
                 .hint("delete the oldest snapshots, for which past exclusions and purges are kept on record"))
         }
         done => Ok(done.map(drop)?),
@@ -51,21 +47,20 @@ async fn change_exclusion(
 ) -> Result<StatusCode, ApiError> {
     let (names, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);
     let path = FilePath::from_names(names.clone()).ok_or_else(|| {
-        ApiError::bad_request("invalid_path", "the root directory cannot be excluded")
+        ErrorCode::InvalidPath
+            .because("the root directory cannot be excluded")
             .hint("`quorumfs snapshot schedule --off` disables automatic snapshots")
     })?;
     let (found, path) = (find_entry(&access, &path).await?, display_names(&names));
     if found.inode.is_past() {
-        return Err(
-            ApiError::bad_request("invalid_path", format!("'/{path}' is in a snapshot"))
-                .hint("specify the live directory"),
-        );
+        return Err(ErrorCode::InvalidPath
+            .because(format!("'/{path}' is in a snapshot"))
+            .hint("specify the live directory"));
     }
     if found.kind != FileKind::Directory {
-        return Err(
-            ApiError::conflict("not_a_directory", format!("'/{path}' is not a directory"))
-                .hint("to exclude a file, move it into an excluded directory"),
-        );
+        return Err(ErrorCode::NotADirectory
+            .because(format!("'/{path}' is not a directory"))
+            .hint("to exclude a file, move it into an excluded directory"));
     }
     omit(&access, action(found.inode), &path).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -161,10 +156,9 @@ pub(crate) async fn purge(
     let PurgeRequest { dry_run, skip_locked } = json_body_or_none(body, r#"{"dry_run": true}"#)?;
     let (names, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);
     if names.is_empty() {
-        return Err(
-            ApiError::bad_request("invalid_path", "the root directory cannot be purged")
-                .hint("delete the snapshots instead"),
-        );
+        return Err(ErrorCode::InvalidPath
+            .because("the root directory cannot be purged")
+            .hint("delete the snapshots instead"));
     }
     // The lookup makes a mount commit a deferred deletion of the path, which the purge must see.
     let _ = fs_result(access.resolve(&names).await)?;
@@ -172,7 +166,7 @@ pub(crate) async fn purge(
     let path = display_names(&names);
     if preview.snapshots.is_empty() && preview.locked.is_empty() {
         let message = format!("no snapshot contains '/{path}'");
-        return Err(ApiError::not_found("not_in_snapshots", message).hint("specify the path that it had in the snapshots, from the root of the filesystem and without .snapshots/NAME"));
+        return Err(ErrorCode::NotInSnapshots.because(message).hint("specify the path that it had in the snapshots, from the root of the filesystem and without .snapshots/NAME"));
     }
     if !dry_run {
         omit(

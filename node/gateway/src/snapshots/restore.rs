@@ -4,7 +4,7 @@ mod rebuild;
 mod spared;
 mod survey;
 
-use axum::http::{StatusCode, Uri};
+use axum::http::Uri;
 use axum::{Extension, Json};
 use quorumfs_api::errors;
 use quorumfs_api::files::StatusPublicBucket;
@@ -20,7 +20,7 @@ use super::catalog::{no_snapshot, snapshot_name};
 use super::versions::{in_no_snapshot, is_same_version, path_in};
 use crate::files::access::{Access, Caller, fs_result};
 use crate::files::conditional::unlocked;
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body_or_none};
 use crate::files::locate::{self, display_names, locate_directory, no_directory};
 use crate::files::names_of;
@@ -68,7 +68,7 @@ pub(crate) async fn restore(
     };
     if !to.starts_with(&home) {
         let message = format!("the token is restricted to /{}/", display_names(&home));
-        return Err(ApiError::forbidden("not_permitted", message));
+        return Err(ErrorCode::NotPermitted.because(message));
     }
     let access = caller.access_to_snapshots().await?;
     let present = fs_result(access.resolve(&path).await)?.ok();
@@ -82,10 +82,9 @@ pub(crate) async fn restore(
         present.as_ref(),
     )?;
     if to != path && fs_result(access.resolve(&to).await)?.is_ok() {
-        return Err(
-            ApiError::conflict("exists", format!("'/{}' already exists", display_names(&to)))
-                .hint("choose a destination that does not exist"),
-        );
+        return Err(ErrorCode::Exists
+            .because(format!("'/{}' already exists", display_names(&to)))
+            .hint("choose a destination that does not exist"));
     }
     let top = Pair {
         // The checks and the preview ignore the name of the top-level entry.
@@ -149,17 +148,14 @@ fn choose(
     present: Option<&Attributes>,
 ) -> Result<Version, ApiError> {
     const HINT: &str = "`quorumfs history PATH` lists the versions, and --at chooses one";
-    let missing = |message: String| ApiError::not_found("no_version", message).hint(HINT);
+    let missing = |message: String| ErrorCode::NoVersion.because(message).hint(HINT);
     if all.iter().all(|version| version.found.is_none()) {
         return Err(in_no_snapshot(path));
     }
     let (mut all, path) = (all.into_iter(), display_names(path));
     let version = match (&request.snapshot, &request.at) {
         (Some(_), Some(_)) => {
-            return Err(ApiError::bad_request(
-                "invalid_parameter",
-                "specify either `snapshot` or `at`, not both",
-            ));
+            return Err(ErrorCode::InvalidParameter.because("specify either `snapshot` or `at`, not both"));
         }
         (Some(name), None) => {
             let name = snapshot_name(name.as_bytes())?;
@@ -168,10 +164,7 @@ fn choose(
         }
         (None, Some(text)) => {
             let at = text.parse::<jiff::Timestamp>().map_err(|_| {
-                ApiError::bad_request(
-                    "invalid_parameter",
-                    format!("'{text}' is not an RFC 3339 timestamp"),
-                )
+                ErrorCode::InvalidParameter.because(format!("'{text}' is not an RFC 3339 timestamp"))
             })?;
             let found = all.find(|version| nominal_time_s(&version.snapshot) <= at.as_second());
             found.ok_or_else(|| missing(format!("no snapshot was taken at or before {text}")))?
@@ -179,7 +172,7 @@ fn choose(
         (None, None) if present.is_some_and(|present| present.kind == FileKind::Directory) => {
             let message =
                 format!("the directory '/{path}' still exists; specify the snapshot or time to restore");
-            return Err(ApiError::conflict("version_required", message).hint(HINT));
+            return Err(ErrorCode::VersionRequired.because(message).hint(HINT));
         }
         (None, None) => {
             let differs = |found: &Attributes| present.is_none_or(|present| !is_same_version(present, found));
@@ -224,7 +217,8 @@ async fn require_saved(access: &Access, to: &[Name], unfinished: &[UnfinishedMou
                 let message = format!(
                     "a mount with the token '{token}' is still committing changes, so nothing was restored"
                 );
-                return Err(ApiError::conflict("uncommitted_changes", message)
+                return Err(ErrorCode::UncommittedChanges
+                    .because(message)
                     .hint("try again later, restore to another path, or revoke the token"));
             }
         }
@@ -325,10 +319,8 @@ async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Res
         locate::Directory::Found(found) => return Ok(found.inode),
         locate::Directory::Missing { nearest, existing } => (nearest.inode, existing),
         locate::Directory::Blocked { at, .. } => {
-            return Err(ApiError::conflict(
-                "not_a_directory",
-                format!("'/{}' is not a directory", display_names(&path[..=at])),
-            ));
+            return Err(ErrorCode::NotADirectory
+                .because(format!("'/{}' is not a directory", display_names(&path[..=at]))));
         }
     };
     for at in existing..path.len() {
@@ -353,19 +345,15 @@ async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Res
 /// Explains why a restore is not complete.
 fn stopped(error: CallError, from: &Snapshot, replaced_in: Option<&Snapshot>) -> ApiError {
     let error = match error {
-        CallError::Rejected(FsError::Exists | FsError::NotFound | FsError::Stale) => ApiError::conflict(
-            "changed_meanwhile",
-            "another client changed the same entries or deleted the snapshot during the restore",
-        ),
-        CallError::Rejected(FsError::NoSpace) => ApiError::new(
-            StatusCode::INSUFFICIENT_STORAGE,
-            "no_space",
-            format!(
-                "the disks have no space left even for a restore; add space, or delete unwanted files and \
+        CallError::Rejected(FsError::Exists | FsError::NotFound | FsError::Stale) => {
+            ErrorCode::ChangedMeanwhile
+                .because("another client changed the same entries or deleted the snapshot during the restore")
+        }
+        CallError::Rejected(FsError::NoSpace) => ErrorCode::NoSpace.because(format!(
+            "the disks have no space left even for a restore; add space, or delete unwanted files and \
                  the snapshots newer than '{}', but not that one",
-                from.name
-            ),
-        ),
+            from.name
+        )),
         other => other.into(),
     };
     let back = replaced_in.map(|before| format!("; the previous state is saved in '{}'", before.name));

@@ -10,7 +10,7 @@ use quorumfs_proto::snapshot::{DeletedEntries, DeletedEntry, Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, Name, Query};
 
 use crate::files::access::{Access, Caller, fs_result};
-use crate::files::error::ApiError;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::names_of;
 use crate::files::path::joined;
@@ -116,9 +116,7 @@ pub(super) fn is_same_version(one: &Attributes, other: &Attributes) -> bool {
 }
 
 pub(super) fn in_no_snapshot(path: &[Name]) -> ApiError {
-    ApiError::not_found(
-        "not_found",
-        format!("no snapshot contains '/{}'", display_names(path)),
-    )
-    .hint("paths begin at the root of the filesystem; `quorumfs history DIRECTORY` lists deleted entries")
+    ErrorCode::NotFound
+        .because(format!("no snapshot contains '/{}'", display_names(path)))
+        .hint("paths begin at the root of the filesystem; `quorumfs history DIRECTORY` lists deleted entries")
 }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::connections::ClientAddress;
+use quorumfs_node_gateway::files::error::ErrorCode;
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject};
 use quorumfs_runtime::tls::{Certificates, fingerprint};
@@ -130,7 +131,7 @@ fn redeem(
     credentials: &mut Credentials,
     request: &RedeemRequest,
 ) -> Result<RedeemReply, IdentityError> {
-    let invalid = |reason: String| IdentityError::Refused("invalid_parameter", reason);
+    let invalid = |reason: String| IdentityError::Refused(ErrorCode::InvalidParameter, reason);
     let key = match &request.key {
         Some(Key::PublicKey(key)) => Some((fingerprint(key), true)),
         Some(Key::TokenDigest(digest)) => digest[..].try_into().ok().map(|digest| (digest, false)),

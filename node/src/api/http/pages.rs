@@ -14,7 +14,7 @@ use axum::routing::get;
 use headers::{HeaderMapExt as _, IfNoneMatch};
 use sha2::{Digest as _, Sha256};
 
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -78,7 +78,7 @@ async fn asset(Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> Result
     let asset = ASSETS.iter().find(|(known, _)| *known == name);
     let Some((_, text)) = asset else {
         let message = format!("there is no {}", uri.path());
-        return Err(ApiError::not_found("no_such_endpoint", message));
+        return Err(ErrorCode::NoSuchEndpoint.because(message));
     };
     let tag = VERSION.as_str();
     let known: Option<IfNoneMatch> = headers.typed_get();

@@ -7,7 +7,7 @@ use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{InodeNumber, Name};
 
 use crate::files::access::Access;
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::omitted::{Omitted, would_lose_excluded};
 use crate::files::pairs::{Pair, Pairs};
@@ -32,13 +32,11 @@ impl Spared {
         if let Some(wanted) = &top.wanted
             && self.source.is_excluded(wanted.inode)
         {
-            return Err(ApiError::conflict(
-                "excluded",
-                "the directory is excluded from that snapshot, which has none of its contents",
-            )
-            .hint(
-                "choose a snapshot from before the exclusion; `quorumfs history PATH` lists the versions",
-            ));
+            return Err(ErrorCode::Excluded
+                .because("the directory is excluded from that snapshot, which has none of its contents")
+                .hint(
+                    "choose a snapshot from before the exclusion; `quorumfs history PATH` lists the versions",
+                ));
         }
         if top.other.is_some() && (self.live.covers(path) || self.is_spared(None, top)) {
             return Err(would_lose_excluded(path));

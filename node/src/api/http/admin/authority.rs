@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
 use quorumfs_api::errors;
 use quorumfs_api::identities::{
     AdoptRequest, AuthorityView, RevokedKey, RotationAction, RotationRequest, RotationView,
@@ -14,7 +15,7 @@ use quorumfs_api::identities::{
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Credentials, Identities, Rotation, Stage};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_runtime::tls::issue::certificate_of_key;
@@ -28,7 +29,7 @@ use crate::node::Node;
 impl From<IdentityError> for ApiError {
     fn from(error: IdentityError) -> ApiError {
         match error {
-            IdentityError::Refused(code, reason) => ApiError::conflict(code, reason),
+            IdentityError::Refused(code, reason) => ApiError::new(StatusCode::CONFLICT, code, reason),
             IdentityError::Unsupported => unsupported("short invitations and the management of certificates"),
             IdentityError::Unavailable(reason) => ApiError::unavailable(reason),
         }
@@ -41,12 +42,12 @@ pub(super) fn with_tls(node: &Node) -> Result<(&Context, Arc<Certificates>), Api
     let tls = context
         .transport
         .certificates()
-        .ok_or_else(|| ApiError::conflict("no_authority", "this cluster does not use TLS"))?;
+        .ok_or_else(|| ErrorCode::NoAuthority.because("this cluster does not use TLS"))?;
     Ok((context, tls))
 }
 
 pub(super) fn invalid(reason: impl std::fmt::Display) -> ApiError {
-    ApiError::bad_request("invalid_parameter", format!("{reason:#}"))
+    ErrorCode::InvalidParameter.because(format!("{reason:#}"))
 }
 
 pub(super) fn view_of(context: &Context, tls: &Certificates, identities: &Identities) -> Json<AuthorityView> {
@@ -127,7 +128,7 @@ pub(super) async fn adopt(
     let change = |identities: &mut Identities, _: &mut Credentials| {
         if (identities.rotation.as_ref()).is_some_and(|rotation| rotation.stage != Stage::Withdraw) {
             return Err(IdentityError::Refused(
-                "rotation_refused",
+                ErrorCode::RotationRefused,
                 "the CA is being replaced; finish or cancel that first".into(),
             ));
         }
@@ -177,7 +178,7 @@ pub(super) async fn rotate(
             rules::switch(identities, &participants)
         }
         RotationAction::Cancel if credentials.exposure.is_some() => rules::refuse(
-            "rotation_refused",
+            ErrorCode::RotationRefused,
             "a thief has the key of the old CA, so this rotation can only be finished; run `quorumfs tls rotate`",
         ),
         RotationAction::Cancel => rules::cancel_rotation(identities),

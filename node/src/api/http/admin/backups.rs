@@ -15,7 +15,7 @@ use quorumfs_api::errors;
 use quorumfs_metadata::backups::{JOBS_MAX, Job, JobChange, JobSettings};
 use quorumfs_metadata::{MountToken, TokenId, View, level};
 use quorumfs_node_cluster::administration::AdminRequest;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::Scope;
@@ -33,7 +33,8 @@ use crate::node::{Components, Node};
 const ERROR_BYTES_MAX: usize = 500;
 
 fn no_job(name: &str) -> ApiError {
-    ApiError::not_found("no_such_backup_job", format!("there is no backup job '{name}'"))
+    ErrorCode::NoSuchBackupJob
+        .because(format!("there is no backup job '{name}'"))
         .hint("`quorumfs backup list` on a node shows the jobs")
 }
 
@@ -109,19 +110,13 @@ pub(super) async fn add(
     let request: BackupJobRequest = json_body(body, r#"{"name": "vault", "interval_s": 86400}"#)?;
     let (name, directory) = (request.name, tokens::directory(&request.directory)?);
     if !is_job_name(&name) {
-        return Err(ApiError::bad_request("invalid_name", NAME_RULE));
+        return Err(ErrorCode::InvalidName.because(NAME_RULE));
     }
     if request.interval_s == 0 {
-        return Err(ApiError::bad_request(
-            "invalid_parameter",
-            "interval_s must be at least 1",
-        ));
+        return Err(ErrorCode::InvalidParameter.because("interval_s must be at least 1"));
     }
     if directory.iter().any(Name::is_of_snapshots) {
-        return Err(ApiError::bad_request(
-            "invalid_parameter",
-            "the directory of a job cannot be in a snapshot",
-        ));
+        return Err(ErrorCode::InvalidParameter.because("the directory of a job cannot be in a snapshot"));
     }
     let parts = parts(&node)?;
     // The filesystem's ID is derived from the key.
@@ -139,16 +134,12 @@ pub(super) async fn add(
     change(&node, token.id, JobChange::Add(settings))
         .await?
         .map_err(|error| match error {
-            FsError::Exists => ApiError::conflict(
-                "exists",
-                format!("the backup job '{name}' already exists"),
+            FsError::Exists => ErrorCode::Exists.because(format!("the backup job '{name}' already exists"),
             )
             .hint(
                 "choose another name; for a new invitation or interval, run `quorumfs backup remove` first",
             ),
-            FsError::NoSpace => ApiError::conflict(
-                "too_many_backup_jobs",
-                format!("the limit of {JOBS_MAX} backup jobs has been reached"),
+            FsError::NoSpace => ErrorCode::TooManyBackupJobs.because(format!("the limit of {JOBS_MAX} backup jobs has been reached"),
             )
             .hint("remove one with `quorumfs backup remove`"),
             FsError::NotFound | FsError::NotDirectory => no_directory(&directory)
@@ -247,16 +238,12 @@ pub(super) async fn begin(
             call_leader(&node, AdminRequest::RevokeMountToken(id)).await??;
             Err(no_job(&name))
         }
-        Err(FsError::TooManyLinks) => Err(ApiError::conflict(
-            "too_many_snapshots",
-            "the limit of snapshots has been reached",
-        )
-        .hint("delete some with `quorumfs snapshot delete`")),
-        Err(FsError::Range) => Err(ApiError::conflict(
-            "too_many_snapshots",
-            "this filesystem has used all snapshot IDs that jobs may use",
-        )
-        .hint("back up with `quorumfs snapshot create` and `quorumfs snapshot send`")),
+        Err(FsError::TooManyLinks) => Err(ErrorCode::TooManySnapshots
+            .because("the limit of snapshots has been reached")
+            .hint("delete some with `quorumfs snapshot delete`")),
+        Err(FsError::Range) => Err(ErrorCode::TooManySnapshots
+            .because("this filesystem has used all snapshot IDs that jobs may use")
+            .hint("back up with `quorumfs snapshot create` and `quorumfs snapshot send`")),
         Err(other) => Err(other.into()),
     }
 }
@@ -269,7 +256,8 @@ fn require_may_mount(job: &Job) -> Result<(), ApiError> {
         "the backup job '{}' may not mount its directory",
         job.settings.name
     );
-    Err(ApiError::conflict("mount_not_allowed", message)
+    Err(ErrorCode::MountNotAllowed
+        .because(message)
         .hint("remove the job, and add it again with --allow-mount"))
 }
 
@@ -335,10 +323,7 @@ pub(super) async fn finish(
         },
         (None, Some(error)) => JobChange::Fail(error),
         (None, None) => {
-            return Err(ApiError::bad_request(
-                "invalid_parameter",
-                "specify `run` or `error`",
-            ));
+            return Err(ErrorCode::InvalidParameter.because("specify `run` or `error`"));
         }
     };
     record(&node, &name, report).await
@@ -368,11 +353,9 @@ async fn record(node: &Node, name: &str, report: JobChange) -> Result<StatusCode
     match change(node, id, report).await? {
         Ok(()) => Ok(StatusCode::NO_CONTENT),
         Err(FsError::NotFound) => Err(no_job(name)),
-        Err(FsError::Stale) => Err(ApiError::conflict(
-            "run_replaced",
-            format!("another run of the backup job '{name}' has begun"),
-        )
-        .hint("give each backup machine its own job")),
+        Err(FsError::Stale) => Err(ErrorCode::RunReplaced
+            .because(format!("another run of the backup job '{name}' has begun"))
+            .hint("give each backup machine its own job")),
         Err(other) => Err(other.into()),
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorumfs_api::errors;
 use quorumfs_api::identities::{
@@ -15,7 +16,7 @@ use quorumfs_api::identities::{
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Authority, CertificateRecord, Credentials, Identities, Stage};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::{NodeId, Timestamp};
 use quorumfs_runtime::tls::issue::Subject;
@@ -141,8 +142,12 @@ pub(super) async fn issue(
         .decode(public_key)
         .map_err(|_| invalid("public_key is not in Base64"))?;
     if identities.revoked.contains_key(&fingerprint(&public_key)) {
-        return Err(ApiError::conflict("certificate_revoked", "this key was revoked")
-            .hint("issue a certificate with a new key"));
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            ErrorCode::CertificateRevoked,
+            "this key was revoked",
+        )
+        .hint("issue a certificate with a new key"));
     }
     let subject = Subject {
         name,
@@ -266,7 +271,8 @@ pub(super) fn find_key(listed: &[CertificateView], text: &str) -> Result<(Finger
     found
         .and_then(|found| Some((hex::decode(&found.key).ok()?.try_into().ok()?, found.name.clone())))
         .ok_or_else(|| {
-            ApiError::not_found("no_such_certificate", "no certificate has this key")
+            ErrorCode::NoSuchCertificate
+                .because("no certificate has this key")
                 .hint("`quorumfs tls list` shows the keys")
         })
 }
@@ -295,7 +301,7 @@ pub(super) fn revoke_key(
     let own = parts.context.transport.certificates().and_then(|tls| tls.own());
     if own.is_some_and(|own| own.key == key) {
         return refuse(
-            "key_in_use",
+            ErrorCode::KeyInUse,
             format!(
                 "node {} uses this key, and cannot shut itself out; send the request to another node",
                 consensus.id().slot
@@ -311,7 +317,7 @@ pub(super) fn revoke_key(
         return Ok(());
     }
     refuse(
-        "key_in_use",
+        ErrorCode::KeyInUse,
         format!(
             "node {slot} uses this key, and the other voters are no majority without it; start those that are down, or run \
              `quorumfs members remove {slot}`, which revokes it"

@@ -11,7 +11,7 @@ use quorumfs_api::nodes::{DiskRequest, LocalDisk, LocalDisks};
 use super::{RequestBody, parts};
 use crate::node::Node;
 use quorumfs_node_cluster::config::disk_path;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_storage::DiskError;
 
@@ -125,13 +125,13 @@ pub(super) async fn forget(
 
 fn decode(body: RequestBody) -> Result<(PathBuf, bool), ApiError> {
     let DiskRequest { path, force } = json_body(body, r#"{"path": "/mnt/disk1"}"#)?;
-    let path = disk_path(&path).map_err(|reason| ApiError::bad_request("bad_disk_path", reason))?;
+    let path = disk_path(&path).map_err(|reason| ErrorCode::BadDiskPath.because(reason))?;
     Ok((path, force))
 }
 
 fn rejection(error: DiskError) -> ApiError {
     match error {
-        DiskError::Unknown(_) => ApiError::not_found("no_such_disk", error.to_string()),
-        DiskError::Missing(reason) | DiskError::Refused(reason) => ApiError::conflict("disk_refused", reason),
+        DiskError::Unknown(_) => ErrorCode::NoSuchDisk.because(error.to_string()),
+        DiskError::Missing(reason) | DiskError::Refused(reason) => ErrorCode::DiskRefused.because(reason),
     }
 }

@@ -16,7 +16,7 @@ use super::{RequestBody, blocking, parts};
 use crate::node::Node;
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::integrity::repair::verify::VerifyError;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 
 /// The maximum length of a decoded path (Linux's PATH_MAX).
@@ -95,12 +95,11 @@ pub(super) async fn verify(
         .await;
     verified.map(Json).map_err(|error| match error {
         VerifyError::Rejected(FsError::NotFound | FsError::Stale) => {
-            ApiError::not_found("not_found", format!("'{}' does not exist", request.file_path))
+            ErrorCode::NotFound.because(format!("'{}' does not exist", request.file_path))
         }
-        VerifyError::Rejected(FsError::InvalidArgument) => ApiError::conflict(
-            "not_a_file",
-            format!("'{}' is not a regular file", request.file_path),
-        ),
+        VerifyError::Rejected(FsError::InvalidArgument) => {
+            ErrorCode::NotAFile.because(format!("'{}' is not a regular file", request.file_path))
+        }
         VerifyError::Rejected(verdict) => verdict.into(),
         VerifyError::Fault(fault) => ApiError::unavailable(fault.to_string()),
         VerifyError::Internal(reason) => ApiError::internal(reason),
@@ -110,7 +109,8 @@ pub(super) async fn verify(
 /// Splits a path into names. Nothing is resolved: `.` and `..` are rejected.
 fn names(path: &str) -> Result<Vec<Name>, ApiError> {
     let invalid = |reason: String| {
-        ApiError::bad_request("invalid_path", reason)
+        ErrorCode::InvalidPath
+            .because(reason)
             .hint("a path consists of names of 1 to 255 bytes, separated by '/', as in docs/letter.txt")
     };
     if path.len() > PATH_BYTES_MAX {

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::{Extension, Json};
 use quorumfs_api::errors;
 use quorumfs_api::health::{Alive, ClusterState, Health, Ready, WebhookTest};
@@ -17,7 +16,7 @@ use tokio::sync::watch;
 use super::parts;
 use crate::node::Node;
 use quorumfs_node_gateway::files::ClientHandle;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_status::members::node_view;
 
 /// Returns reachability, response times and clocks of the nodes, with a list of problems.
@@ -73,10 +72,9 @@ pub(super) async fn ready(
             format!("this node has no session with the cluster yet: {reason}")
         }
     };
-    Err(
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", reason)
-            .hint("`quorumfs status` and the dashboard show the cluster's health"),
-    )
+    Err(ErrorCode::NotReady
+        .because(reason)
+        .hint("`quorumfs status` and the dashboard show the cluster's health"))
 }
 
 /// Returns the status of every member.
@@ -122,16 +120,14 @@ pub(super) async fn history(State(node): State<Arc<Node>>) -> Json<HistoryReport
 pub(super) async fn test_webhook(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiError> {
     let slot = node.own().id.slot;
     let notifier = node.notifier().ok_or_else(|| {
-        ApiError::conflict("no_webhook", format!("node {slot} has no webhook"))
+        ErrorCode::NoWebhook
+            .because(format!("node {slot} has no webhook"))
             .hint("set `webhook` in its settings and restart it")
     })?;
     notifier.test(&node.observation()).await.map_err(|reason| {
-        ApiError::new(
-            StatusCode::BAD_GATEWAY,
-            "webhook_failed",
-            format!("node {slot} {reason}"),
-        )
-        .hint("check the receiver and the node's `webhook` setting")
+        ErrorCode::WebhookFailed
+            .because(format!("node {slot} {reason}"))
+            .hint("check the receiver and the node's `webhook` setting")
     })?;
     let host = notifier.host().to_string();
     Ok(Json(WebhookTest { slot, host }))

@@ -23,7 +23,7 @@ use crate::node::Node;
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_node_cluster::integrity::sweep::DeleteError;
 use quorumfs_node_cluster::replication::recovery::{OfferError, OfferOutcome};
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 
 /// Header with the SHA-256 of the body, in hexadecimal.
 const SHA256_HEADER: &str = "x-content-sha256";
@@ -41,27 +41,19 @@ async fn require_secret(
     next: Next,
 ) -> Result<Response, ApiError> {
     let Some(secret) = secret.as_ref() else {
-        return Err(ApiError::forbidden(
-            "no_secret_configured",
-            "this node has no secret, so the request cannot be authenticated",
-        )
-        .hint("start the nodes with the same --secret-file"));
+        return Err(ErrorCode::NoSecretConfigured
+            .because("this node has no secret, so the request cannot be authenticated")
+            .hint("start the nodes with the same --secret-file"));
     };
     let shown = request.headers().get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let shown = shown.and_then(|value| value.strip_prefix(b"Bearer "));
     match shown {
         Some(shown) if secret.is(shown) => Ok(next.run(request).await),
-        Some(_) => Err(ApiError::forbidden(
-            "wrong_secret",
-            "the secret does not match the cluster secret",
-        )),
-        None => Err(ApiError::new(
-            StatusCode::UNAUTHORIZED,
-            "secret_required",
-            "this endpoint requires the cluster secret",
-        )
-        .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
-        .hint("send the content of --secret-file as Authorization: Bearer …")),
+        Some(_) => Err(ErrorCode::WrongSecret.because("the secret does not match the cluster secret")),
+        None => Err(ErrorCode::SecretRequired
+            .because("this endpoint requires the cluster secret")
+            .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
+            .hint("send the content of --secret-file as Authorization: Bearer …")),
     }
 }
 
@@ -95,24 +87,24 @@ pub(super) async fn replicate(
     body: RequestBody,
 ) -> Result<(StatusCode, Json<Replicated>), ApiError> {
     let id = chunk_id(&name)?;
-    let payload =
-        body.map_err(|rejected| ApiError::new(rejected.status(), "body_refused", rejected.body_text()))?;
+    let payload = body
+        .map_err(|rejected| ApiError::new(rejected.status(), ErrorCode::BodyRefused, rejected.body_text()))?;
     let sha256 = headers
         .get(SHA256_HEADER)
         .and_then(|value| Sha256::from_hex(value.as_bytes()))
         .ok_or_else(|| {
-            ApiError::bad_request(
-                "no_digest",
-                format!("the header {SHA256_HEADER} is missing or is not a SHA-256"),
-            )
-            .hint("expected 64 hexadecimal digits, as printed by sha256sum")
+            ErrorCode::NoDigest
+                .because(format!(
+                    "the header {SHA256_HEADER} is missing or is not a SHA-256"
+                ))
+                .hint("expected 64 hexadecimal digits, as printed by sha256sum")
         })?;
     let bytes = payload.len() as u64;
     let offered = parts(&node)?.recovery.offer(id, sha256, payload).await;
     let outcome = offered.map_err(|error| match error {
         OfferError::NotNamed => unknown(id),
-        OfferError::WrongDigest => ApiError::bad_request("digest_differs", error.to_string()),
-        OfferError::OtherContent => ApiError::conflict("other_content", error.to_string()),
+        OfferError::WrongDigest => ErrorCode::DigestDiffers.because(error.to_string()),
+        OfferError::OtherContent => ErrorCode::OtherContent.because(error.to_string()),
         OfferError::NoSpace => quorumfs_proto::FsError::NoSpace.into(),
         OfferError::Failed(reason) => ApiError::unavailable(reason),
     })?;
@@ -152,16 +144,15 @@ async fn delete_content(
             freed_bytes,
         })),
         Err(DeleteError::NotHeld) => Err(unknown(id)),
-        Err(error @ (DeleteError::Referenced | DeleteError::MayBeNamed)) => {
-            Err(ApiError::conflict("referenced", error.to_string())
-                .hint("delete the files that reference the chunk; it is then freed automatically"))
-        }
+        Err(error @ (DeleteError::Referenced | DeleteError::MayBeNamed)) => Err(ErrorCode::Referenced
+            .because(error.to_string())
+            .hint("delete the files that reference the chunk; it is then freed automatically")),
         Err(DeleteError::Unavailable(reason)) => Err(ApiError::unavailable(reason)),
     }
 }
 
 fn unknown(id: ChunkId) -> ApiError {
-    ApiError::not_found("no_such_chunk", format!("chunk {id} does not exist"))
+    ErrorCode::NoSuchChunk.because(format!("chunk {id} does not exist"))
 }
 
 /// Parses a chunk id in the form that logs and `/repair/verify` print.
@@ -174,7 +165,8 @@ fn chunk_id(name: &str) -> Result<ChunkId, ApiError> {
     });
     // Only the printed form is accepted, without `+` or capital letters.
     parsed.filter(|id| id.to_string() == name).ok_or_else(|| {
-        ApiError::bad_request("invalid_chunk", format!("'{name}' is not a chunk id"))
+        ErrorCode::InvalidChunk
+            .because(format!("'{name}' is not a chunk id"))
             .hint("expected 16 hexadecimal digits, a dot and a number, as reported by /repair/verify")
     })
 }

@@ -16,7 +16,7 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities, InvitationRecord, Seat};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::invitation::Invitation;
@@ -196,11 +196,9 @@ fn seat_of(context: &Context, guest: InvitedNode) -> Result<Seat, ApiError> {
         .iter()
         .find(|member| member.addresses.grpc.eq_ignore_ascii_case(&seat.address))
     {
-        Some(member) => Err(ApiError::conflict(
-            "membership_refused",
-            format!("{} is already node {}", seat.host(), member.id.slot),
-        )
-        .hint("to set it up again, first remove it")),
+        Some(member) => Err(ErrorCode::MembershipRefused
+            .because(format!("{} is already node {}", seat.host(), member.id.slot))
+            .hint("to set it up again, first remove it")),
         None => Ok(seat),
     }
 }
@@ -227,7 +225,8 @@ pub(super) async fn revoke(
     let (id, record) = parse_token_id(&text)
         .and_then(|id| known.remove_entry(&id))
         .ok_or_else(|| {
-            ApiError::not_found("no_such_invitation", format!("there is no invitation '{text}'"))
+            ErrorCode::NoSuchInvitation
+                .because(format!("there is no invitation '{text}'"))
                 .hint("`quorumfs invite --list` shows the IDs")
         })?;
     let Some(seat) = record.node else {

@@ -20,7 +20,7 @@ use crate::node::{Components, Node};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::{check_weight, check_zone};
 use quorumfs_node_cluster::replication::report::encode_disk;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
 use quorumfs_node_status::members::disk_summary;
 
@@ -129,16 +129,13 @@ pub(super) async fn set_member(
         weight_bytes,
     } = json_body(body, r#"{"slot": 2, "zone": "attic"}"#)?;
     if zone.is_none() && weight_bytes.is_none() {
-        return Err(ApiError::bad_request(
-            "no_change",
-            "specify `zone`, `weight_bytes` or both",
-        ));
+        return Err(ErrorCode::NoChange.because("specify `zone`, `weight_bytes` or both"));
     }
     if let Some(Some(zone)) = &zone {
-        check_zone(zone).map_err(|reason| ApiError::bad_request("invalid_zone", reason))?;
+        check_zone(zone).map_err(|reason| ErrorCode::InvalidZone.because(reason))?;
     }
     if let Some(Some(bytes)) = weight_bytes {
-        check_weight(bytes).map_err(|reason| ApiError::bad_request("invalid_weight", reason))?;
+        check_weight(bytes).map_err(|reason| ErrorCode::InvalidWeight.because(reason))?;
     }
     let request = AdminRequest::SetMember {
         slot,

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use quorumfs_metadata::{ClusterKey, View, level};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::health::Outage;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_proto::FsError;
 use quorumfs_runtime::Retry;
 use quorumfs_wire::AdminReply;
@@ -36,9 +35,9 @@ pub(super) async fn call_leader(
     match ask_leader(&parts(node)?.context, request, LEADER_TIMEOUT).await {
         Ok(reply) => Ok(Ok(reply)),
         Err(AdminError::Rejected(error)) => Ok(Err(error)),
-        Err(AdminError::Refused(reason)) => Err(ApiError::conflict("membership_refused", reason)),
+        Err(AdminError::Refused(reason)) => Err(ErrorCode::MembershipRefused.because(reason)),
         Err(AdminError::NoNodeThere(reason)) => {
-            Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "no_node_there", reason)
+            Err(ErrorCode::NoNodeThere.because(reason)
                 .hint("start the new node with --join and the address of a member, then specify the new node's gRPC address here"))
         }
         Err(error @ (AdminError::NotLeader(_) | AdminError::Unavailable(_) | AdminError::Failed(_))) => {
@@ -90,6 +89,7 @@ pub(super) fn require_support(view: &View, feature: &str) -> Result<(), ApiError
 
 pub(super) fn unsupported(feature: &str) -> ApiError {
     let message = format!("not all nodes are known to support {feature} yet");
-    ApiError::new(StatusCode::NOT_IMPLEMENTED, "not_supported", message)
+    ErrorCode::NotSupported
+        .because(message)
         .hint("upgrade and start all nodes; `quorumfs status` shows their versions")
 }

@@ -20,7 +20,7 @@ use crate::identities::keeper::await_revocations;
 use crate::node::Node;
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::is_host_and_port;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
 
 /// Maximum time to wait until this node has heard from the new leader.
@@ -100,10 +100,9 @@ pub(super) async fn add(
 ) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
     let AddRequest { grpc_address } = json_body(body, r#"{"grpc_address": "HOST:PORT"}"#)?;
     if !is_host_and_port(&grpc_address) {
-        return Err(ApiError::bad_request(
-            "invalid_address",
-            format!("grpc_address '{grpc_address}' is not of the form HOST:PORT, as in 127.0.0.1:3030"),
-        ));
+        return Err(ErrorCode::InvalidAddress.because(format!(
+            "grpc_address '{grpc_address}' is not of the form HOST:PORT, as in 127.0.0.1:3030"
+        )));
     }
     call_leader(&node, AdminRequest::AddMember(grpc_address)).await??;
     Ok((StatusCode::ACCEPTED, Json(view(&node)?)))
@@ -141,10 +140,7 @@ pub(super) async fn remove(
         accept_loss,
     } = json_body(body, r#"{"slots": [4, 5]}"#)?;
     if slots.is_empty() {
-        return Err(ApiError::bad_request(
-            "no_slots",
-            "`slots` is empty; specify at least one node ID",
-        ));
+        return Err(ErrorCode::NoSlots.because("`slots` is empty; specify at least one node ID"));
     }
 
     let request = if cancel {
@@ -206,10 +202,8 @@ pub(super) async fn set_replicas(
 ) -> Result<Json<MembershipView>, ApiError> {
     let ReplicasRequest { replicas } = json_body(body, r#"{"replicas": 3}"#)?;
     if !(1..=REPLICAS_MAX).contains(&replicas) {
-        return Err(ApiError::bad_request(
-            "replicas_out_of_bounds",
-            format!("replicas is {replicas}; it must be 1 to {REPLICAS_MAX}"),
-        ));
+        return Err(ErrorCode::ReplicasOutOfBounds
+            .because(format!("replicas is {replicas}; it must be 1 to {REPLICAS_MAX}")));
     }
     call_leader(&node, AdminRequest::SetReplicas(replicas)).await??;
     // The leader has applied the change. Wait for this node to apply it too, so that the response reflects it.

@@ -16,7 +16,7 @@ use quorumfs_proto::measure::HistogramSnapshot;
 use super::layout::hardware_report;
 use super::parts;
 use crate::node::{Components, Node};
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_leader::metrics::kinds::OperationKind;
 use quorumfs_node_status::metrics::exposition;
 use quorumfs_node_status::metrics::report::is_of;
@@ -35,7 +35,8 @@ fn wants_prometheus(query: &FormatQuery, headers: &HeaderMap) -> Result<bool, Ap
         Some("prometheus") => Ok(true),
         Some(other) => {
             let message = format!("format '{other}' is unknown");
-            Err(ApiError::bad_request("invalid_parameter", message)
+            Err(ErrorCode::InvalidParameter
+                .because(message)
                 .hint("use format=json or format=prometheus"))
         }
         // The first known type wins: clients that accept several list the preferred one first, as scrapers do.
@@ -69,8 +70,7 @@ pub(super) async fn metrics(
     query: Result<Query<FormatQuery>, axum::extract::rejection::QueryRejection>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let Query(query) =
-        query.map_err(|error| ApiError::bad_request("invalid_parameter", error.body_text()))?;
+    let Query(query) = query.map_err(|error| ErrorCode::InvalidParameter.because(error.body_text()))?;
     let is_prometheus = wants_prometheus(&query, &headers)?;
     let report = MetricsReport {
         hardware: Some(hardware_report(&node, parts(&node)?)),

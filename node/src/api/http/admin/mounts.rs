@@ -19,7 +19,7 @@ use quorumfs_api::metrics::Origin;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{AbsentMount, Failure, View, level};
 use quorumfs_node_cluster::administration::AdminRequest;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_proto::{FsError, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
 
@@ -47,8 +47,7 @@ pub(super) async fn list(
     State(node): State<Arc<Node>>,
     query: Result<Query<MountsQuery>, QueryRejection>,
 ) -> Result<Json<Vec<MountView>>, ApiError> {
-    let Query(query) =
-        query.map_err(|error| ApiError::bad_request("invalid_parameter", error.body_text()))?;
+    let Query(query) = query.map_err(|error| ErrorCode::InvalidParameter.because(error.body_text()))?;
     let view = confirmed_view(parts(&node)?).await?;
     let mut contacts = HashMap::new();
     if view.feature_level() >= level::MOUNT_TOKENS {
@@ -179,7 +178,8 @@ pub(super) async fn evict(
     Path(text): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let unknown = || {
-        ApiError::not_found("no_such_mount", format!("no mount has the session '{text}'"))
+        ErrorCode::NoSuchMount
+            .because(format!("no mount has the session '{text}'"))
             .hint("`quorumfs mounts` shows the sessions")
     };
     let session = u64::from_str_radix(&text, 16).map_err(|_| unknown())?;
@@ -215,7 +215,8 @@ pub(super) async fn fence(
     Path(text): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let unknown = || {
-        ApiError::not_found("no_such_mount", format!("no mount has the session '{text}'"))
+        ErrorCode::NoSuchMount
+            .because(format!("no mount has the session '{text}'"))
             .hint("`quorumfs mounts --all` shows the sessions")
     };
     let session = u64::from_str_radix(&text, 16).map_err(|_| unknown())?;
@@ -225,11 +226,11 @@ pub(super) async fn fence(
     match call_leader(&node, AdminRequest::FenceMount(SessionId(session))).await? {
         Ok(_) => Ok(StatusCode::NO_CONTENT),
         Err(FsError::NotFound) => Err(unknown()),
-        Err(FsError::NotSupported) => Err(ApiError::conflict(
-            "mount_too_old",
-            "the mount was not fenced, because its version is too old",
-        )
-        .hint("power its machine off, or revoke its token or certificate; upgrade it before mounting again")),
+        Err(FsError::NotSupported) => Err(ErrorCode::MountTooOld
+            .because("the mount was not fenced, because its version is too old")
+            .hint(
+                "power its machine off, or revoke its token or certificate; upgrade it before mounting again",
+            )),
         Err(error) => Err(error.into()),
     }
 }

@@ -18,7 +18,7 @@ use quorumfs_api::errors;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::files::PermittedDirectory;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
 use quorumfs_node_gateway::files::{Gateway, names_of};
 use quorumfs_node_gateway::rest::share::{Share, invalid_link};
@@ -72,7 +72,7 @@ pub(super) async fn create(
     let seconds = request.seconds.unwrap_or(SECONDS_DEFAULT);
     if !(1..=SECONDS_MAX).contains(&seconds) {
         let message = "a link must be valid for at least a second and at most a century";
-        return Err(ApiError::bad_request("seconds_out_of_bounds", message));
+        return Err(ErrorCode::SecondsOutOfBounds.because(message));
     }
     let path = names_of(&uri)?;
     let home = home.map(|Extension(home)| home.0).unwrap_or_default();
@@ -108,7 +108,7 @@ pub(super) async fn create(
 /// Returns the token that issues the links of `caller`. Callers without a stored token use a common one, which nobody can present.
 async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId, Token), ApiError> {
     if let Caller::Token(id) = caller {
-        let revoked = || ApiError::new(StatusCode::UNAUTHORIZED, "token_refused", "the token was revoked");
+        let revoked = || ErrorCode::TokenRefused.because("the token was revoked");
         return Ok((id, view.token(id).map_err(refusal)?.ok_or_else(revoked)?));
     }
     let known = view.tokens().map_err(refusal)?;

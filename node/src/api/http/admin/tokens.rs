@@ -25,7 +25,7 @@ use crate::api::token_text::{TokenText, parse_token_id};
 use crate::node::{Components, Node};
 use quorumfs_api::time::rfc3339;
 use quorumfs_node_cluster::administration::AdminRequest;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
 
@@ -216,11 +216,11 @@ pub(super) async fn create_token(
             "name has {} bytes; it must have 1 to {NAME_BYTES_MAX}",
             request.name.len()
         );
-        return Err(ApiError::bad_request("invalid_name", message));
+        return Err(ErrorCode::InvalidName.because(message));
     }
     if request.days.is_some_and(|days| !(1..=DAYS_MAX).contains(&days)) {
         let message = format!("days must be 1 to {DAYS_MAX}");
-        return Err(ApiError::bad_request("days_out_of_bounds", message));
+        return Err(ErrorCode::DaysOutOfBounds.because(message));
     }
     let now = Timestamp::from(SystemTime::now());
     let token = Token {
@@ -238,13 +238,12 @@ pub(super) async fn create_token(
             .map(|days| now.plus(Duration::from_secs(u64::from(days) * 86_400))),
     };
     if request.mount && request.s3 {
-        return Err(
-            ApiError::bad_request("invalid_parameter", "a mount token has no S3 keys")
-                .hint("create two tokens"),
-        );
+        return Err(ErrorCode::InvalidParameter
+            .because("a mount token has no S3 keys")
+            .hint("create two tokens"));
     }
     let owner = request.owner.as_deref().map(str::parse::<Owner>).transpose();
-    let owner = owner.map_err(|reason| ApiError::bad_request("invalid_owner", reason))?;
+    let owner = owner.map_err(|reason| ErrorCode::InvalidOwner.because(reason))?;
     if request.mount {
         return create_mount_token(node, text, token, owner).await;
     }
@@ -307,7 +306,8 @@ pub(super) async fn revoke(
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let unknown = || {
-        ApiError::not_found("no_such_token", format!("there is no token '{id}'"))
+        ErrorCode::NoSuchToken
+            .because(format!("there is no token '{id}'"))
             .hint("`quorumfs token list` shows the token IDs")
     };
     let id = TokenId(u64::from_str_radix(&id, 16).map_err(|_| unknown())?);
@@ -319,11 +319,9 @@ pub(super) async fn revoke(
     }
     if let Some(job) = parts.context.view().backup_job(id) {
         let name = &job.settings.name;
-        return Err(ApiError::conflict(
-            "token_of_backup_job",
-            format!("this token belongs to the backup job '{name}'"),
-        )
-        .hint(format!("`quorumfs backup remove {name}` revokes it")));
+        return Err(ErrorCode::TokenOfBackupJob
+            .because(format!("this token belongs to the backup job '{name}'"))
+            .hint(format!("`quorumfs backup remove {name}` revokes it")));
     }
     if is_mount_token {
         call_leader(&node, AdminRequest::RevokeMountToken(id)).await??;
@@ -358,10 +356,9 @@ async fn set_with_owner(node: &Node, id: TokenId, token: &Token, owner: Owner) -
     call_leader(node, AdminRequest::SetTokenWithOwner(id, token.clone(), owner))
         .await?
         .map_err(|error| match error {
-            FsError::NoSpace => {
-                ApiError::conflict("too_many_tokens", "the cluster has the maximum number of tokens")
-                    .hint("revoke one first")
-            }
+            FsError::NoSpace => ErrorCode::TooManyTokens
+                .because("the cluster has the maximum number of tokens")
+                .hint("revoke one first"),
             other => other.into(),
         })?;
     wait_until_applied(parts, id, Some(token)).await
@@ -397,10 +394,9 @@ async fn create_mount_token(
 ) -> Result<NewToken, ApiError> {
     let (parts, id) = (parts(node)?, text.id);
     if token.scope == TokenScope::Admin {
-        return Err(
-            ApiError::bad_request("invalid_scope", "a mount token cannot have the scope admin")
-                .hint("use read or write"),
-        );
+        return Err(ErrorCode::InvalidScope
+            .because("a mount token cannot have the scope admin")
+            .hint("use read or write"));
     }
     let token = &MountToken {
         secret: token.secret,
@@ -443,11 +439,9 @@ pub(super) async fn store_mount_token(
         FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory).hint(
             "create it first; paths begin at the root of the filesystem, and do not include a mount point",
         ),
-        FsError::NoSpace => ApiError::conflict(
-            "too_many_tokens",
-            "the cluster has the maximum number of mount tokens or quotas",
-        )
-        .hint("revoke a token, remove a quota, or run `quorumfs token forget`"),
+        FsError::NoSpace => ErrorCode::TooManyTokens
+            .because("the cluster has the maximum number of mount tokens or quotas")
+            .hint("revoke a token, remove a quota, or run `quorumfs token forget`"),
         other => other.into(),
     })?;
     let is_ready = || parts.context.view().is_mount_token_ready(id);
@@ -551,6 +545,6 @@ async fn s3_keys(node: &Node, id: TokenId, urls: Urls) -> Result<Response, ApiEr
 }
 
 fn no_s3_keys() -> ApiError {
-    ApiError::not_found("no_such_token", "there is no API token with this ID")
+    ErrorCode::NoSuchToken.because("there is no API token with this ID")
         .hint("`quorumfs token list` shows the token IDs; mount tokens and the token of share links have no S3 keys")
 }

@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use axum::http::HeaderMap;
 use axum::http::header::COOKIE;
-use axum::http::{HeaderMap, StatusCode};
 use futures::future::BoxFuture;
 use quorumfs_metadata::{ClusterKey, Failure, Token, TokenId, TokenScope};
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::rest::share::{Share, Signature, invalid_link};
 use quorumfs_node_gateway::s3::syntax::error::{Code, S3Error};
 use quorumfs_node_gateway::s3::{Credentials, Identity, Intent, PublicBucket};
@@ -81,10 +81,9 @@ impl Authorizer {
         let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
         self.permission(&token)?;
         if token.id == OwnToken::ID {
-            return Err(
-                ApiError::conflict("local_token", "a node's own admin token has no S3 keys")
-                    .hint("name another token by its ID, or run `quorumfs token create NAME --s3`"),
-            );
+            return Err(ErrorCode::LocalToken
+                .because("a node's own admin token has no S3 keys")
+                .hint("name another token by its ID, or run `quorumfs token create NAME --s3`"));
         }
         Ok(token.id)
     }
@@ -109,10 +108,9 @@ impl Authorizer {
         }
         let now = Timestamp::from(SystemTime::now());
         let Some(permission) = permission.filter(|_| now.seconds < share.expires_s) else {
-            return Err(
-                ApiError::new(StatusCode::GONE, "link_expired", "this link has expired")
-                    .hint("ask its sender for a new one"),
-            );
+            return Err(ErrorCode::LinkExpired
+                .because("this link has expired")
+                .hint("ask its sender for a new one"));
         };
         permission.require(&Requirement::Files(TokenScope::Read, share.path.clone()))?;
         Ok(permission.directory)

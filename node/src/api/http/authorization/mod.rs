@@ -20,7 +20,6 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
 use axum::http::header::{HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
@@ -42,7 +41,7 @@ use crate::api::token_text::TokenText;
 use crate::node::{Node, OPEN_WARNING};
 use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_gateway::dav::is_same_name;
-use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{MountCertificate, PermittedDirectory, TokenOwner, Unprivileged};
 
@@ -94,7 +93,9 @@ impl Permission {
         if self.scope < needed {
             let (needed, granted) = (scope_name(needed), scope_name(self.scope));
             let message = format!("the request requires the scope {needed}{place}; the token has {granted}");
-            return Err(ApiError::forbidden("not_permitted", message).hint("use a token with that scope"));
+            return Err(ErrorCode::NotPermitted
+                .because(message)
+                .hint("use a token with that scope"));
         }
         let directory = display(&joined(&self.directory));
         let message = format!("the request reaches outside the token's directory /{directory}/");
@@ -102,7 +103,7 @@ impl Permission {
             "the token is restricted to /{directory}/: paths and listings must begin with it, and the directory itself \
              cannot be removed"
         );
-        Err(ApiError::forbidden("not_permitted", message).hint(hint))
+        Err(ErrorCode::NotPermitted.because(message).hint(hint))
     }
 
     fn everywhere(scope: TokenScope) -> Permission {
@@ -231,7 +232,8 @@ const TOKEN_HINT: &str = "send Authorization: Bearer TOKEN; to get a token, run 
  admin-token in this node's data directory";
 
 fn refused(message: impl Into<String>) -> ApiError {
-    ApiError::new(StatusCode::UNAUTHORIZED, "token_refused", message)
+    ErrorCode::TokenRefused
+        .because(message)
         .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
         .hint(TOKEN_HINT)
 }
@@ -259,7 +261,7 @@ async fn check(
                 "the token of the backup job '{}' only reads snapshots and reports its runs",
                 job.name
             );
-            return Err(ApiError::forbidden("not_permitted", message).hint("use another token"));
+            return Err(ErrorCode::NotPermitted.because(message).hint("use another token"));
         }
         request.extensions_mut().insert(Unprivileged);
         if !job.directory.is_empty() {
@@ -296,7 +298,7 @@ async fn check(
             const DISTRUSTED: &str =
                 "the CA of this certificate is no longer trusted; get a new certificate with `quorumfs tls`";
             let reason = if shown.is_revoked() { REVOKED } else { DISTRUSTED };
-            return Err(ApiError::forbidden("certificate_revoked", reason));
+            return Err(ErrorCode::CertificateRevoked.because(reason));
         }
         // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt: the dashboard has its own.
         let way = if request.uri().path().starts_with("/dav") {
@@ -304,13 +306,10 @@ async fn check(
         } else {
             "Bearer"
         };
-        return Err(ApiError::new(
-            StatusCode::UNAUTHORIZED,
-            "token_required",
-            "this request requires a token",
-        )
-        .header(WWW_AUTHENTICATE, HeaderValue::from_static(way))
-        .hint(TOKEN_HINT));
+        return Err(ErrorCode::TokenRequired
+            .because("this request requires a token")
+            .header(WWW_AUTHENTICATE, HeaderValue::from_static(way))
+            .hint(TOKEN_HINT));
     };
     let permission = authorizer.permission(&token)?;
     permission.require(&required(&request)?)?;

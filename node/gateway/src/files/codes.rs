@@ -1,0 +1,258 @@
+//! The error codes of all protocols, with their HTTP statuses.
+//!
+//! Invariant: clients depend on the names and the statuses, so neither changes once it has been released.
+
+use axum::http::StatusCode;
+
+macro_rules! error_codes {
+    ($($code:ident $name:literal $status:ident,)*) => {
+        /// The code of an error in REST, in WebDAV or in the operations that all protocols share.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum ErrorCode {
+            $(#[doc = concat!("`", $name, "`")] $code,)*
+            /// An S3 error that passes through a shared operation, such as a bad signature within an upload.
+            S3(S3Code),
+        }
+
+        impl ErrorCode {
+            /// Returns the code as it is sent.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(ErrorCode::$code => $name,)*
+                    ErrorCode::S3(code) => code.name(),
+                }
+            }
+
+            /// Returns the usual status of responses with this code.
+            pub(super) fn status(self) -> StatusCode {
+                match self {
+                    $(ErrorCode::$code => StatusCode::$status,)*
+                    ErrorCode::S3(code) => code.status(),
+                }
+            }
+        }
+    };
+}
+
+error_codes! {
+    BadDiskPath "bad_disk_path" BAD_REQUEST,
+    Body "body" UNSUPPORTED_MEDIA_TYPE,
+    BodyRefused "body_refused" BAD_REQUEST,
+    BodyTimeout "body_timeout" REQUEST_TIMEOUT,
+    CertificateRevoked "certificate_revoked" FORBIDDEN,
+    ChangedMeanwhile "changed_meanwhile" CONFLICT,
+    ContentLength "content_length" BAD_REQUEST,
+    CrossSite "cross_site" FORBIDDEN,
+    CrossesQuota "crosses_quota" CONFLICT,
+    DaysOutOfBounds "days_out_of_bounds" BAD_REQUEST,
+    DiffersFromBackup "differs_from_backup" CONFLICT,
+    DigestDiffers "digest_differs" BAD_REQUEST,
+    DirectoryNotEmpty "directory_not_empty" CONFLICT,
+    DiskRefused "disk_refused" CONFLICT,
+    Excluded "excluded" CONFLICT,
+    Exists "exists" CONFLICT,
+    HasTokens "has_tokens" CONFLICT,
+    IdempotencyKey "idempotency_key" BAD_REQUEST,
+    IdempotencyKeyReused "idempotency_key_reused" UNPROCESSABLE_ENTITY,
+    IncompleteBody "incomplete_body" BAD_REQUEST,
+    Internal "internal" INTERNAL_SERVER_ERROR,
+    InvalidAddress "invalid_address" BAD_REQUEST,
+    InvalidArgument "invalid_argument" BAD_REQUEST,
+    InvalidChunk "invalid_chunk" BAD_REQUEST,
+    InvalidDestination "invalid_destination" BAD_REQUEST,
+    InvalidHeader "invalid_header" BAD_REQUEST,
+    InvalidJson "invalid_json" BAD_REQUEST,
+    InvalidLink "invalid_link" FORBIDDEN,
+    InvalidLock "invalid_lock" BAD_REQUEST,
+    InvalidMetadata "invalid_metadata" BAD_REQUEST,
+    InvalidName "invalid_name" BAD_REQUEST,
+    InvalidOwner "invalid_owner" BAD_REQUEST,
+    InvalidParameter "invalid_parameter" BAD_REQUEST,
+    InvalidPath "invalid_path" BAD_REQUEST,
+    InvalidSchedule "invalid_schedule" BAD_REQUEST,
+    InvalidScope "invalid_scope" BAD_REQUEST,
+    InvalidSetting "invalid_setting" BAD_REQUEST,
+    InvalidSettings "invalid_settings" BAD_REQUEST,
+    InvalidWeight "invalid_weight" BAD_REQUEST,
+    InvalidXml "invalid_xml" BAD_REQUEST,
+    InvalidZone "invalid_zone" BAD_REQUEST,
+    InvitationRefused "invitation_refused" CONFLICT,
+    IoError "io_error" INTERNAL_SERVER_ERROR,
+    IsADirectory "is_a_directory" CONFLICT,
+    KeyInUse "key_in_use" CONFLICT,
+    LengthMismatch "length_mismatch" BAD_REQUEST,
+    LinkExpired "link_expired" GONE,
+    LocalToken "local_token" CONFLICT,
+    Locked "locked" LOCKED,
+    LongLock "long_lock" BAD_REQUEST,
+    MembershipRefused "membership_refused" CONFLICT,
+    MethodNotAllowed "method_not_allowed" METHOD_NOT_ALLOWED,
+    MountNotAllowed "mount_not_allowed" CONFLICT,
+    MountTooOld "mount_too_old" CONFLICT,
+    Multipart "multipart" UNSUPPORTED_MEDIA_TYPE,
+    NameInUse "name_in_use" CONFLICT,
+    NameTooLong "name_too_long" BAD_REQUEST,
+    NoAuthority "no_authority" CONFLICT,
+    NoChange "no_change" BAD_REQUEST,
+    NoDigest "no_digest" BAD_REQUEST,
+    NoDirectory "no_directory" CONFLICT,
+    NoNodeThere "no_node_there" UNPROCESSABLE_ENTITY,
+    NoQuota "no_quota" NOT_FOUND,
+    NoScope "no_scope" NOT_FOUND,
+    NoSecretConfigured "no_secret_configured" FORBIDDEN,
+    NoSlots "no_slots" BAD_REQUEST,
+    NoSnapshot "no_snapshot" NOT_FOUND,
+    NoSpace "no_space" INSUFFICIENT_STORAGE,
+    NoSuchBackupJob "no_such_backup_job" NOT_FOUND,
+    NoSuchCertificate "no_such_certificate" NOT_FOUND,
+    NoSuchChunk "no_such_chunk" NOT_FOUND,
+    NoSuchDisk "no_such_disk" NOT_FOUND,
+    NoSuchEndpoint "no_such_endpoint" NOT_FOUND,
+    NoSuchInvitation "no_such_invitation" NOT_FOUND,
+    NoSuchMount "no_such_mount" NOT_FOUND,
+    NoSuchToken "no_such_token" NOT_FOUND,
+    NoVersion "no_version" NOT_FOUND,
+    NoWebhook "no_webhook" CONFLICT,
+    NotADirectory "not_a_directory" CONFLICT,
+    NotAFile "not_a_file" CONFLICT,
+    NotExcluded "not_excluded" NOT_FOUND,
+    NotFound "not_found" NOT_FOUND,
+    NotInSnapshots "not_in_snapshots" NOT_FOUND,
+    NotLocked "not_locked" CONFLICT,
+    NotPermitted "not_permitted" FORBIDDEN,
+    NotPublic "not_public" NOT_FOUND,
+    NotReady "not_ready" SERVICE_UNAVAILABLE,
+    NotSupported "not_supported" NOT_IMPLEMENTED,
+    OntoItself "onto_itself" FORBIDDEN,
+    OtherContent "other_content" CONFLICT,
+    PartialUpload "partial_upload" BAD_REQUEST,
+    PreconditionFailed "precondition_failed" PRECONDITION_FAILED,
+    PublicAccessBlocked "public_access_blocked" CONFLICT,
+    Purged "purged" CONFLICT,
+    QuotaExceeded "quota_exceeded" INSUFFICIENT_STORAGE,
+    RangeNotSatisfiable "range_not_satisfiable" RANGE_NOT_SATISFIABLE,
+    ReadOnly "read_only" FORBIDDEN,
+    Referenced "referenced" CONFLICT,
+    RemovedMeanwhile "removed_meanwhile" CONFLICT,
+    ReplicasOutOfBounds "replicas_out_of_bounds" BAD_REQUEST,
+    Root "root" FORBIDDEN,
+    RotationRefused "rotation_refused" CONFLICT,
+    RunReplaced "run_replaced" CONFLICT,
+    SecondsOutOfBounds "seconds_out_of_bounds" BAD_REQUEST,
+    SecretRequired "secret_required" UNAUTHORIZED,
+    SnapshotLocked "snapshot_locked" CONFLICT,
+    SymbolicLink "symbolic_link" CONFLICT,
+    TokenOfBackupJob "token_of_backup_job" CONFLICT,
+    TokenRefused "token_refused" UNAUTHORIZED,
+    TokenRequired "token_required" UNAUTHORIZED,
+    TooLarge "too_large" PAYLOAD_TOO_LARGE,
+    TooManyBackupJobs "too_many_backup_jobs" CONFLICT,
+    TooManyBuckets "too_many_buckets" CONFLICT,
+    TooManyInvitations "too_many_invitations" CONFLICT,
+    TooManyKeys "too_many_keys" CONFLICT,
+    TooManyLinks "too_many_links" CONFLICT,
+    TooManyLocks "too_many_locks" INSUFFICIENT_STORAGE,
+    TooManyOmissions "too_many_omissions" CONFLICT,
+    TooManySnapshots "too_many_snapshots" CONFLICT,
+    TooManyTokens "too_many_tokens" CONFLICT,
+    Unavailable "unavailable" SERVICE_UNAVAILABLE,
+    UncommittedChanges "uncommitted_changes" CONFLICT,
+    UploadUnderWay "upload_under_way" CONFLICT,
+    VersionRequired "version_required" CONFLICT,
+    WebhookFailed "webhook_failed" BAD_GATEWAY,
+    WrongSecret "wrong_secret" FORBIDDEN,
+}
+
+macro_rules! s3_codes {
+    ($($code:ident $status:ident,)*) => {
+        /// The code of an S3 error.
+        ///
+        /// Clients decide by code and status whether to retry, so each code has the status that it has at AWS.
+        /// The last five codes are our own, for conditions that only a filesystem has.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[allow(missing_docs, reason = "the protocol defines the names")]
+        pub enum S3Code { $($code,)* }
+
+        impl S3Code {
+            /// Returns the code as it is sent.
+            pub fn name(self) -> &'static str {
+                match self { $(S3Code::$code => stringify!($code),)* }
+            }
+
+            /// Returns the status of responses with this code.
+            pub fn status(self) -> StatusCode {
+                match self { $(S3Code::$code => StatusCode::$status,)* }
+            }
+        }
+    };
+}
+
+s3_codes! {
+    AccessControlListNotSupported BAD_REQUEST,
+    AccessDenied FORBIDDEN,
+    AccessForbidden FORBIDDEN,
+    AuthorizationHeaderMalformed BAD_REQUEST,
+    AuthorizationQueryParametersError BAD_REQUEST,
+    BadDigest BAD_REQUEST,
+    BucketAlreadyExists CONFLICT,
+    BucketAlreadyOwnedByYou CONFLICT,
+    BucketNotEmpty CONFLICT,
+    ConditionalRequestConflict CONFLICT,
+    EntityTooLarge BAD_REQUEST,
+    EntityTooSmall BAD_REQUEST,
+    ExpiredToken BAD_REQUEST,
+    IncompleteBody BAD_REQUEST,
+    InternalError INTERNAL_SERVER_ERROR,
+    InvalidAccessKeyId FORBIDDEN,
+    InvalidArgument BAD_REQUEST,
+    InvalidBucketName BAD_REQUEST,
+    InvalidDigest BAD_REQUEST,
+    InvalidPart BAD_REQUEST,
+    InvalidPartNumber RANGE_NOT_SATISFIABLE,
+    InvalidPartOrder BAD_REQUEST,
+    InvalidPolicyDocument BAD_REQUEST,
+    InvalidRange RANGE_NOT_SATISFIABLE,
+    InvalidRequest BAD_REQUEST,
+    InvalidStorageClass BAD_REQUEST,
+    InvalidTag BAD_REQUEST,
+    InvalidURI BAD_REQUEST,
+    KeyTooLongError BAD_REQUEST,
+    MalformedPOSTRequest BAD_REQUEST,
+    MalformedTrailerError BAD_REQUEST,
+    MalformedXML BAD_REQUEST,
+    MaxMessageLengthExceeded BAD_REQUEST,
+    MaxPostPreDataLengthExceededError BAD_REQUEST,
+    MetadataTooLarge BAD_REQUEST,
+    MethodNotAllowed METHOD_NOT_ALLOWED,
+    MissingContentLength LENGTH_REQUIRED,
+    NoSuchBucket NOT_FOUND,
+    NoSuchBucketPolicy NOT_FOUND,
+    NoSuchCORSConfiguration NOT_FOUND,
+    NoSuchConfiguration NOT_FOUND,
+    NoSuchKey NOT_FOUND,
+    NoSuchLifecycleConfiguration NOT_FOUND,
+    NoSuchObjectLockConfiguration NOT_FOUND,
+    NoSuchPublicAccessBlockConfiguration NOT_FOUND,
+    NoSuchTagSet NOT_FOUND,
+    NoSuchUpload NOT_FOUND,
+    NoSuchVersion NOT_FOUND,
+    NoSuchWebsiteConfiguration NOT_FOUND,
+    NotImplemented NOT_IMPLEMENTED,
+    ObjectLockConfigurationNotFoundError NOT_FOUND,
+    OwnershipControlsNotFoundError NOT_FOUND,
+    PreconditionFailed PRECONDITION_FAILED,
+    ReplicationConfigurationNotFoundError NOT_FOUND,
+    RequestHeaderSectionTooLarge BAD_REQUEST,
+    RequestTimeTooSkewed FORBIDDEN,
+    RequestTimeout BAD_REQUEST,
+    ServerSideEncryptionConfigurationNotFoundError NOT_FOUND,
+    ServiceUnavailable SERVICE_UNAVAILABLE,
+    SignatureDoesNotMatch FORBIDDEN,
+    SlowDown SERVICE_UNAVAILABLE,
+    XAmzContentSHA256Mismatch BAD_REQUEST,
+    InsufficientStorage INSUFFICIENT_STORAGE,
+    InvalidKey BAD_REQUEST,
+    KeyConflict CONFLICT,
+    Locked LOCKED,
+    QuotaExceeded FORBIDDEN,
+}
