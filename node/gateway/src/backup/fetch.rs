@@ -24,10 +24,10 @@ use super::layout::Layout;
 use super::object_metadata;
 use super::source::{Source, respond, since_in, version_of};
 use crate::files::access::{Caller, if_present};
+use crate::files::budget::{Purpose, Reservation, TRANSFER_BYTES};
 use crate::files::content::Content;
 use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::json_body::ReceivedBody;
-use crate::files::limiter::RequestPermit;
 
 /// The limits of a request, which are twice what `quorumfs backup` needs.
 const WANTS_MAX: usize = 4096;
@@ -72,8 +72,10 @@ pub(crate) async fn fetch_for_backup(
     let source = Source::of(caller, &uri).await?;
     let all = source.access.query(Query::snapshots()).await?.snapshots;
     let base = all.iter().find(|base| Some(&base.name) == since.as_ref());
+    let prepared = wants.clone().take(PREPARED_MAX).count();
+    let bytes = TRANSFER_BYTES + body.len() + prepared * SMALL_BYTES_MAX as usize;
     let fetch = Fetch {
-        permit: Arc::new(source.access.permit(|limits| &limits.downloads).await?),
+        memory: Arc::new(source.access.reserve(Purpose::Transfer, bytes).await?),
         base: base.map(|base| base.id),
         source,
     };
@@ -116,7 +118,7 @@ impl Iterator for Wants {
 struct Fetch {
     source: Source,
     base: Option<SnapshotId>,
-    permit: Arc<RequestPermit>,
+    memory: Arc<Reservation>,
 }
 
 /// The reply to one want.
@@ -274,7 +276,7 @@ impl Fetch {
             let access = &self.source.access;
             let opened = access.open(file.inode).await?.context("it was purged")?;
             let (mut left, mut current) = (ranges.clone().into_iter(), 0..0);
-            for await bytes in Content::new(access, opened, file, Arc::clone(&self.permit)).stream_ranges(ranges) {
+            for await bytes in Content::new(access, opened, file, Arc::clone(&self.memory)).stream_ranges(ranges) {
                 let bytes = bytes?;
                 if current.is_empty() {
                     current = left.next().context("the file has more data than was requested")?;

@@ -17,7 +17,8 @@ use quorumfs_proto::{FileKind, InodeNumber, Name, Query};
 
 use super::source::{Source, respond, version_of};
 use crate::files::access::Caller;
-use crate::files::entries::Entries;
+use crate::files::budget::{ENTRY_BYTES, Purpose, Reservation};
+use crate::files::entries::{Entries, STREAMED_LISTING_BYTES, StreamedPages};
 use crate::files::error::ApiError;
 use crate::files::omitted::Omitted;
 use crate::files::path::{display, encode_path, joined};
@@ -39,12 +40,13 @@ use crate::files::path::{display, encode_path, joined};
 pub(crate) async fn list_for_backup(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let progress = Arc::clone(&caller.progress);
     let source = Source::of(caller, &uri).await?;
-    let permit = source.access.permit(|limits| &limits.archives).await?;
+    let memory = source
+        .access
+        .reserve(Purpose::Transfer, STREAMED_LISTING_BYTES)
+        .await?;
     let overview = serde_json::json!(overview(&source).await?).to_string();
-    let frames = frames(source, overview).map(move |next| {
-        let _held = &permit;
-        next.unwrap_or_else(|error| frame(&Listed::Failed(error.to_string())).into())
-    });
+    let frames = frames(source, overview, memory)
+        .map(|next| next.unwrap_or_else(|error| frame(&Listed::Failed(error.to_string())).into()));
     Ok(respond(frames, progress))
 }
 
@@ -92,7 +94,11 @@ async fn overview(source: &Source) -> Result<Overview, ApiError> {
     })
 }
 
-fn frames(source: Source, overview: String) -> impl Stream<Item = Result<Bytes, ApiError>> {
+fn frames(
+    source: Source,
+    overview: String,
+    memory: Reservation,
+) -> impl Stream<Item = Result<Bytes, ApiError>> {
     try_stream! {
         yield frame(&Listed::Overview(overview)).into();
         let access = &source.access;
@@ -103,7 +109,7 @@ fn frames(source: Source, overview: String) -> impl Stream<Item = Result<Bytes, 
             // An empty directory gets a frame too.
             while !pages.is_finished() {
                 let mut entries = Vec::new();
-                for entry in pages.next_page(access).await?.unwrap_or_default() {
+                for entry in pages.next_page(&StreamedPages(access)).await?.unwrap_or_default() {
                     let Some(found) = entry.attributes.filter(|found| found.kind != FileKind::Socket) else {
                         continue;
                     };
@@ -113,6 +119,7 @@ fn frames(source: Source, overview: String) -> impl Stream<Item = Result<Bytes, 
                     }
                     entries.push((entry.name, version));
                 }
+                memory.cover_traversal(STREAMED_LISTING_BYTES + left.len() * (ENTRY_BYTES + size_of_val(path.as_slice())))?;
                 let is_excluded = omitted.is_excluded(inode);
                 yield frame(&Listed::Entries { path: path.clone(), directory, is_excluded, entries }).into();
             }

@@ -16,6 +16,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Operation, Query, codec}
 use serde::{Deserialize, Serialize};
 
 use crate::files::access::{Access, Caller, if_exists, needs_newer_nodes};
+use crate::files::budget::{Purpose, TRANSFER_BYTES};
 use crate::files::conditional::{Entry, Version};
 use crate::files::content::Content;
 use crate::files::error::{ApiError, CallError, ErrorCode};
@@ -187,10 +188,10 @@ fn differs() -> ApiError {
 
 /// Reads `file`, and returns its MD5, or the MD5 of the MD5s of its `parts` if there are any.
 async fn etag_digest(access: &Access, file: &Attributes, parts: &[Part]) -> Result<[u8; 16], ApiError> {
-    let permit = &Arc::new(access.permit(|limits| &limits.downloads).await?);
+    let memory = &Arc::new(access.reserve(Purpose::Transfer, TRANSFER_BYTES).await?);
     let md5_of = |range| async move {
         let opened = access.open(file.inode).await?.ok_or_else(differs)?;
-        let content = Content::new(access, opened, file, permit.clone());
+        let content = Content::new(access, opened, file, memory.clone());
         Ok(digests_of(content, range, &Expected::default()).await?.md5)
     };
     if parts.is_empty() {

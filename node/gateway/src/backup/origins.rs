@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Timestamp};
 
 use crate::files::access::Access;
+use crate::files::entries::StreamedPages;
 use crate::files::walk::{Descendants, WalkEntry};
 
 /// Maximum number of entries in each table, about 30 MiB. Once a table of files is half full, it accepts only large files.
@@ -44,6 +45,10 @@ impl Origins {
         }
     }
 
+    pub(super) fn entry_count(&self) -> usize {
+        self.files.len() + self.directories.len()
+    }
+
     /// Whether to search for an earlier path of `file`, given that `waiting` files are already queued for the search.
     pub(super) fn may_have_moved(&self, file: &Attributes, waiting: usize) -> bool {
         file.birth_time.seconds <= self.since.seconds.saturating_add(CLOCK_ERROR_S)
@@ -70,7 +75,7 @@ impl Origins {
         self.files.retain(|inode, _| sought.remove(inode));
         let mut below = Descendants::of(self.directories);
         while !sought.is_empty()
-            && let Some(entry) = below.next(access).await?
+            && let Some(entry) = below.next(&StreamedPages(access)).await?
         {
             let inode = entry.attributes.inode.in_present();
             if sought.remove(&inode) {

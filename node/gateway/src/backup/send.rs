@@ -37,9 +37,10 @@ use super::origins::Origins;
 use super::source::since_in;
 use crate::connections::monitored_body;
 use crate::files::access::{Access, Caller};
+use crate::files::budget::{ENTRY_BYTES, Purpose, Reservation, TRANSFER_BYTES};
 use crate::files::content::Content;
+use crate::files::entries::{STREAMED_PAGE_BYTES, StreamedPages};
 use crate::files::error::{ApiError, CallError};
-use crate::files::limiter::RequestPermit;
 use crate::files::omitted::Omitted;
 use crate::files::pairs::{Compared, Comparison, Pair, is_unchanged};
 use crate::files::path::{child_path, display};
@@ -47,6 +48,8 @@ use crate::files::tar_head::{ZEROS, header_of, padding, push_head, push_sparse_h
 use crate::files::walk::WalkEntry;
 use crate::snapshots::catalog::named_in;
 
+/// The memory of a stream without its tables. It has a page of each snapshot.
+const STREAM_BYTES: usize = TRANSFER_BYTES + 2 * STREAMED_PAGE_BYTES;
 /// A list of removed paths is sent once it reaches this size.
 const REMOVED_BYTES_MAX: usize = 1 << 20;
 /// A file of at most this size is sent with its holes as zeros, which saves a query.
@@ -91,8 +94,7 @@ pub(crate) async fn send(caller: Caller, uri: Uri, headers: HeaderMap) -> Result
     };
     let sender = Sender {
         omitted: omitted_in(&access, &snapshot, since.as_ref()).await?,
-        _walking: access.permit(|limits| &limits.archives).await?,
-        reading: Arc::new(access.permit(|limits| &limits.downloads).await?),
+        memory: Arc::new(access.reserve(Purpose::Transfer, STREAM_BYTES).await?),
         access,
         comparison: Comparison::default(),
         linked: HashMap::new(),
@@ -137,8 +139,7 @@ struct Omissions {
 struct Sender {
     omitted: Omissions,
     access: Access,
-    _walking: RequestPermit,
-    reading: Arc<RequestPermit>,
+    memory: Arc<Reservation>,
     comparison: Comparison,
     /// For each hard-linked file, a path at which the receiver already has it.
     linked: HashMap<InodeNumber, Vec<u8>>,
@@ -226,6 +227,14 @@ impl Sender {
         }
     }
 
+    /// Grows the reservation to the current size of the tables, plus `other_bytes`.
+    fn cover_tables(&self, other_bytes: usize) -> Result<(), ApiError> {
+        let origins = self.origins.as_ref().map_or(0, Origins::entry_count);
+        let entries = self.comparison.pending() + self.linked.len() + self.last.len() + origins;
+        self.memory
+            .cover_traversal(STREAM_BYTES + entries * ENTRY_BYTES + other_bytes)
+    }
+
     async fn root_of(&self, snapshot: &Snapshot) -> Result<Attributes, CallError> {
         self.access
             .attributes(InodeNumber::ROOT.in_snapshot(snapshot.id))
@@ -249,7 +258,8 @@ impl Sender {
             if let Some(before) = &before {
                 purged.extend(self.omitted.base.purged_in(before.inode).cloned());
             }
-            while let Some(pair) = pairs.next(&self.access).await? {
+            while let Some(pair) = pairs.next(&StreamedPages(&self.access)).await? {
+                self.cover_tables(removed.len())?;
                 let below = child_path(&path, &pair.name);
                 let has_leftovers = purged.remove(&pair.name) || pair.other.as_ref().is_some_and(|other| self.omitted.base.is_excluded(other.inode));
                 if let Some((wanted, before)) = pair.directories() {
@@ -343,6 +353,7 @@ impl Sender {
                 _ if attributes.size <= DENSE_BYTES_MAX => Body::Content(Layout::whole(attributes.size), None),
                 (_, base) => {
                     let layout = Layout::of(&self.access, &attributes, base.as_ref().map(|base| &base.attributes)).await?;
+                    self.cover_tables(size_of_val(layout.sent.as_slice()) + size_of_val(layout.kept.as_slice()))?;
                     let base = base.filter(|_| !layout.kept.is_empty());
                     Body::Content(layout, base)
                 }
@@ -351,7 +362,7 @@ impl Sender {
             if let Body::Content(layout, _) = body && !layout.sent.is_empty() {
                 let sent_bytes = layout.sent_bytes();
                 let file = self.access.open(attributes.inode).await?.context("the snapshot was deleted")?;
-                let content = Content::new(&self.access, file, &attributes, self.reading.clone());
+                let content = Content::new(&self.access, file, &attributes, self.memory.clone());
                 for await bytes in content.stream_ranges(layout.sent) {
                     yield bytes?;
                 }

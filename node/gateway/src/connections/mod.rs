@@ -51,7 +51,7 @@ use activity::{Metered, RequestGuard};
 use slots::{ConnectionSlot, ConnectionSlots};
 
 /// The default maximum number of connections of a port.
-pub(crate) const CONNECTIONS_MAX: usize = 2048;
+const CONNECTIONS_MAX: usize = 2048;
 /// The maximum number of concurrent requests of an HTTP/2 connection.
 const STREAMS_MAX: u32 = 32;
 /// The maximum number of bytes that the HTTP library buffers for an HTTP/1 connection in each direction, or for an HTTP/2 response.

@@ -20,7 +20,8 @@ use super::syntax::xml::escaped;
 use super::{Call, bad_header, xml};
 use crate::connections::monitored_body;
 use crate::files::access::{Access, if_present};
-use crate::files::entries::{Entries, StreamedPages};
+use crate::files::budget::{ENTRY_BYTES, Purpose};
+use crate::files::entries::{Entries, STREAMED_LISTING_BYTES, StreamedPages};
 use crate::files::error::ApiError;
 
 /// The response buffer is sent once it reaches this size.
@@ -41,6 +42,10 @@ impl DirectoryCursor {
             entries: Entries::of(inode),
             below: Vec::new(),
         }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        size_of_val(self.names.as_slice()) + self.below.len() * ENTRY_BYTES
     }
 
     fn path(&self, name: &Name) -> Vec<Name> {
@@ -111,11 +116,7 @@ fn responses(
     depth: Depth,
 ) -> impl Stream<Item = Result<Bytes, ApiError>> {
     try_stream! {
-        // A single directory takes only a page of memory, so a slow client need not keep others from listing.
-        let _permit = match depth {
-            Depth::Infinity => access.permit(|limits| &limits.lists).await?,
-            _ => access.permit(|limits| &limits.downloads).await?,
-        };
+        let memory = access.reserve(Purpose::Transfer, STREAMED_LISTING_BYTES).await?;
         let mut open = vec![top];
         while let Some(cursor) = open.last_mut() {
             if let Some((name, inode)) = cursor.below.pop() {
@@ -140,6 +141,7 @@ fn responses(
                     yield Bytes::from(std::mem::take(&mut out));
                 }
             }
+            memory.cover_traversal(STREAMED_LISTING_BYTES + open.iter().map(DirectoryCursor::memory_bytes).sum::<usize>())?;
         }
         out.push_str(END);
         yield Bytes::from(out);
@@ -148,7 +150,7 @@ fn responses(
 
 fn links(access: Access, mut cursor: DirectoryCursor) -> impl Stream<Item = Result<Bytes, ApiError>> {
     try_stream! {
-        let _permit = access.permit(|limits| &limits.downloads).await?;
+        let _memory = access.reserve(Purpose::Transfer, STREAMED_LISTING_BYTES).await?;
         let title = escaped(&crate::files::locate::display_names(&cursor.names));
         let mut out = format!(
             "<!DOCTYPE html>\n<html><head><meta charset=\"utf-8\"><title>/{title}</title></head>\

@@ -28,8 +28,8 @@ use quorumfs_proto::{
 use quorumfs_runtime::ToEnd;
 use tokio::runtime;
 
+use super::budget::{Purpose, Reservation, exhausted};
 use super::error::{ApiError, CallError, ErrorCode};
-use super::limiter::{RequestLimiter, RequestPermit};
 use super::{ClientHandle, Service};
 use crate::connections::ClientProgress;
 
@@ -140,14 +140,24 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Waits for a permit of one of the node's limiters.
-    pub(crate) async fn permit(
-        &self,
-        limiter: fn(&Service) -> &Arc<RequestLimiter>,
-    ) -> Result<RequestPermit, ApiError> {
-        limiter(&self.caller.service)
-            .acquire(&self.caller.progress, self.timeout)
+    /// Waits for `bytes` of the node's memory; 503 if they do not become available in time.
+    pub(crate) async fn reserve(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, ApiError> {
+        let reserving = self
+            .caller
+            .service
+            .memory
+            .reserve(purpose, bytes, &self.caller.progress);
+        tokio::time::timeout(self.timeout, reserving)
             .await
+            .map_err(|_| exhausted())
+    }
+
+    /// Returns a reservation that has no bytes yet.
+    pub(crate) fn empty_reservation(&self, purpose: Purpose) -> Reservation {
+        self.caller
+            .service
+            .memory
+            .empty(purpose, Some(&self.caller.progress))
     }
 
     /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout runs only while no chunk

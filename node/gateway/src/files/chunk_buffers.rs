@@ -1,13 +1,13 @@
-//! Limits the memory in which transfers hold whole chunks.
+//! Decides which transfers may hold whole chunks.
 //!
 //! Invariant: no transfer waits for a buffer, because its holders may be arbitrarily slow. A transfer without one continues in pieces
 //! that are smaller than a chunk, which costs more CPU time per byte.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::budget::{MemoryBudget, Purpose, Reservation};
 
 /// A client is slow if it needs longer for a whole chunk.
 const CHUNK_TIME_MAX: Duration = Duration::from_secs(1);
@@ -15,12 +15,9 @@ const CHUNK_TIME_MAX: Duration = Duration::from_secs(1);
 /// The buffers for one direction.
 #[derive(Debug)]
 pub(super) struct ChunkBuffers {
-    free: Arc<Semaphore>,
-    count: usize,
+    purpose: Purpose,
+    buffer_bytes: usize,
 }
-
-/// The right to hold whole chunks, released when it is dropped.
-pub(super) type ChunkBuffer = OwnedSemaphorePermit;
 
 /// The speed of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,23 +38,28 @@ impl Pace {
 }
 
 impl ChunkBuffers {
-    pub(super) fn new(count: usize) -> ChunkBuffers {
-        ChunkBuffers {
-            free: Arc::new(Semaphore::new(count)),
-            count,
-        }
-    }
+    /// A download holds up to two chunks that are being sent.
+    pub(super) const DOWNLOADS: ChunkBuffers = ChunkBuffers {
+        purpose: Purpose::DownloadChunks,
+        buffer_bytes: 2 * CHUNK_BYTES_MAX as usize,
+    };
+    pub(super) const UPLOADS: ChunkBuffers = ChunkBuffers {
+        purpose: Purpose::UploadChunks,
+        buffer_bytes: CHUNK_BYTES_MAX as usize,
+    };
 
     /// Takes a free buffer. Slow clients leave half of the buffers to fast ones.
-    pub(super) fn take(&self, pace: Pace) -> Option<ChunkBuffer> {
-        if pace == Pace::Slow && self.in_use() >= self.count / 2 {
+    pub(super) fn take(&self, budget: &MemoryBudget, pace: Pace) -> Option<Reservation> {
+        if pace == Pace::Slow && budget.used_bytes(self.purpose) >= self.purpose.quota() / 2 {
             return None;
         }
-        Arc::clone(&self.free).try_acquire_owned().ok()
+        // Nobody waits for a buffer, so one client may have all of them.
+        let buffer = budget.empty(self.purpose, None);
+        buffer.try_grow_to(self.buffer_bytes).then_some(buffer)
     }
 
-    pub(super) fn in_use(&self) -> usize {
-        self.count - self.free.available_permits()
+    pub(super) fn in_use(&self, budget: &MemoryBudget) -> usize {
+        budget.used_bytes(self.purpose) / self.buffer_bytes
     }
 }
 
@@ -67,10 +69,11 @@ mod tests {
 
     #[test]
     fn slow_clients_leave_half_of_the_buffers() {
-        let buffers = ChunkBuffers::new(6);
-        let take_all = |pace| Vec::from_iter(std::iter::from_fn(|| buffers.take(pace)));
+        let budget = MemoryBudget::default();
+        let take_all =
+            |pace| Vec::from_iter(std::iter::from_fn(|| ChunkBuffers::UPLOADS.take(&budget, pace)));
         let slow = take_all(Pace::of(1 << 20, 2 * CHUNK_TIME_MAX));
         let fast = take_all(Pace::of(1 << 20, CHUNK_TIME_MAX / 2));
-        assert_eq!((slow.len(), fast.len()), (3, 3));
+        assert_eq!((slow.len(), fast.len()), (32, 32));
     }
 }

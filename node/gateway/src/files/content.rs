@@ -21,9 +21,9 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use tokio::time::Instant;
 
 use super::access::{Access, OpenFile, if_present};
-use super::chunk_buffers::{ChunkBuffer, Pace};
+use super::budget::Reservation;
+use super::chunk_buffers::{ChunkBuffers, Pace};
 use super::error::CallError;
-use super::limiter::RequestPermit;
 use super::{CACHE_BYTES, SMALL_BYTES_MAX};
 
 const CHUNK: u64 = CHUNK_BYTES_MAX as u64;
@@ -35,14 +35,14 @@ pub(crate) struct Content {
     file: OpenFile,
     /// The content version; equal versions have equal bytes.
     version: u64,
-    /// The permit of the download, held until the stream ends.
-    _permit: Arc<RequestPermit>,
+    /// The memory of the download, held until the stream ends.
+    _memory: Arc<Reservation>,
 }
 
 /// Bytes that may keep a whole chunk in memory, and therefore keep their buffer until they have been sent.
 struct Buffered {
     bytes: Bytes,
-    _buffer: Arc<ChunkBuffer>,
+    _buffer: Arc<Reservation>,
 }
 
 impl AsRef<[u8]> for Buffered {
@@ -57,13 +57,13 @@ impl Content {
         access: &Access,
         file: OpenFile,
         seen: &Attributes,
-        permit: Arc<RequestPermit>,
+        memory: Arc<Reservation>,
     ) -> Content {
         Content {
             access: access.clone(),
             file,
             version: seen.content_version,
-            _permit: permit,
+            _memory: memory,
         }
     }
 
@@ -81,7 +81,7 @@ impl Content {
                     if pace == Pace::Slow {
                         buffer = None;
                     } else if buffer.is_none() && end - start > BLOCK {
-                        buffer = self.access.caller.service.download_buffers.take(pace).map(Arc::new);
+                        buffer = ChunkBuffers::DOWNLOADS.take(&self.access.caller.service.memory, pace).map(Arc::new);
                     }
                     let chunk = start..end.min((start + 1).next_multiple_of(CHUNK));
                     let mut waited = Duration::ZERO;
@@ -118,10 +118,11 @@ impl Content {
         &self,
         range: Range<u64>,
         end: u64,
-        buffer: &Arc<ChunkBuffer>,
+        buffer: &Arc<Reservation>,
     ) -> Result<Option<Bytes>, CallError> {
         // Divide the cache among the downloads that read ahead, so that their combined readahead fits.
-        let share = CACHE_BYTES / CHUNK / self.access.caller.service.download_buffers.in_use() as u64;
+        let share =
+            CACHE_BYTES / CHUNK / ChunkBuffers::DOWNLOADS.in_use(&self.access.caller.service.memory) as u64;
         let ahead = ReadaheadLimits {
             // The window reaches up to one chunk further.
             chunks: (share / 2).saturating_sub(1).clamp(1, READAHEAD_CHUNKS_MAX),

@@ -4,12 +4,22 @@
 
 use std::collections::VecDeque;
 
+use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{InodeNumber, Query};
 
 use super::access::Access;
+use super::budget::{Purpose, TRANSFER_BYTES};
 use super::error::CallError;
+
+/// The memory of a full page while it is received and decoded.
+pub(crate) const PAGE_BYTES: usize = 4 * DIRECTORY_REPLY_BYTES_MAX as usize;
+/// The memory of a page from [`StreamedPages`].
+pub(crate) const STREAMED_PAGE_BYTES: usize = 2 * STREAMED_REPLY_BYTES as usize;
+/// The memory of a response that streams one such page after the other.
+pub(crate) const STREAMED_LISTING_BYTES: usize = TRANSFER_BYTES + STREAMED_PAGE_BYTES;
+const STREAMED_REPLY_BYTES: u32 = 128 << 10;
 
 /// The source of pages, so that walks can be tested without a cluster.
 pub(crate) trait Directories {
@@ -46,8 +56,12 @@ pub(crate) struct StreamedPages<'a>(pub(crate) &'a Access);
 
 impl Directories for StreamedPages<'_> {
     async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, CallError> {
-        const PAGE_BYTES: u32 = 128 << 10;
-        let _turn = self.0.caller.service.page_reads.acquire().await;
+        let caller = &self.0.caller;
+        let _memory = caller
+            .service
+            .memory
+            .reserve(Purpose::PageRead, STREAMED_PAGE_BYTES, &caller.progress)
+            .await;
         if inode.snapshot() == Some(SnapshotId::LIST) {
             return self.0.list_directory(inode, after).await;
         }
@@ -55,7 +69,7 @@ impl Directories for StreamedPages<'_> {
             .query(Query::read_directory(
                 inode,
                 after,
-                PAGE_BYTES,
+                STREAMED_REPLY_BYTES,
                 EntryDetail::Attributes,
             ))
             .await

@@ -5,6 +5,7 @@
 //! the node's peers.
 
 pub(crate) mod access;
+pub(crate) mod budget;
 mod chunk_buffers;
 pub(crate) mod codes;
 pub(crate) mod conditional;
@@ -14,7 +15,6 @@ pub(crate) mod entries;
 pub mod error;
 pub(crate) mod idempotency;
 pub mod json_body;
-pub(crate) mod limiter;
 pub(crate) mod locate;
 pub(crate) mod media;
 pub(crate) mod omitted;
@@ -42,14 +42,13 @@ use quorumfs_fs::{Filesystem, FsOptions};
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::{InodeNumber, Name};
 use serde_json::Value;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
-use super::connections::{CONNECTIONS_MAX, ClientTimeouts};
-use chunk_buffers::ChunkBuffers;
+use super::connections::ClientTimeouts;
+use budget::MemoryBudget;
 use copying::RunningCopies;
 use error::ApiError;
 use idempotency::IdempotencyCache;
-use limiter::RequestLimiter;
 use store::Stored;
 use upload_turns::UploadTurns;
 
@@ -58,36 +57,12 @@ pub use access::{MountCertificate, PermittedDirectory, TokenOwner, Unprivileged}
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The maximum number of uploads that fill a whole chunk.
-const UPLOAD_BUFFERS_MAX: usize = 64;
 /// The maximum amount of uploaded data that is waiting to be stored in the cluster.
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
-/// The maximum number of concurrent downloads, and separately of uploads. The limit on connections does not bound their memory,
-/// because an HTTP/2 connection carries many.
-const TRANSFERS_MAX: usize = CONNECTIONS_MAX;
-/// The maximum number of downloads that read whole chunks; each holds up to two that are being sent.
-const DOWNLOAD_BUFFERS_MAX: usize = 32;
 /// Size of the chunk cache, including the readahead of all downloads.
 const CACHE_BYTES: u64 = 64 << 20;
-/// The maximum size of a small download or upload. Each connection may buffer this much without a permit.
+/// The maximum size of a small download or upload. Each connection may buffer this much without a reservation.
 pub(crate) const SMALL_BYTES_MAX: usize = 64 << 10;
-/// The concurrency limit for small downloads, and separately for small uploads: 8 MiB in each direction.
-const SMALL_MAX: usize = 128;
-/// The maximum number of concurrent listings; each holds up to 20 MiB of entries and its page.
-const LISTINGS_MAX: usize = 4;
-/// The maximum number of concurrent backups and archives of large selections. Each uses as much memory as a listing, and also counts
-/// as a download.
-const ARCHIVES_MAX: usize = 4;
-/// The maximum number of directory entries that all archives share: about 80 MiB.
-const ARCHIVE_ITEMS_MAX: usize = 4 * walk::ITEMS_MAX;
-/// The memory that the indexes of all ZIP archives share. One archive cannot take all of it.
-const ZIP_INDEXES_BYTES_MAX: usize = 2 * zip_framing::INDEX_BYTES_MAX;
-/// The maximum number of directory pages that streamed responses read concurrently.
-const PAGE_READS_MAX: usize = 16;
-/// The maximum number of large XML bodies of S3 requests that are received and parsed concurrently.
-const DOCUMENTS_MAX: usize = 4;
-/// The maximum number of multipart uploads that are completed concurrently; each holds the records of its parts.
-const COMPLETIONS_MAX: usize = 64;
 
 /// Returns the status of the node as a JSON object.
 pub type StatusSource = Arc<dyn Fn() -> Value + Send + Sync>;
@@ -153,7 +128,7 @@ pub struct RestState {
     pub timeouts: ClientTimeouts,
 }
 
-/// The file API of a node. Its routers share their memory limits.
+/// The file API of a node. Its routers share one memory budget.
 #[derive(Clone)]
 pub struct Gateway(pub(crate) Arc<Service>);
 
@@ -163,20 +138,8 @@ impl Gateway {
         Gateway(Arc::new(Service {
             node: state.clone(),
             idempotency: Arc::new(IdempotencyCache::new()),
-            uploads: RequestLimiter::new("uploads", TRANSFERS_MAX),
-            upload_buffers: ChunkBuffers::new(UPLOAD_BUFFERS_MAX),
+            memory: MemoryBudget::default(),
             upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
-            small_uploads: RequestLimiter::new("small uploads", SMALL_MAX),
-            downloads: RequestLimiter::new("downloads", TRANSFERS_MAX),
-            download_buffers: ChunkBuffers::new(DOWNLOAD_BUFFERS_MAX),
-            small_downloads: RequestLimiter::new("small downloads", SMALL_MAX),
-            lists: RequestLimiter::new("listings", LISTINGS_MAX),
-            archives: RequestLimiter::new("archives", ARCHIVES_MAX),
-            archive_items: Arc::new(Semaphore::new(ARCHIVE_ITEMS_MAX)),
-            zip_index_bytes: Arc::new(Semaphore::new(ZIP_INDEXES_BYTES_MAX)),
-            page_reads: Semaphore::new(PAGE_READS_MAX),
-            documents: RequestLimiter::new("large XML requests", DOCUMENTS_MAX),
-            completions: RequestLimiter::new("completions of multipart uploads", COMPLETIONS_MAX),
             copies: RunningCopies::default(),
         }))
     }
@@ -187,20 +150,8 @@ impl Gateway {
 pub(crate) struct Service {
     pub(crate) node: RestState,
     pub(crate) idempotency: Arc<IdempotencyCache<Stored>>,
-    pub(crate) uploads: Arc<RequestLimiter>,
-    upload_buffers: ChunkBuffers,
+    pub(crate) memory: MemoryBudget,
     upload_turns: Arc<UploadTurns>,
-    small_uploads: Arc<RequestLimiter>,
-    pub(crate) downloads: Arc<RequestLimiter>,
-    download_buffers: ChunkBuffers,
-    pub(crate) small_downloads: Arc<RequestLimiter>,
-    pub(crate) lists: Arc<RequestLimiter>,
-    pub(crate) archives: Arc<RequestLimiter>,
-    pub(crate) archive_items: Arc<Semaphore>,
-    pub(crate) zip_index_bytes: Arc<Semaphore>,
-    page_reads: Semaphore,
-    pub(crate) documents: Arc<RequestLimiter>,
-    pub(crate) completions: Arc<RequestLimiter>,
     pub(crate) copies: RunningCopies,
 }
 

@@ -6,8 +6,7 @@ use std::cmp::Ordering;
 
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
-use super::access::Access;
-use super::entries::Entries;
+use super::entries::{Directories, Entries};
 use super::error::CallError;
 
 /// A name and its inode in each version. At least one of the two exists.
@@ -81,9 +80,9 @@ impl Pairs {
         Pairs { wanted, listings }
     }
 
-    pub(crate) async fn next(&mut self, access: &Access) -> Result<Option<Pair>, CallError> {
+    pub(crate) async fn next(&mut self, source: &impl Directories) -> Result<Option<Pair>, CallError> {
         let [wanted, other] = &mut self.listings;
-        let first = [wanted.peek(access).await?, other.peek(access).await?];
+        let first = [wanted.peek(source).await?, other.peek(source).await?];
         let (order, name) = match first.map(|entry| entry.map(|entry| (entry.cookie, &entry.name))) {
             [None, None] => return Ok(None),
             [Some((_, name)), None] => (Ordering::Less, name.clone()),
@@ -131,6 +130,11 @@ pub(crate) struct Comparison {
 impl Comparison {
     pub(crate) fn enter(&mut self, path: Vec<u8>, wanted: &Attributes, other: Option<&Attributes>) {
         self.left.push(Compared::new(path, wanted, other));
+    }
+
+    /// Returns the number of directories that remain to be compared.
+    pub(crate) fn pending(&self) -> usize {
+        self.left.len()
     }
 
     pub(crate) fn next_directory(&mut self) -> Option<Compared<Vec<u8>>> {

@@ -27,9 +27,9 @@ use super::access::{
     ATTEMPTS_MAX, Access, DIRECTORY_MODE, FILE_MODE, OpenFile, Xattrs, changed_each_time, if_exists,
     unless_outdated,
 };
+use super::budget::{Purpose, Reservation, TRANSFER_BYTES};
 use super::conditional::{Entry, Guard};
 use super::error::{ApiError, ErrorCode};
-use super::limiter::RequestPermit;
 use super::locate::{self, Directory, display_names};
 use super::path::FilePath;
 use super::upload_body::{Piece, UploadBody};
@@ -97,7 +97,7 @@ impl Target {
 /// The data of a file that has no name yet. It is discarded when this is dropped, unless it was linked.
 pub(crate) struct Staged {
     data: Data,
-    _permit: Option<RequestPermit>,
+    _memory: Option<Reservation>,
 }
 
 enum Data {
@@ -111,7 +111,7 @@ impl From<OpenFile> for Staged {
     fn from(file: OpenFile) -> Staged {
         Staged {
             data: Data::Unnamed(file, None),
-            _permit: None,
+            _memory: None,
         }
     }
 }
@@ -160,14 +160,14 @@ impl Upload {
             self.announced_bytes,
             Arc::clone(&self.access.caller.progress),
         );
-        // Receive a small body before taking a permit, so that an inactive client cannot hold one.
-        let permit = if body.fits_in(SMALL_BYTES_MAX).await? {
-            self.access.permit(|limits| &limits.small_uploads).await?
+        // Receive a small body before reserving memory, so that an inactive client cannot hold any.
+        let memory = if body.fits_in(SMALL_BYTES_MAX).await? {
+            self.access.reserve(Purpose::Small, SMALL_BYTES_MAX).await?
         } else {
-            self.access.permit(|limits| &limits.uploads).await?
+            self.access.reserve(Purpose::Transfer, TRANSFER_BYTES).await?
         };
-        let buffers = &self.access.caller.service.upload_buffers;
-        let mut piece = body.next_piece(buffers).await?;
+        let budget = &self.access.caller.service.memory;
+        let mut piece = body.next_piece(budget).await?;
         let data = if body.has_more().await? {
             let file = self.create_within_quota(target).await?;
             let (mut offset, chunk_bytes) = (0, u64::from(CHUNK_BYTES_MAX));
@@ -190,7 +190,7 @@ impl Upload {
                     return Err(error);
                 }
                 offset += length;
-                piece = body.next_piece(buffers).await?;
+                piece = body.next_piece(budget).await?;
             }
             let sha256 = sha256.and_then(|sha256| sha256.finish().as_ref().try_into().ok());
             Data::Unnamed(file, sha256.map(Sha256))
@@ -200,7 +200,7 @@ impl Upload {
         };
         Ok(Staged {
             data,
-            _permit: Some(permit),
+            _memory: Some(memory),
         })
     }
 

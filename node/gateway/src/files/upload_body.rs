@@ -13,7 +13,8 @@ use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 use tokio::time::Instant;
 
-use super::chunk_buffers::{ChunkBuffer, ChunkBuffers, Pace};
+use super::budget::{MemoryBudget, Reservation};
+use super::chunk_buffers::{ChunkBuffers, Pace};
 use super::error::{ApiError, ErrorCode};
 use crate::connections::{BodyTimeout, ClientProgress, lingering};
 
@@ -24,7 +25,7 @@ const SHORT_CHUNK_BYTES: usize = BULK_BYTES_MIN;
 /// The bytes of one future chunk, and the buffer that they occupy unless they are few.
 pub(super) struct Piece {
     pub(super) bytes: Bytes,
-    _buffer: Option<ChunkBuffer>,
+    _buffer: Option<Reservation>,
 }
 
 /// The received and the remaining bytes of an upload.
@@ -64,22 +65,23 @@ impl UploadBody {
         Ok(self.buffered.len() <= bytes_max)
     }
 
-    /// Returns the next chunk. The last one may be short, and an empty one marks the end.
+    /// Returns the next bytes as they have arrived, or `None` at the end.
     ///
     /// # Errors
     /// 400 if the body is truncated or does not match `Content-Length`, 408 if it stalls, 413 if it exceeds the maximum file size.
-    pub(crate) async fn next_chunk(&mut self) -> Result<Bytes, ApiError> {
-        self.next_bytes(CHUNK_BYTES).await
+    pub(crate) async fn next_frame(&mut self) -> Result<Option<Bytes>, ApiError> {
+        Ok(self.has_more().await?.then(|| std::mem::take(&mut self.buffered)))
     }
 
-    /// Like [`UploadBody::next_chunk`], but returns a short chunk if none of the `buffers` is available.
-    pub(super) async fn next_piece(&mut self, buffers: &ChunkBuffers) -> Result<Piece, ApiError> {
+    /// Returns the next chunk, which is short if it is the last or `budget` has no buffer for it. An empty one
+    /// marks the end.
+    pub(super) async fn next_piece(&mut self, budget: &MemoryBudget) -> Result<Piece, ApiError> {
         let began = Instant::now();
         self.has_more().await?;
         let offset = self.received_bytes - self.buffered.len() as u64;
         let mut bytes_max = self.remaining_up_to(CHUNK_BYTES - (offset % CHUNK_BYTES as u64) as usize);
         let buffer = (bytes_max > SHORT_CHUNK_BYTES)
-            .then(|| buffers.take(self.pace))
+            .then(|| ChunkBuffers::UPLOADS.take(budget, self.pace))
             .flatten();
         if buffer.is_none() {
             bytes_max = SHORT_CHUNK_BYTES;
@@ -199,7 +201,7 @@ mod tests {
             let mut got = Vec::new();
             let mut sizes = Vec::new();
             while body.has_more().await.unwrap() {
-                let chunk = body.next_chunk().await.unwrap();
+                let chunk = body.next_bytes(CHUNK_BYTES).await.unwrap();
                 sizes.push(chunk.len());
                 got.extend_from_slice(&chunk);
             }
@@ -210,12 +212,12 @@ mod tests {
 
     #[tokio::test]
     async fn short_chunks_realign() {
-        let buffers = ChunkBuffers::new(1);
-        let mut taken = buffers.take(Pace::Fast);
+        let budget = MemoryBudget::default();
+        let mut taken = Some(budget.fill(0));
         let mut body = UploadBody::new(body(vec![vec![7; (2 << 20) + 1024]]), None, progress());
         for kib in [256, 768, 1024, 1, 0] {
             body.pace = Pace::Fast;
-            assert_eq!(body.next_piece(&buffers).await.unwrap().bytes.len(), kib << 10);
+            assert_eq!(body.next_piece(&budget).await.unwrap().bytes.len(), kib << 10);
             drop(taken.take());
         }
     }
@@ -224,14 +226,14 @@ mod tests {
     async fn an_empty_body_is_no_chunk() {
         let mut body = UploadBody::new(body(vec![vec![], vec![]]), Some(0), progress());
         assert!(!body.has_more().await.unwrap());
-        assert!(body.next_chunk().await.unwrap().is_empty());
+        assert!(body.next_bytes(CHUNK_BYTES).await.unwrap().is_empty());
     }
 
     #[tokio::test]
     async fn a_body_of_another_length_than_announced_is_refused() {
         for (announced, sent) in [(10, 9), (10, 11), (0, 1), (1, 0)] {
             let mut body = UploadBody::new(body(vec![vec![1; sent]]), Some(announced), progress());
-            let error = body.next_chunk().await.unwrap_err();
+            let error = body.next_bytes(CHUNK_BYTES).await.unwrap_err();
             assert_eq!(
                 (error.status.as_u16(), error.code.name()),
                 (400, "length_mismatch")
@@ -251,7 +253,7 @@ mod tests {
         ));
         let silent = Body::from_stream(stream::pending::<Result<Bytes, std::io::Error>>());
         let mut body = UploadBody::new(silent, None, short);
-        let error = body.next_chunk().await.unwrap_err();
+        let error = body.next_bytes(CHUNK_BYTES).await.unwrap_err();
         assert_eq!(error.status, axum::http::StatusCode::REQUEST_TIMEOUT);
     }
 }

@@ -12,13 +12,12 @@
 //! Where the order does not matter, [`Descendants`] reads each directory only once, but keeps the path of every pending directory.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Instant;
 
 use quorumfs_proto::{Attributes, FileKind, InodeNumber};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::access::if_exists;
+use super::budget::{ENTRY_BYTES, Reservation};
 use super::entries::{Directories, Entries};
 use super::error::{ApiError, CallError};
 use super::path::child_path;
@@ -27,10 +26,10 @@ use super::path::child_path;
 const LEVEL_ITEMS_MAX: usize = 16 << 10;
 
 /// The maximum number of buffered entries in total. Beyond it, the outer directories' entries are dropped and read again later.
-pub(super) const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
+const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
 
-/// The number of entries that a walk may buffer without drawing on a shared budget (about 160 KiB).
-pub(crate) const OWN_ITEMS_MAX: usize = 512;
+/// The number of entries that a walk needs to make reasonable progress (about 160 KiB).
+pub(crate) const OWN_ITEMS_MIN: usize = 512;
 
 /// Whether a walk includes subdirectories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,31 +77,18 @@ pub(crate) struct Walk<'a, D> {
 }
 
 /// The number of entries that a walk may buffer.
-enum Allowance {
-    /// [`ITEMS_MAX`]; the caller limits the number of such walks.
-    Full,
-    /// [`OWN_ITEMS_MAX`], and one for each permit that the walk has taken.
-    Shared(Arc<Semaphore>, Option<OwnedSemaphorePermit>),
+struct Allowance {
+    /// The entries for which the caller has reserved memory.
+    own_items: usize,
+    /// The memory for further entries.
+    extra: Option<Reservation>,
 }
 
 impl Allowance {
     /// Returns whether the walk may buffer this many `items`. Never waits, because other walks may be arbitrarily slow.
-    fn extends_to(&mut self, items: usize) -> bool {
-        let Allowance::Shared(budget, taken) = self else {
-            return items <= ITEMS_MAX;
-        };
-        let allowed = OWN_ITEMS_MAX + taken.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        if items <= allowed || items > ITEMS_MAX {
-            return items <= allowed;
-        }
-        let Ok(more) = Arc::clone(budget).try_acquire_many_owned((items - allowed) as u32) else {
-            return false;
-        };
-        match taken {
-            Some(taken) => taken.merge(more),
-            None => *taken = Some(more),
-        }
-        true
+    fn extends_to(&self, items: usize) -> bool {
+        let covers = |extra: &Reservation| extra.try_grow_to((items - self.own_items) * ENTRY_BYTES);
+        items <= self.own_items || (items <= ITEMS_MAX && self.extra.as_ref().is_some_and(covers))
     }
 }
 
@@ -158,7 +144,10 @@ impl<'a, D: Directories> Walk<'a, D> {
             after,
             deadline,
             levels: Vec::new(),
-            allowance: Allowance::Full,
+            allowance: Allowance {
+                own_items: ITEMS_MAX,
+                extra: None,
+            },
         };
         if !nothing_left {
             walk.enter(inode, path, partial);
@@ -166,9 +155,12 @@ impl<'a, D: Directories> Walk<'a, D> {
         walk
     }
 
-    /// Takes the entries beyond [`OWN_ITEMS_MAX`] from `budget`. While that is used up, large directories are read more often.
-    pub(crate) fn within(mut self, budget: &Arc<Semaphore>) -> Walk<'a, D> {
-        self.allowance = Allowance::Shared(Arc::clone(budget), None);
+    /// Grows `extra` for the entries beyond `own_items`. While it cannot grow, large directories are read more often.
+    pub(crate) fn within(mut self, own_items: usize, extra: Reservation) -> Walk<'a, D> {
+        self.allowance = Allowance {
+            own_items,
+            extra: Some(extra),
+        };
         self
     }
 
@@ -199,7 +191,7 @@ impl<'a, D: Directories> Walk<'a, D> {
                     self.levels.pop();
                 } else {
                     level
-                        .fill(self.directories, self.wanted, self.depth, &mut self.allowance)
+                        .fill(self.directories, self.wanted, self.depth, &self.allowance)
                         .await?;
                     self.evict_outer_levels();
                 }
@@ -239,7 +231,7 @@ impl Level {
         directories: &impl Directories,
         wanted: Wanted<'_>,
         depth: Depth,
-        allowance: &mut Allowance,
+        allowance: &Allowance,
     ) -> Result<(), ApiError> {
         self.complete = true;
         let mut keep = |key: Vec<u8>, attributes: &Attributes| {
@@ -329,6 +321,7 @@ mod tests {
     use quorumfs_proto::{FsError, Name, Timestamp};
 
     use super::*;
+    use crate::files::budget::{MemoryBudget, Purpose};
     use crate::files::error::CallError;
 
     /// An in-memory tree that returns a few entries per page, not in name order.
@@ -480,7 +473,7 @@ mod tests {
         let mut expected = BTreeSet::new();
         tree.all(InodeNumber::ROOT, b"", Depth::Tree, &mut expected);
         for shared in [0, 100, 2000] {
-            let (budget, root) = (Arc::new(Semaphore::new(shared)), (InodeNumber::ROOT, Vec::new()));
+            let (budget, root) = (MemoryBudget::default(), (InodeNumber::ROOT, Vec::new()));
             let walk = Walk::new(
                 &tree,
                 &|_, _| true,
@@ -490,15 +483,17 @@ mod tests {
                 Depth::Tree,
                 soon(),
             );
-            let (mut walk, mut listed) = (walk.within(&budget), Vec::new());
+            let _others = budget.fill(shared * ENTRY_BYTES);
+            let extra = budget.empty(Purpose::WalkEntries, None);
+            let (mut walk, mut listed) = (walk.within(OWN_ITEMS_MIN, extra), Vec::new());
             while let Step::Entry(entry) = run(walk.next()).unwrap() {
                 let held: usize = walk.levels.iter().map(|level| level.pending.len()).sum();
-                assert!(held <= OWN_ITEMS_MAX + shared - budget.available_permits());
+                assert!(held <= OWN_ITEMS_MIN + budget.used_bytes(Purpose::WalkEntries) / ENTRY_BYTES);
                 listed.push(entry.path);
             }
             assert!(listed.iter().eq(&expected), "{shared}");
             drop(walk);
-            assert_eq!(budget.available_permits(), shared);
+            assert_eq!(budget.used_bytes(Purpose::WalkEntries), 0);
         }
     }
 

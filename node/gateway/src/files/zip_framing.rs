@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Only [`ZipFraming::finish`] returns the index (the central directory), without which readers reject an archive.
-//! - The index stays in memory until then. Its size is limited for each archive, and by a budget that all archives share.
+//! - The index stays in memory until then. Its size is limited for each archive, and by the node's memory budget.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -14,12 +14,13 @@ use bytes::Bytes;
 use jiff::tz::Offset;
 use parking_lot::Mutex;
 use quorumfs_proto::{Attributes, FileKind};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use zip::write::{FullFileOptions, StreamWriter};
 use zip::{CompressionMethod, DateTime, ZIP64_BYTES_THR, ZipWriter};
 
+use super::budget::Reservation;
+
 /// The maximum memory of one archive's index: about 170,000 entries with paths of 80 bytes.
-pub(super) const INDEX_BYTES_MAX: usize = 128 << 20;
+const INDEX_BYTES_MAX: usize = 128 << 20;
 /// An upper bound on the memory of an entry, without its path: its record and its encoding, in vectors that may be half empty.
 const ENTRY_BYTES: usize = 512;
 /// The extra field that has the modification time in UTC. The standard field has no time zone, and a precision of 2 s.
@@ -29,9 +30,8 @@ const EXTENDED_TIMESTAMP: u16 = 0x5455;
 pub(crate) struct ZipFraming {
     writer: ZipWriter<StreamWriter<Output>>,
     output: Output,
-    budget: Arc<Semaphore>,
-    /// One permit for each byte of the index.
-    taken: OwnedSemaphorePermit,
+    memory: Reservation,
+    index_bytes: usize,
     /// The names with a percent sign, which may stem from [`portable`] or from a user.
     ambiguous: HashSet<String>,
 }
@@ -66,7 +66,7 @@ impl Write for Output {
 /// The end of an archive, which keeps its share of the budget until it has been sent.
 struct Index {
     bytes: Vec<u8>,
-    _taken: OwnedSemaphorePermit,
+    _memory: Reservation,
 }
 
 impl AsRef<[u8]> for Index {
@@ -76,16 +76,16 @@ impl AsRef<[u8]> for Index {
 }
 
 impl ZipFraming {
-    /// Begins an archive whose index draws on `budget`, which counts bytes.
-    pub(crate) fn new(budget: &Arc<Semaphore>) -> anyhow::Result<ZipFraming> {
+    /// Begins an archive whose index grows `memory`.
+    pub(crate) fn new(memory: Reservation) -> ZipFraming {
         let output = Output::default();
-        Ok(ZipFraming {
+        ZipFraming {
             writer: ZipWriter::new_stream(output.clone()),
             output,
-            budget: Arc::clone(budget),
-            taken: Arc::clone(budget).try_acquire_many_owned(0)?,
+            memory,
+            index_bytes: 0,
             ambiguous: HashSet::new(),
-        })
+        }
     }
 
     /// Returns the bytes that end the previous entry and begin this one. `target` is that of a symbolic link.
@@ -131,20 +131,20 @@ impl ZipFraming {
         let bytes = self.output.capture(|| self.writer.finish())?;
         Ok(Bytes::from_owner(Index {
             bytes,
-            _taken: self.taken,
+            _memory: self.memory,
         }))
     }
 
     /// Never waits, because the other archives may be arbitrarily slow, or be waiting too.
     fn reserve(&mut self, bytes: usize) -> anyhow::Result<()> {
         ensure!(
-            self.taken.num_permits() + bytes <= INDEX_BYTES_MAX,
+            self.index_bytes + bytes <= INDEX_BYTES_MAX,
             "the directory has too many entries for a ZIP archive; download it as tar"
         );
-        let more = Arc::clone(&self.budget).try_acquire_many_owned(bytes as u32).ok();
-        self.taken.merge(
-            more.context("too many large ZIP archives are being downloaded; try again later, or use tar")?,
-        );
+        self.memory
+            .grow_to(self.index_bytes + bytes)
+            .context("there is no memory for the index of a ZIP archive; try again later, or use tar")?;
+        self.index_bytes += bytes;
         Ok(())
     }
 }

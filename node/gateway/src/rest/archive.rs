@@ -19,16 +19,16 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use super::list::no_directory;
 use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, fs_result};
+use crate::files::budget::{ENTRY_BYTES, Purpose, Reservation};
 use crate::files::content::Content;
-use crate::files::entries::StreamedPages;
+use crate::files::entries::{STREAMED_LISTING_BYTES, StreamedPages};
 use crate::files::error::{ApiError, ErrorCode};
-use crate::files::limiter::RequestPermit;
 use crate::files::locate::find_entry;
 use crate::files::names_of;
 use crate::files::omitted::Omitted;
 use crate::files::path::{FilePath, encode_path, query_value};
 use crate::files::tar_head::{ZEROS, header_of, padding, push_head};
-use crate::files::walk::{Depth, OWN_ITEMS_MAX, Step, Walk, WalkEntry, Wanted};
+use crate::files::walk::{Depth, OWN_ITEMS_MIN, Step, Walk, WalkEntry, Wanted};
 use crate::files::zip_framing::ZipFraming;
 
 /// Effectively unlimited: `Walk` requires a deadline, but an archive takes as long as its client needs to read it.
@@ -113,12 +113,9 @@ pub(crate) async fn archive_of(
         });
     }
     let excluded = Omitted::in_source(&access, directory).await?.headers(directory);
-    let selection = if tops.len() > OWN_ITEMS_MAX {
-        Some(access.permit(|limits| &limits.archives).await?)
-    } else {
-        None
-    };
-    let reading = Arc::new(access.permit(|limits| &limits.downloads).await?);
+    // The walk holds no page while it waits for the client, so its own entries take that room.
+    let bytes = STREAMED_LISTING_BYTES + tops.len() * ENTRY_BYTES;
+    let memory = Arc::new(access.reserve(Purpose::Transfer, bytes).await?);
     let (content_type, extension) = match format {
         Format::Tar => ("application/x-tar", "tar"),
         Format::Zip => ("application/zip", "zip"),
@@ -132,20 +129,20 @@ pub(crate) async fn archive_of(
     ];
     let progress = Arc::clone(&access.caller.progress);
     let stream = try_stream! {
-        let (_selection, pages) = (selection, StreamedPages(&access));
+        let pages = StreamedPages(&access);
         let mut framing = match format {
             Format::Tar => Framing::Tar,
-            Format::Zip => Framing::Zip(Box::new(ZipFraming::new(&access.caller.service.zip_index_bytes)?)),
+            Format::Zip => Framing::Zip(Box::new(ZipFraming::new(access.empty_reservation(Purpose::Document)))),
         };
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;
             let start = (top.attributes.inode, [&top.path[..], b"/"].concat());
             let deadline = Instant::now() + WALK_TIME_MAX;
             let mut walk = Walk::new(&pages, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline)
-                .within(&access.caller.service.archive_items);
+                .within(OWN_ITEMS_MIN, access.empty_reservation(Purpose::WalkEntries));
             let mut next = Step::Entry(top);
             while let Step::Entry(entry) = next {
-                for await bytes in member(&access, &names, entry, &reading, &mut framing) {
+                for await bytes in member(&access, &names, entry, &memory, &mut framing) {
                     yield bytes?;
                 }
                 next = if is_tree { walk.next().await? } else { Step::End };
@@ -183,7 +180,7 @@ fn member(
     access: &Access,
     directory: &[Name],
     entry: WalkEntry,
-    permit: &Arc<RequestPermit>,
+    memory: &Arc<Reservation>,
     framing: &mut Framing,
 ) -> impl Stream<Item = anyhow::Result<Bytes>> {
     try_stream! {
@@ -199,7 +196,7 @@ fn member(
                 if let Some(file) = open(access, directory, &path, attributes.inode).await? {
                     let attributes = file.attributes()?;
                     yield framing.head(&path, &attributes, None)?;
-                    let content = Content::new(access, file, &attributes, permit.clone());
+                    let content = Content::new(access, file, &attributes, memory.clone());
                     for await bytes in content.stream(0..attributes.size) {
                         let bytes = bytes?;
                         framing.count(&bytes)?;

@@ -17,6 +17,7 @@ use quorumfs_proto::Attributes;
 
 use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile};
+use crate::files::budget::{Purpose, TRANSFER_BYTES};
 use crate::files::conditional::{self, PreconditionResult, ascii, precondition_failed};
 use crate::files::content::Content;
 use crate::files::error::{ApiError, ErrorCode};
@@ -124,16 +125,16 @@ pub(crate) async fn respond(
         Selected::Unsatisfiable => return Err(unsatisfiable(size)),
     };
     let body = if let Some(file) = file.filter(|_| start < end) {
-        let content = |permit| Content::new(access, file, attributes, Arc::new(permit));
+        let content = |memory| Content::new(access, file, attributes, Arc::new(memory));
         if end - start <= SMALL_BYTES_MAX as u64 {
-            let content = content(access.permit(|limits| &limits.small_downloads).await?);
-            // Read before responding, so that a slow client does not hold the permit.
+            let content = content(access.reserve(Purpose::Small, SMALL_BYTES_MAX).await?);
+            // Read before responding, so that a slow client does not hold the reservation.
             let Some(bytes) = content.read_block(start..end).await? else {
                 return Ok(None);
             };
             Body::from(bytes)
         } else {
-            let content = content(access.permit(|limits| &limits.downloads).await?);
+            let content = content(access.reserve(Purpose::Transfer, TRANSFER_BYTES).await?);
             monitored_body(content.stream(start..end), Arc::clone(&access.caller.progress))
         }
     } else {

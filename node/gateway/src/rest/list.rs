@@ -25,12 +25,13 @@ use serde_json::json;
 
 use self::natural::natural_key;
 use crate::files::access::{Access, Caller, if_exists};
+use crate::files::budget::{ENTRY_BYTES, Purpose};
 use crate::files::conditional::{ascii, etag};
-use crate::files::entries::Entries;
+use crate::files::entries::{Entries, PAGE_BYTES};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::{display_names, kind_name};
 use crate::files::path::{ListPrefix, display, encode_path, joined, query_value};
-use crate::files::walk::{Depth, Step, Walk, WalkEntry};
+use crate::files::walk::{Depth, OWN_ITEMS_MIN, Step, Walk, WalkEntry};
 
 /// The cursor of the next page: the last path seen (percent-encoded), or an offset if the listing is sorted.
 const NEXT_AFTER: HeaderName = HeaderName::from_static("x-next-after");
@@ -71,7 +72,7 @@ const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let parameters = ListParameters::from_query(uri.query().unwrap_or_default())?;
     let access = caller.access().await?;
-    let _permit = access.permit(|limits| &limits.lists).await?;
+    let _memory = access.reserve(Purpose::Work, parameters.memory_bytes()).await?;
     let Some(directory) = access.find_directory(&parameters.prefix.directory).await? else {
         return if parameters.must_exist {
             Err(no_directory(&parameters.prefix.directory))
@@ -133,6 +134,10 @@ async fn walked_page(
         parameters.after.clone(),
         parameters.depth,
         deadline,
+    )
+    .within(
+        parameters.buffered_entries(),
+        access.empty_reservation(Purpose::WalkEntries),
     );
     let mut page: Vec<WalkEntry> = Vec::new();
     let next = loop {
@@ -460,6 +465,19 @@ impl ListParameters {
         self.prefix = ListPrefix::from_bytes(&prefix)?;
         self.prefix_bytes = prefix;
         Ok(())
+    }
+
+    /// Returns the number of entries to keep, so that one pass over a directory fills the page.
+    fn buffered_entries(&self) -> usize {
+        match self.sort {
+            Some(_) => self.offset + self.limit + SLACK,
+            None => self.limit + OWN_ITEMS_MIN,
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        // The page exists three times: as it was found, as REST types and as JSON.
+        PAGE_BYTES + (self.buffered_entries() + 3 * self.limit) * ENTRY_BYTES
     }
 
     /// Whether an entry passes the filters. `below` is its path relative to the directory in which the listing begins.

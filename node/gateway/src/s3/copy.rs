@@ -21,6 +21,7 @@ use super::syntax::tags::Tags;
 use super::syntax::xml::Xml;
 use super::write::ObjectWrite;
 use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, if_exists};
+use crate::files::budget::{Purpose, TRANSFER_BYTES};
 use crate::files::conditional::{PreconditionResult, Version, unchanged};
 use crate::files::content::Content;
 use crate::files::copying::share_range;
@@ -85,9 +86,9 @@ impl Found {
             return expected.verify_bytes(b"", |_| None);
         }
         let seen = &self.object.attributes;
-        let permit = Arc::new(access.permit(|limits| &limits.downloads).await?);
+        let memory = Arc::new(access.reserve(Purpose::Transfer, TRANSFER_BYTES).await?);
         let file = access.open(seen.inode).await?.ok_or_else(changed)?;
-        Ok(digests_of(Content::new(access, file, seen, permit), range, &expected).await?)
+        Ok(digests_of(Content::new(access, file, seen, memory), range, &expected).await?)
     }
 
     /// Returns the record and the parts of a copy. The data is read only if the source lacks a checksum with `algorithm`.

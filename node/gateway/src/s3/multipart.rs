@@ -34,9 +34,10 @@ use super::syntax::uri::encode_path;
 use super::syntax::xml::Xml;
 use super::write::{self, ObjectWrite};
 use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, if_exists};
+use crate::files::budget::Purpose;
 use crate::files::conditional::{Version, unchanged, unlocked};
 use crate::files::copying::{OPERATIONS_MAX, processed, share};
-use crate::files::entries::Entries;
+use crate::files::entries::{Entries, PAGE_BYTES};
 use crate::files::error::ApiError;
 use crate::files::path::FilePath;
 use crate::files::store::Parents;
@@ -141,13 +142,21 @@ fn part_record(digests: Digests) -> ObjectChange {
     })
 }
 
+/// Returns the memory for `count` records of parts or uploads, and for the queries that read them.
+fn records_bytes(count: usize) -> usize {
+    (2 << 20) + count * 1024
+}
+
 pub(super) async fn list_parts(request: S3Request) -> Result<Response, S3Error> {
     let max = request.parameters.page_size("max-parts")?;
     let marker = request
         .parameters
         .number::<u32>("part-number-marker")?
         .unwrap_or(0);
-    let _permit = request.access.permit(|limits| &limits.lists).await?;
+    let _memory = request
+        .access
+        .reserve(Purpose::Work, PAGE_BYTES + records_bytes(max))
+        .await?;
     let upload = Upload::find(&request).await?;
     let (mut numbers, mut entries) = (BTreeSet::new(), Entries::of(upload.directory.inode));
     while let Some(entry) = if_exists(entries.next(&request.access).await)?.flatten() {
@@ -195,7 +204,10 @@ pub(super) async fn list_uploads(request: S3Request) -> Result<Response, S3Error
     if encoding.is_some_and(|encoding| encoding != "url") {
         return Err(Code::InvalidArgument.because("encoding-type must be url"));
     }
-    let _permit = request.access.permit(|limits| &limits.lists).await?;
+    let _memory = request
+        .access
+        .reserve(Purpose::Work, PAGE_BYTES + records_bytes(max))
+        .await?;
     let bucket = request.find_bucket().await?;
     // The map is ordered by key and ID. A common prefix has an empty ID.
     let (mut page, mut is_truncated) = (BTreeMap::new(), false);
@@ -267,9 +279,12 @@ const COMMAND_BYTES_MAX: u64 = 256 << 20;
 pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error> {
     let body = request.xml("CompleteMultipartUpload").await?;
     let completion = Completion::parse(&request.headers, body)?;
-    let permit = request.access.permit(|limits| &limits.completions).await?;
+    let memory = request
+        .access
+        .reserve(Purpose::Work, records_bytes(completion.numbers().len()))
+        .await?;
     keep_alive::respond(request.label.clone(), async move {
-        let _permit = permit;
+        let _memory = memory;
         for _ in 0..ATTEMPTS_MAX {
             let object = match try_complete(&request, &completion).await {
                 Ok(None) => continue,

@@ -29,6 +29,7 @@ use super::syntax::uri::Parameters;
 use super::syntax::xml::{self, DOCUMENT_BYTES_MAX, Element};
 use crate::files::SMALL_BYTES_MAX;
 use crate::files::access::Access;
+use crate::files::budget::Purpose;
 use crate::files::error::ApiError;
 use crate::files::path::FilePath;
 use crate::files::upload_body::UploadBody;
@@ -176,19 +177,30 @@ impl S3Request {
             Expected::of(&self.headers)?
         };
         let mut body = UploadBody::new(body, length, Arc::clone(&self.access.caller.progress));
-        let _permit = match body.fits_in(SMALL_BYTES_MAX).await? {
-            true => None,
-            false => Some(self.access.permit(|limits| &limits.documents).await?),
-        };
+        let mut memory = Vec::new();
+        let is_large = !body.fits_in(SMALL_BYTES_MAX).await?;
         let mut document = Vec::new();
-        while body.has_more().await? {
-            let chunk = body.next_chunk().await?;
-            if document.len() + chunk.len() > DOCUMENT_BYTES_MAX {
+        if is_large {
+            let bytes = length.map_or(DOCUMENT_BYTES_MAX, |length| length as usize);
+            memory.push(self.access.reserve(Purpose::Document, bytes).await?);
+            document.reserve_exact(bytes);
+        }
+        while let Some(frame) = body.next_frame().await? {
+            if document.len() + frame.len() > DOCUMENT_BYTES_MAX {
                 return Err(too_large());
             }
-            document.extend_from_slice(&chunk);
+            document.extend_from_slice(&frame);
+        }
+        // Parsing takes far more than the text, so a slow sender must not hold that memory.
+        if is_large {
+            memory.push(
+                self.access
+                    .reserve(Purpose::Work, xml::parsing_bytes(document.len()))
+                    .await?,
+            );
         }
         let parsing = quorumfs_runtime::blocking(move || {
+            let _memory = memory;
             expected
                 .with_payload_hash(sha256)
                 .verify_bytes(&document, |name| trailers.get(name))?;

@@ -8,9 +8,9 @@ use std::path::Path;
 use http_body_util::BodyExt as _;
 use quorumfs_proto::Attributes;
 use quorumfs_proto::command::{AttributeChanges, SetTime};
-use tokio::sync::Semaphore;
 
 use super::*;
+use crate::files::budget::{MemoryBudget, Purpose};
 use crate::files::zip_framing::ZipFraming;
 
 /// Runs `unzip` in `directory`, and returns its output if it succeeds.
@@ -120,7 +120,7 @@ async fn failed_zip_is_not_an_archive() {
 async fn zip_exceeds_32_bit_limits() {
     let (small, directory) = (small_file().await, tempfile::tempdir().unwrap());
     let mut file = File::create(directory.path().join("large.zip")).unwrap();
-    let mut zip = ZipFraming::new(&Arc::new(Semaphore::new(1 << 30))).unwrap();
+    let mut zip = ZipFraming::new(MemoryBudget::default().empty(Purpose::Document, None));
     let large = Attributes {
         size: 4097 << 20,
         ..small.clone()
@@ -150,8 +150,9 @@ async fn zip_exceeds_32_bit_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn zip_indexes_share_a_budget() {
-    let (small, budget) = (small_file().await, Arc::new(Semaphore::new(10_000)));
-    let [mut first, mut second] = [(); 2].map(|()| ZipFraming::new(&budget).unwrap());
+    let (small, budget) = (small_file().await, MemoryBudget::default());
+    let _others = budget.fill(10_000);
+    let [mut first, mut second] = [(); 2].map(|()| ZipFraming::new(budget.empty(Purpose::Document, None)));
     let mut added = (0..100).map(|number| first.head(&[b'0' + number], &small, None));
     assert!(added.next().unwrap().is_ok() && added.any(|head| head.is_err()));
     let index = first.finish().unwrap();
@@ -162,5 +163,5 @@ async fn zip_indexes_share_a_budget() {
     drop(index);
     second.head(b"a", &small, None).unwrap();
     drop(second);
-    assert_eq!(budget.available_permits(), 10_000);
+    assert_eq!(budget.used_bytes(Purpose::Document), 0);
 }

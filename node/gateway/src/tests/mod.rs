@@ -28,7 +28,7 @@ use tower::ServiceExt as _;
 
 use super::router;
 use crate::connections::ClientTimeouts;
-use crate::files::{ClientHandle, RestState, filesystem_options};
+use crate::files::{BackupFacts, ClientHandle, RestState, filesystem_options};
 use cluster::{State, TestCluster};
 
 /// A node's REST API and the cluster behind it.
@@ -86,7 +86,7 @@ fn rest_state(
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
-        backup_facts: Arc::new(|_| None),
+        backup_facts: Arc::new(|_| Some(BackupFacts::default())),
         public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout,
     }

@@ -1,22 +1,54 @@
 //! Tests of many clients that transfer slowly. None of them is ever preempted, like clients that make steady progress.
 
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use quorumfs_proto::Sha256;
 use tokio::sync::Barrier;
 
 use super::*;
+use crate::files::Gateway;
+use crate::files::budget::{Purpose, TRANSFER_BYTES};
+use crate::s3::syntax::error::S3Error;
+use crate::s3::{Credentials, Identity, PublicBucket, S3Options};
 
 /// More than the node has chunk buffers.
 const CLIENTS: usize = 70;
 
+const PATIENT: ClientTimeouts = ClientTimeouts {
+    close_after: Duration::from_secs(3600),
+    preempt_after: Duration::from_secs(3600),
+};
+
 async fn patient() -> Rest {
-    let never = Duration::from_secs(3600);
-    Rest::with(ClientTimeouts {
-        close_after: never,
-        preempt_after: never,
-    })
-    .await
+    Rest::with(PATIENT).await
+}
+
+/// Like [`patient`], but also returns the gateway behind the router.
+async fn patient_gateway() -> (Rest, Gateway) {
+    let mut rest = patient().await;
+    let gateway = Gateway::new(&rest_state(
+        rest.handle.subscribe(),
+        PATIENT,
+        Duration::from_secs(10),
+    ));
+    rest.router = gateway.rest(Router::new());
+    (rest, gateway)
+}
+
+/// Starts `count` requests whose responses nobody reads.
+async fn unread(rest: &Rest, count: usize, method: &str, uri: &str) -> Vec<Response<Body>> {
+    let mut responses = Vec::new();
+    for number in 0..count {
+        let request = Request::builder()
+            .method(method)
+            .uri(uri)
+            .header("depth", "infinity");
+        let response = rest.send(request.body(Body::empty()).unwrap()).await;
+        assert!(response.status().is_success(), "request {number}: {response:?}");
+        responses.push(response);
+    }
+    responses
 }
 
 /// Starts downloads of `uri`, and returns each one's first frame and remaining body.
@@ -103,4 +135,137 @@ async fn slow_archives_do_not_block_others() {
     let alone = rest.get("/archive/album").await.body;
     let _downloads = begin_downloads(&rest, "/archive/album").await;
     assert!(rest.get("/archive/album").await.body == alone);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_listings_do_not_block_others() {
+    let rest = patient().await;
+    rest.put("album/film", "x").await;
+    let slow = unread(&rest, CLIENTS, "PROPFIND", "/dav/").await;
+    assert_eq!(rest.get("/files").await.json()[0]["path"], "album/film");
+    let other = rest.ask("PROPFIND", "/dav/", &[("depth", "infinity")], "").await;
+    for response in slow {
+        assert_eq!(read(response).await.body, other.body);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_backups_do_not_block_others() {
+    let rest = patient().await;
+    rest.put("album/film", bytes(300_000)).await;
+    assert_eq!(
+        rest.ask("POST", "/snapshots", &[], r#"{"name": "s"}"#)
+            .await
+            .status,
+        201
+    );
+    for uri in ["/snapshots/s/stream", "/snapshots/s/listing"] {
+        let alone = rest.get(uri).await.body;
+        let slow = unread(&rest, CLIENTS, "GET", uri).await;
+        assert!(rest.get(uri).await.body == alone);
+        for response in slow {
+            assert!(read(response).await.body == alone);
+        }
+    }
+}
+
+/// Permits every S3 request.
+struct Anybody;
+
+impl Credentials for Anybody {
+    fn look_up(&self, _: Option<&str>) -> BoxFuture<'_, Result<Identity, S3Error>> {
+        Box::pin(async {
+            Ok(Identity {
+                secret: None,
+                home: Vec::new(),
+                owner: None,
+                permits: Box::new(|_, _| Ok(())),
+            })
+        })
+    }
+
+    fn public_bucket(&self, _: &Name) -> BoxFuture<'_, Result<Option<PublicBucket>, S3Error>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    fn public_buckets_along(&self, _: &[Name]) -> BoxFuture<'_, Result<Vec<PublicBucket>, S3Error>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    fn buckets_named(&self, _: &Name) -> BoxFuture<'_, Result<Vec<Vec<Name>>, S3Error>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_xml_bodies_do_not_block_others() {
+    let (mut rest, gateway) = patient_gateway().await;
+    rest.put("bucket/kept", "x").await;
+    rest.router = gateway.s3(S3Options {
+        credentials: Arc::new(Anybody),
+        scheme: "http",
+        address: "localhost".into(),
+        domains: Vec::new(),
+    });
+    // No body ends until the node has begun to receive all of them.
+    let all_begun = Arc::new(Barrier::new(CLIENTS));
+    let deletions = (0..CLIENTS).map(async |_| {
+        let all_begun = Arc::clone(&all_begun);
+        let tail = stream::once(async move {
+            all_begun.wait().await;
+            "<Object><Key>gone</Key></Object></Delete>".to_string()
+        });
+        let frames = stream::iter([format!("<Delete>{}", " ".repeat(70_000))]).chain(tail);
+        let body = Body::from_stream(frames.map(Ok::<_, std::io::Error>));
+        let reply = rest
+            .ask("POST", "/bucket?delete", &[("host", "localhost")], body)
+            .await;
+        assert!(
+            String::from_utf8_lossy(&reply.body).contains("<Deleted>"),
+            "{reply:?}"
+        );
+    });
+    futures::future::join_all(deletions).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_thousand_slow_downloads_hold_few_chunks() {
+    let (rest, gateway) = patient_gateway().await;
+    let (content, memory) = (bytes(3 << 20), &gateway.0.memory);
+    rest.put("film", content.clone()).await;
+    let mut slow = unread(&rest, 1000, "GET", "/download/film").await;
+    for response in &mut slow {
+        response.frame().await.unwrap().unwrap();
+    }
+    assert_eq!(memory.used_bytes(Purpose::Transfer), 1000 * TRANSFER_BYTES);
+    assert_eq!(memory.used_bytes(Purpose::DownloadChunks), 64 << 20);
+    assert!(rest.get("/download/film").await.body == content);
+    drop(slow);
+    let is_free =
+        |_: &State| memory.used_bytes(Purpose::Transfer) + memory.used_bytes(Purpose::DownloadChunks) == 0;
+    rest.state().until("the memory is released", is_free).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_budget_rejects_only_new_transfers() {
+    let (rest, gateway) = patient_gateway().await;
+    rest.put("album/film", bytes(300_000)).await;
+    let alone = rest.get("/archive/album").await.body;
+    let is_free = |_: &State| gateway.0.memory.used_bytes(Purpose::Transfer) == 0;
+    rest.state().until("the memory is released", is_free).await;
+    let begun = unread(&rest, 1, "GET", "/archive/album").await.remove(0);
+    let _others = gateway.0.memory.fill(0);
+    assert_eq!(
+        rest.get("/download/album/film").await.failure(),
+        (503, "unavailable".into())
+    );
+    rest.put("small", "x").await;
+    assert_eq!(rest.get("/download/small").await.body, "x");
+    assert_eq!(
+        rest.get("/files?dir=&sort=name&offset=100000&limit=10000")
+            .await
+            .status,
+        200
+    );
+    assert!(read(begun).await.body == alone);
 }

@@ -69,6 +69,11 @@ impl Element {
     }
 }
 
+/// Estimates the peak memory of [`parse`] for a body of this size: copies of its text, and both trees.
+pub fn parsing_bytes(body_bytes: usize) -> usize {
+    4 * body_bytes + 320 * (body_bytes / "<a/>".len()).min(ELEMENTS_MAX)
+}
+
 /// Parses a document whose outermost element must be `root`.
 pub fn parse(body: &[u8], root: &str) -> Result<Element, S3Error> {
     let malformed = |error: BadXml| Code::MalformedXML.because(error.to_string());
