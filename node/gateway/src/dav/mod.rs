@@ -42,7 +42,7 @@ use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate;
 use crate::files::path::FilePath;
 use crate::files::store::Parents;
-use crate::rest::download::download_from;
+use crate::rest::download::{Description, download_from};
 use crate::rest::upload;
 
 pub use self::resource::{destination, is_same_name};
@@ -108,7 +108,7 @@ impl Call {
                     let path =
                         FilePath::from_names(resource.names).ok_or_else(|| locate::is_directory(&[]))?;
                     let (head, _) = request.into_parts();
-                    download_from(self.access.caller, path, head).await
+                    download_from(self.access.caller, path, head, Description::ByName).await
                 }
             },
             "PUT" => self.put(resource, request).await,

@@ -6,17 +6,18 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{
-    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue,
-    LAST_MODIFIED, RANGE,
+    ACCEPT_RANGES, CACHE_CONTROL, CONTENT_DISPOSITION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_LENGTH,
+    CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LAST_MODIFIED, RANGE,
 };
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_api::errors;
 use quorumfs_proto::Attributes;
+use quorumfs_proto::object::Object;
 
 use crate::connections::monitored_body;
-use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile};
+use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, if_exists};
 use crate::files::budget::{Purpose, TRANSFER_BYTES};
 use crate::files::conditional::{self, PreconditionResult, ascii, precondition_failed};
 use crate::files::content::Content;
@@ -27,6 +28,23 @@ use crate::files::{SMALL_BYTES_MAX, locate, media, times};
 
 /// Lets the writer finish. It may be on any node, so there is no event to wait for.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(5);
+
+/// The stored headers of an S3 object that a link returns. They say how to read its bytes.
+const DESCRIBING_HEADERS: [HeaderName; 4] = [
+    CONTENT_TYPE,
+    CONTENT_ENCODING,
+    CONTENT_LANGUAGE,
+    CONTENT_DISPOSITION,
+];
+
+/// The source of the headers that say how to read a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Description {
+    /// The name of the file.
+    ByName,
+    /// The headers of its S3 upload, and its name where they say nothing.
+    AsUploaded,
+}
 
 /// Downloads a file, or a byte range of it.
 ///
@@ -56,7 +74,7 @@ const ATTEMPT_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) async fn download(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let (head, _) = request.into_parts();
-    download_from(caller, path, head).await
+    download_from(caller, path, head, Description::ByName).await
 }
 
 /// Serves the file at `path`, ignoring the URL in `head`.
@@ -64,13 +82,14 @@ pub(crate) async fn download_from(
     caller: Caller,
     path: FilePath,
     mut head: Parts,
+    description: Description,
 ) -> Result<Response, ApiError> {
     if head.method == Method::HEAD {
         // Ranges are defined for GET only (RFC 9110, section 14.2).
         head.headers.remove(RANGE);
     }
     let access = caller.access().await?;
-    let response = until_unchanged(|| attempt(&access, &path, &head)).await?;
+    let response = until_unchanged(|| attempt(&access, &path, &head, description)).await?;
     response.ok_or_else(|| ApiError::unavailable("the file kept changing while it was being read"))
 }
 
@@ -87,7 +106,12 @@ pub(crate) async fn until_unchanged<E, Attempt: Future<Output = Result<Option<Re
     Ok(None)
 }
 
-async fn attempt(access: &Access, path: &FilePath, head: &Parts) -> Result<Option<Response>, ApiError> {
+async fn attempt(
+    access: &Access,
+    path: &FilePath,
+    head: &Parts,
+    description: Description,
+) -> Result<Option<Response>, ApiError> {
     let found = locate::find_entry(access, path).await?;
     locate::require_file(access, path.names(), &found).await?;
     let Some(file) = access.open(found.inode).await? else {
@@ -96,11 +120,21 @@ async fn attempt(access: &Access, path: &FilePath, head: &Parts) -> Result<Optio
     let attributes = file.attributes()?;
     let mut response = match conditional::evaluate(&head.headers, &attributes) {
         PreconditionResult::Serve(selected) => {
+            let mut object = None;
+            if description == Description::AsUploaded && access.has_objects {
+                let lookup = if_exists(access.object(found.inode, Vec::new()).await)?;
+                match lookup.and_then(|lookup| lookup.found) {
+                    Some(found) if conditional::etag(&found.attributes) == conditional::etag(&attributes) => {
+                        object = Some(found)
+                    }
+                    _ => return Ok(None),
+                }
+            }
             let file = (head.method != Method::HEAD).then_some(file);
             let Some(mut response) = respond(access, file, &attributes, selected).await? else {
                 return Ok(None);
             };
-            describe(response.headers_mut(), path);
+            describe(response.headers_mut(), path, object.as_ref());
             response
         }
         PreconditionResult::NotModified => StatusCode::NOT_MODIFIED.into_response(),
@@ -157,8 +191,21 @@ pub(crate) fn media_type(path: &FilePath) -> mime_guess::Mime {
     mime_guess::from_path(name.as_ref()).first_or_octet_stream()
 }
 
-fn describe(headers: &mut HeaderMap, path: &FilePath) {
+fn describe(headers: &mut HeaderMap, path: &FilePath, object: Option<&Object>) {
     headers.insert(CONTENT_TYPE, ascii(media_type(path).to_string()));
+    if let Some(object) = object {
+        for (name, value) in object.record.iter().flat_map(|record| &record.headers) {
+            let known = DESCRIBING_HEADERS
+                .into_iter()
+                .find(|known| known == name.as_str());
+            // Clients send this type when they know none, and the name may tell more.
+            let is_unknown = name == CONTENT_TYPE.as_str() && value.ends_with(b"/octet-stream");
+            if let (Some(name), Ok(value), false) = (known, HeaderValue::from_bytes(value), is_unknown) {
+                headers.insert(name, value);
+            }
+        }
+        media::drop_transfer_coding(headers);
+    }
     media::confine(headers);
 }
 

@@ -6,9 +6,7 @@
 //! Invariant: a link reaches only its own path, and only while that has the same kind. Its query is ignored.
 
 use axum::extract::Request;
-use axum::http::header::{CONTENT_DISPOSITION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_TYPE, ETAG};
-use axum::http::request::Parts;
-use axum::http::{HeaderName, HeaderValue, StatusCode};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -18,11 +16,10 @@ use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use super::{archive, download};
 use crate::connections::ClientProgress;
-use crate::files::access::{Access, Caller, changed_each_time, if_exists};
-use crate::files::conditional::etag;
+use crate::files::access::Caller;
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::path::{FilePath, PathError, encode_path, joined};
-use crate::files::{Gateway, locate, media};
+use crate::files::{Gateway, locate};
 
 /// The MAC of a link.
 pub type Signature = [u8; 16];
@@ -110,55 +107,11 @@ pub fn invalid_link() -> ApiError {
         .hint("check that all of it was copied, or ask its sender for a new one")
 }
 
-/// The stored headers of an S3 object that a link returns. They say how to read its bytes.
-const DESCRIBING_HEADERS: [HeaderName; 4] = [
-    CONTENT_TYPE,
-    CONTENT_ENCODING,
-    CONTENT_LANGUAGE,
-    CONTENT_DISPOSITION,
-];
-
 /// Whether an entry of an archive is outside the unfinished S3 uploads. S3 hides those, so their owner would not know that a link
 /// to the bucket includes them. `tar` creates their parent by itself if it also has other files.
 fn is_shared(path: &[u8], kind: FileKind) -> bool {
     let is_parent = path.rsplit(|byte| *byte == b'/').next() == Some(UPLOADS_DIRECTORY.as_bytes());
     !(is_in_unfinished_upload(path) || (is_parent && kind == FileKind::Directory))
-}
-
-/// Serves a file with the headers that it was uploaded with. Returns `None` if it changed between the two reads.
-async fn described_download(
-    access: &Access,
-    path: &FilePath,
-    head: &Parts,
-) -> Result<Option<Response>, ApiError> {
-    let mut response = download::download_from(access.caller.clone(), path.clone(), head.clone()).await?;
-    // A browser would add the headers of a 304 to those that it has cached.
-    if !access.has_objects || response.status() == StatusCode::NOT_MODIFIED {
-        return Ok(Some(response));
-    }
-    let inode = locate::find_entry(access, path).await?.inode;
-    let headers = response.headers_mut();
-    let object = if_exists(access.object(inode, Vec::new()).await)?.and_then(|lookup| lookup.found);
-    let Some(object) = object.filter(|object| {
-        headers
-            .get(ETAG)
-            .is_some_and(|tag| *tag == etag(&object.attributes))
-    }) else {
-        return Ok(None);
-    };
-    for (name, value) in object.record.iter().flat_map(|record| &record.headers) {
-        let known = DESCRIBING_HEADERS
-            .into_iter()
-            .find(|known| known == name.as_str());
-        // Clients send this type when they know none, and the name may tell more.
-        let is_unknown = name == CONTENT_TYPE.as_str() && value.ends_with(b"/octet-stream");
-        if let (Some(name), Ok(value), false) = (known, HeaderValue::from_bytes(value), is_unknown) {
-            headers.insert(name, value);
-        }
-    }
-    media::drop_transfer_coding(headers);
-    media::confine(headers);
-    Ok(Some(response))
 }
 
 impl Gateway {
@@ -206,13 +159,7 @@ impl Gateway {
             }
             ShareKind::File => {
                 let path = FilePath::from_names(share.path).ok_or(PathError::Empty)?;
-                let serving = async {
-                    let access = caller.access().await?;
-                    let response =
-                        download::until_unchanged(|| described_download(&access, &path, &head)).await?;
-                    response.ok_or_else(changed_each_time)
-                };
-                serving.await
+                download::download_from(caller, path, head, download::Description::AsUploaded).await
             }
         };
         let response = served.map_err(|error| match error.status {
