@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream};
 use bytes::{Bytes, BytesMut};
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _, stream};
 use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 use tokio::time::Instant;
@@ -137,6 +137,11 @@ impl UploadBody {
         Ok(!self.buffered.is_empty())
     }
 
+    /// Returns the part of the body that has not been returned yet.
+    pub(crate) fn into_rest(self) -> impl Stream<Item = Result<Bytes, axum::Error>> {
+        stream::iter([Ok(self.buffered)]).chain(self.stream)
+    }
+
     /// Discards the rest in the background, so that a client that is still sending gets the response.
     pub(crate) fn discard(self) {
         drop(lingering(Body::from_stream(self.stream), false));
@@ -181,7 +186,6 @@ impl UploadBody {
 mod tests {
     use super::*;
     use crate::connections::ClientTimeouts;
-    use futures::stream;
     use std::time::Duration;
 
     fn progress() -> Arc<ClientProgress> {

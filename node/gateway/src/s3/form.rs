@@ -1,5 +1,7 @@
 //! PostObject: an upload from an HTML form. Once its fields have been read and checked, it is stored like a PutObject.
 
+use std::sync::Arc;
+
 use axum::BoxError;
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -7,7 +9,6 @@ use axum::http::header::{IF_MATCH, IF_NONE_MATCH, LOCATION};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
-use http_body_util::BodyExt as _;
 
 use super::conditions::quoted_etag;
 use super::request::S3Request;
@@ -18,28 +19,22 @@ use super::syntax::head::{Encoding, Head, text};
 use super::syntax::uri::encode_component;
 use super::syntax::xml::Xml;
 use super::write;
-use crate::connections::{BodyTimeout, ClientProgress};
+use crate::connections::ClientProgress;
 use crate::files::error::ApiError;
+use crate::files::upload_body::UploadBody;
 
 /// Reads `body` up to the data of the file, and gives `head` the signature of the form.
 pub(super) async fn receive_fields(
     head: &mut Head,
     body: &mut Body,
-    progress: &ClientProgress,
+    progress: &Arc<ClientProgress>,
 ) -> Result<Form, S3Error> {
     let mut reader = FieldReader::new(text(&head.headers, "content-type").unwrap_or_default())?;
+    let mut frames = UploadBody::new(std::mem::take(body), None, Arc::clone(progress));
     loop {
-        let frame = match progress.wait_for_client(body.frame()).await {
-            Some(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
-            Some(None) => return Err(no_file()),
-            Some(Some(Err(error))) if !BodyTimeout::is_cause_of(&error) => {
-                return Err(Code::IncompleteBody.because(format!("the form ended early: {error}")));
-            }
-            Some(Some(Err(_))) | None => return Err(ApiError::body_timeout().into()),
-        };
+        let frame = frames.next_frame().await?.ok_or_else(no_file)?;
         if let Some((form, rest)) = reader.read(&frame)? {
-            let later = std::mem::take(body).into_data_stream();
-            *body = Body::from_stream(stream::iter([Ok(rest)]).chain(later));
+            *body = Body::from_stream(stream::iter([Ok(rest)]).chain(frames.into_rest()));
             head.signature = form.signature()?;
             return Ok(form);
         }
@@ -78,14 +73,14 @@ fn file_of(body: Body, mut decoder: FileDecoder) -> impl Stream<Item = Result<By
     }
 }
 
-pub(super) async fn post(mut request: S3Request) -> Result<Response, S3Error> {
+pub(super) async fn post(mut request: S3Request, success: Option<Success>) -> Result<Response, S3Error> {
     let object = write::store(&mut request).await?;
     let (key, etag) = (request.object()?.key, quoted_etag(&object));
     let (headers, mut location) = (
         write::stored(&object).into_parts().0.headers,
         request.location(&key),
     );
-    let response = match &request.success {
+    let response = match success {
         None | Some(Success::NoContent) => StatusCode::NO_CONTENT.into_response(),
         Some(Success::Empty) => StatusCode::OK.into_response(),
         Some(Success::Document) => {

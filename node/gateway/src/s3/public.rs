@@ -118,7 +118,12 @@ pub(super) async fn is_public(request: &S3Request) -> Result<bool, S3Error> {
 
 /// Whether the request names an object whose ACL lets anybody read it.
 pub(super) async fn has_public_acl(request: &S3Request) -> Result<bool, S3Error> {
-    if request.object.is_none() || !is_public(request).await? {
+    Ok(request.object.is_some() && is_public(request).await? && has_object_acl(request).await?)
+}
+
+/// Whether the request names an object, in a bucket that has not disabled ACLs.
+pub(super) async fn has_object_acl(request: &S3Request) -> Result<bool, S3Error> {
+    if request.object.is_none() {
         return Ok(false);
     }
     let ownership = stored::get(request, Ownership::ATTRIBUTE).await?;
@@ -126,8 +131,8 @@ pub(super) async fn has_public_acl(request: &S3Request) -> Result<bool, S3Error>
 }
 
 /// Compares the ACL in the headers with what the object has anyway. It removes `public-read` if that is true, which many applications
-/// send with every upload, and rejects an upload that asks for privacy and would not get it.
-pub(super) async fn check_acl_headers(request: &mut S3Request) -> Result<(), S3Error> {
+/// send with every upload, and rejects an upload that asks for privacy and would not get it. Returns the readers that it asks for.
+pub(super) async fn check_acl_headers(request: &mut S3Request) -> Result<Readers, S3Error> {
     use Operation::{CopyObject, CreateMultipartUpload, PostObject, PutObject};
     let is_upload = matches!(
         request.operation,
@@ -135,11 +140,12 @@ pub(super) async fn check_acl_headers(request: &mut S3Request) -> Result<(), S3E
     );
     if request.header("x-amz-acl") == Some("public-read") && has_public_acl(request).await? {
         request.headers.remove("x-amz-acl");
-        request.readers = Readers::Anybody;
-    } else if is_upload && head::asks_for_privacy(&request.headers) && is_public(request).await? {
+        return Ok(Readers::Anybody);
+    }
+    if is_upload && head::asks_for_privacy(&request.headers) && is_public(request).await? {
         return Err(Code::AccessDenied.because(
             "the object cannot be private, because it would be in a public bucket; upload it without an ACL, or to another bucket",
         ));
     }
-    Ok(())
+    Ok(Readers::Owner)
 }

@@ -18,12 +18,10 @@ use super::syntax::address;
 use super::syntax::checksums::Expected;
 use super::syntax::chunked::Decoder;
 use super::syntax::error::{Code, RequestLabel, S3Error};
-use super::syntax::form::Success;
 use super::syntax::head;
 use super::syntax::head::Encoding;
 use super::syntax::key::Key;
 use super::syntax::operation::Operation;
-use super::syntax::settings::Readers;
 use super::syntax::signature::SignatureChain;
 use super::syntax::uri::Parameters;
 use super::syntax::xml::{self, DOCUMENT_BYTES_MAX, Element};
@@ -47,10 +45,6 @@ pub(super) struct S3Request {
     pub(super) bucket_path: Vec<Name>,
     pub(super) object: Option<Object>,
     pub(super) copy_source: Option<Object>,
-    /// The response that a form asks for.
-    pub(super) success: Option<Success>,
-    /// The readers that `x-amz-acl` asks for.
-    pub(super) readers: Readers,
     /// The mutex only makes the request `Sync`, which a body is not.
     pub(super) payload: Mutex<Option<Payload>>,
 }

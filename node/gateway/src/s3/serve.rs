@@ -71,8 +71,6 @@ struct Client {
     chain: Option<SignatureChain>,
     /// The directory of the public bucket that admits a client without credentials.
     visited: Option<InodeNumber>,
-    /// The response that a form asks for.
-    success: Option<Success>,
 }
 
 async fn serve(State(server): State<Server>, request: Request) -> Response {
@@ -129,10 +127,15 @@ impl Exchange {
         if head.operation == Operation::Preflight {
             return Box::pin(cors::preflight(self.caller(&[]), options, &head)).await;
         }
-        let client = self.authenticate(&mut head, &mut body).await?;
+        let (client, success) = self.authenticate(&mut head, &mut body).await?;
         let is_visitor = client.visited.is_some();
-        let result = async { handle(self.authorize(client, head, body).await?).await }.await;
-        result.map_err(|error| {
+        let handling = async {
+            let mut request = self.authorize(client, head, body).await?;
+            let readers = Box::pin(public::check_acl_headers(&mut request)).await?;
+            unsupported::check_headers(&request.headers)?;
+            handle(request, readers, success).await
+        };
+        handling.await.map_err(|error| {
             if is_visitor {
                 public::for_visitor(error)
             } else {
@@ -155,7 +158,12 @@ impl Exchange {
     }
 
     /// Verifies the signature. A form has it among its fields, and is rewritten into the upload that it asks for.
-    async fn authenticate(&mut self, head: &mut Head, body: &mut Body) -> Result<Client, S3Error> {
+    /// Also returns the response that the form asks for.
+    async fn authenticate(
+        &mut self,
+        head: &mut Head,
+        body: &mut Body,
+    ) -> Result<(Client, Option<Success>), S3Error> {
         let mut form = None;
         if head.operation == Operation::PostObject {
             form = Some(Box::pin(form::receive_fields(head, body, &self.progress)).await?);
@@ -194,12 +202,14 @@ impl Exchange {
         let success = form
             .map(|form| form::into_upload(form, head, body, now_s))
             .transpose()?;
-        Ok(Client {
-            identity,
-            chain,
-            visited,
+        Ok((
+            Client {
+                identity,
+                chain,
+                visited,
+            },
             success,
-        })
+        ))
     }
 
     async fn authorize(&self, client: Client, head: Head, body: Body) -> Result<S3Request, S3Error> {
@@ -207,7 +217,6 @@ impl Exchange {
             identity,
             chain,
             visited,
-            success,
         } = client;
         let (bucket_path, key) = match head.address {
             Address::Service => (identity.home.clone(), None),
@@ -249,7 +258,7 @@ impl Exchange {
                 "S3 becomes available when all nodes have been upgraded; `quorumfs status` shows their versions",
             ));
         }
-        let mut request = S3Request {
+        Ok(S3Request {
             access,
             options: Arc::clone(&self.server.options),
             label: self.label.clone(),
@@ -260,18 +269,17 @@ impl Exchange {
             bucket_path,
             object,
             copy_source,
-            success,
-            readers: Readers::Owner,
             payload: Mutex::new(Some(Payload::new(body, head.encoding, head.length, chain))),
-        };
-        Box::pin(public::check_acl_headers(&mut request)).await?;
-        unsupported::check_headers(&request.headers)?;
-        Ok(request)
+        })
     }
 }
 
 /// Boxes each handler separately, so that a small request does not allocate the state of the largest.
-fn handle(request: S3Request) -> BoxFuture<'static, Result<Response, S3Error>> {
+fn handle(
+    request: S3Request,
+    readers: Readers,
+    success: Option<Success>,
+) -> BoxFuture<'static, Result<Response, S3Error>> {
     match request.operation {
         Operation::ListBuckets => buckets::list(request).boxed(),
         Operation::CreateBucket => buckets::create(request).boxed(),
@@ -279,7 +287,7 @@ fn handle(request: S3Request) -> BoxFuture<'static, Result<Response, S3Error>> {
         Operation::DeleteBucket => buckets::delete(request).boxed(),
         Operation::GetBucketLocation => buckets::location(request).boxed(),
         Operation::GetBucketSetting | Operation::GetObjectSetting => settings::get(request).boxed(),
-        Operation::PutBucketSetting | Operation::PutObjectSetting => settings::put(request).boxed(),
+        Operation::PutBucketSetting | Operation::PutObjectSetting => settings::put(request, readers).boxed(),
         Operation::DeleteBucketSetting => settings::delete(request).boxed(),
         Operation::GetBucketCors => cors::get(request).boxed(),
         Operation::PutBucketCors => cors::put(request).boxed(),
@@ -288,7 +296,7 @@ fn handle(request: S3Request) -> BoxFuture<'static, Result<Response, S3Error>> {
         Operation::PutObjectTagging => tagging::put(request).boxed(),
         Operation::DeleteObjectTagging => tagging::delete(request).boxed(),
         Operation::ListObjectVersions => list::list(request, ListVersion::Versions).boxed(),
-        Operation::PostObject => form::post(request).boxed(),
+        Operation::PostObject => form::post(request, success).boxed(),
         Operation::ListObjects => list::list(request, ListVersion::V1).boxed(),
         Operation::ListObjectsV2 => list::list(request, ListVersion::V2).boxed(),
         Operation::PutObject => write::put(request).boxed(),

@@ -8,7 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::FileKind;
 
-use super::public::{has_public_acl, is_public, served_by};
+use super::public::{has_object_acl, has_public_acl, is_public, served_by};
 use super::request::S3Request;
 use super::stored;
 use super::syntax::access_settings::{Ownership, PublicAccessBlock};
@@ -70,10 +70,10 @@ pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
     })
 }
 
-pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
+pub(super) async fn put(mut request: S3Request, readers: Readers) -> Result<Response, S3Error> {
     let setting = find(&request).await?;
     match setting.name {
-        "acl" => check_acl(&mut request, setting).await?,
+        "acl" => check_acl(&mut request, setting, readers).await?,
         "policy" => {
             let policy = request.document(Ok).await?;
             if !is_public_policy(&policy, request.bucket()) || !is_public(&request).await? {
@@ -108,36 +108,30 @@ async fn require_blockable(request: &S3Request) -> Result<(), S3Error> {
     }
 }
 
-async fn check_acl(request: &mut S3Request, setting: Setting) -> Result<(), S3Error> {
-    // Headers can stand for the document, and have been checked.
-    let mut readers = request.readers;
-    if let Some(mut document) = request.xml(setting.root).await? {
-        if has_public_acl(request).await? {
+/// `readers` are those of the headers, which can stand for the document and have been checked.
+async fn check_acl(request: &mut S3Request, setting: Setting, mut readers: Readers) -> Result<(), S3Error> {
+    let document = request.xml(setting.root).await?;
+    let is_public = is_public(request).await?;
+    if let Some(mut document) = document {
+        if is_public && has_object_acl(request).await? {
             readers = take_readers(&mut document);
         }
         setting.check(&document)?;
     }
     match readers {
-        Readers::Owner => require_private(request).await,
-        Readers::Anybody => Ok(()),
+        Readers::Owner if is_public => Err(public_bucket()),
+        Readers::Owner | Readers::Anybody => Ok(()),
     }
 }
 
 pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
     match find(&request).await?.name {
-        "policy" => require_private(&request).await?,
+        "policy" if is_public(&request).await? => return Err(public_bucket()),
         "publicAccessBlock" => stored::delete(&request, PublicAccessBlock::ATTRIBUTE).await?,
         "ownershipControls" => stored::delete(&request, Ownership::ATTRIBUTE).await?,
         _ => {}
     }
     Ok(StatusCode::NO_CONTENT.into_response())
-}
-
-async fn require_private(request: &S3Request) -> Result<(), S3Error> {
-    if is_public(request).await? {
-        return Err(public_bucket());
-    }
-    Ok(())
 }
 
 fn public_bucket() -> S3Error {

@@ -3,6 +3,9 @@
 //! The fields precede the file, and are read before anything is authenticated, so they are limited to [`FIELDS_BYTES_MAX`]. The file is
 //! streamed, and whatever follows it is ignored.
 //!
+//! The crate `multer` does not fit: it cannot limit what precedes the file without limiting the file, buffers
+//! all input that is ready, and searches incomplete headers from their start for every frame.
+//!
 //! Invariant: the result does not depend on how the body is split into frames.
 
 use std::collections::BTreeMap;
