@@ -100,10 +100,10 @@ pub(crate) async fn send(caller: Caller, uri: Uri, headers: HeaderMap) -> Result
         linked: HashMap::new(),
         last: Vec::new(),
         lists: 0,
-        origins: since
-            .as_ref()
-            .filter(|_| reuses)
-            .map(|since| Origins::new(since.time)),
+        origins: match &since {
+            Some(since) if reuses => Some(Origins::new(since.time)),
+            _ => None,
+        },
     };
     let stream = sender
         .stream(snapshot, since)
@@ -354,7 +354,7 @@ impl Sender {
                 (_, base) => {
                     let layout = Layout::of(&self.access, &attributes, base.as_ref().map(|base| &base.attributes)).await?;
                     self.cover_tables(size_of_val(layout.sent.as_slice()) + size_of_val(layout.kept.as_slice()))?;
-                    let base = base.filter(|_| !layout.kept.is_empty());
+                    let base = if layout.kept.is_empty() { None } else { base };
                     Body::Content(layout, base)
                 }
             };

@@ -68,7 +68,7 @@ impl ClientProgress {
         Arc::new(ClientProgress::new(
             timeouts,
             address,
-            connection.filter(|_| !shared),
+            if shared { None } else { connection },
         ))
     }
 

@@ -132,10 +132,9 @@ impl Call {
         let to = self.resource(to).await?;
         reject_overlap(&from.names, &to.names)?;
         let omitted = Omitted::in_source(&self.access, source.inode).await?;
-        if let Some(replaced) = to
-            .found
-            .as_ref()
-            .filter(|_| may_replace && source.inode.is_past())
+        if let Some(replaced) = &to.found
+            && may_replace
+            && source.inode.is_past()
         {
             let live = Omitted::of(&self.access, None).await?;
             if omitted.has_excluded(source.inode)

@@ -105,8 +105,9 @@ impl Entries {
             && let Some((directory, after)) = self.next.take()
         {
             let page = source.list_directory(directory, after).await?;
-            let last = page.entries.last().filter(|_| !page.end);
-            self.next = last.map(|last| (directory, last.cookie));
+            if !page.end {
+                self.next = page.entries.last().map(|last| (directory, last.cookie));
+            }
             self.page = page.entries.into();
         }
         Ok(self.page.front())

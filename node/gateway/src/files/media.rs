@@ -40,8 +40,11 @@ pub(crate) fn drop_transfer_coding(headers: &mut HeaderMap) {
 fn is_inert(media_type: &str) -> bool {
     // Browsers use the last of several types. The commas of `codecs="a, b"` separate none, and no type can follow without a slash.
     let (essence, parameters) = media_type.split_once(';').unwrap_or((media_type, ""));
+    if parameters.contains('/') {
+        return false;
+    }
     let essence = essence.trim().to_ascii_lowercase();
-    let Some((kind, subtype)) = essence.split_once('/').filter(|_| !parameters.contains('/')) else {
+    let Some((kind, subtype)) = essence.split_once('/') else {
         return false;
     };
     let is_token = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');

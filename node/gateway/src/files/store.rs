@@ -343,7 +343,7 @@ impl Upload {
                 umask,
                 ..new_file
             },
-            default_acl: default_acl.filter(|_| is_new),
+            default_acl: if is_new { default_acl } else { None },
             name: entry.name(),
             attributes,
             mtime: self.mtime,

@@ -158,7 +158,9 @@ pub(crate) async fn respond(
         Selected::Part { start, end } => (StatusCode::PARTIAL_CONTENT, start, end),
         Selected::Unsatisfiable => return Err(unsatisfiable(size)),
     };
-    let body = if let Some(file) = file.filter(|_| start < end) {
+    let body = if let Some(file) = file
+        && start < end
+    {
         let content = |memory| Content::new(access, file, attributes, Arc::new(memory));
         if end - start <= SMALL_BYTES_MAX as u64 {
             let content = content(access.reserve(Purpose::Small, SMALL_BYTES_MAX).await?);

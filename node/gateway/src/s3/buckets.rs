@@ -69,7 +69,11 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
             .time("CreationDate", *created)
             .close();
     }
-    let last = buckets.keys().next_back().filter(|_| is_truncated);
+    let last = if is_truncated {
+        buckets.keys().next_back()
+    } else {
+        None
+    };
     xml.close()
         .optional("ContinuationToken", last.map(|name| encode_token(name)))
         .optional("Prefix", prefix);

@@ -122,9 +122,10 @@ impl WriteCondition {
             .extract_if(.., |(name, _)| name == STORED_NAME)
             .last();
         let stored = stored.and_then(|(_, value)| codec::decode(&value).ok());
-        stored
-            .filter(|_| self == WriteCondition::default())
-            .unwrap_or(self)
+        match stored {
+            Some(stored) if self == WriteCondition::default() => stored,
+            _ => self,
+        }
     }
 
     /// Returns the condition that the object has `etag`.

@@ -54,9 +54,10 @@ async fn attempt(request: &S3Request, at: &request::Object) -> Result<Option<Res
         }
     };
     // Clients compare a checksum with the bytes that they receive, so a range has none.
-    let mut checksum = record
-        .and_then(|record| record.checksum.clone())
-        .filter(|_| selected == Selected::Whole);
+    let mut checksum = match record {
+        Some(record) if selected == Selected::Whole => record.checksum.clone(),
+        _ => None,
+    };
     let mut part_count = None;
     if let Some(number) = part_number {
         let range;

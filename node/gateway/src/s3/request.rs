@@ -258,7 +258,7 @@ impl Payload {
         let (body, sha256) = match encoding {
             Encoding::Plain(sha256) => (body, sha256),
             Encoding::Chunked { is_signed, trailer } => {
-                let decoder = Decoder::new(chain.filter(|_| is_signed), trailer);
+                let decoder = Decoder::new(if is_signed { chain } else { None }, trailer);
                 (Body::from_stream(decoded(body, decoder, trailers.clone())), None)
             }
         };

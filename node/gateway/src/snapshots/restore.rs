@@ -90,7 +90,7 @@ pub(crate) async fn restore(
         // The checks and the preview ignore the name of the top-level entry.
         name: version.snapshot.name.clone(),
         wanted: version.found.clone(),
-        other: present.filter(|_| to == path),
+        other: if to == path { present } else { None },
     };
     let spared = Spared::of(&access, version.snapshot.id).await?;
     let excluded = spared.check(&to, &top)?;

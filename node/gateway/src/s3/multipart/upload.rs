@@ -105,9 +105,9 @@ impl Upload {
     }
 
     fn of(bucket: InodeNumber, parent: InodeNumber, id: Name, found: Option<Object>) -> Option<Upload> {
-        let found = found?;
+        let found = found.filter(|found| found.attributes.kind == FileKind::Directory)?;
         let directory = found.attributes;
-        let mut record = found.record.filter(|_| directory.kind == FileKind::Directory)?;
+        let mut record = found.record?;
         Some(Upload {
             id,
             key: record.upload.take()?,

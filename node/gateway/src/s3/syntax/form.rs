@@ -58,9 +58,9 @@ impl FieldReader {
     /// Prepares to read a body with this `Content-Type`.
     pub fn new(media_type: &str) -> Result<FieldReader, S3Error> {
         let (essence, rest) = media_type.split_once(';').unwrap_or((media_type, ""));
+        let is_form = essence.trim().eq_ignore_ascii_case("multipart/form-data");
         let boundary = parameter(rest, "boundary")
-            .filter(|boundary| (1..=BOUNDARY_BYTES_MAX).contains(&boundary.len()))
-            .filter(|_| essence.trim().eq_ignore_ascii_case("multipart/form-data"))
+            .filter(|boundary| is_form && (1..=BOUNDARY_BYTES_MAX).contains(&boundary.len()))
             .ok_or_else(|| malformed("its Content-Type must be multipart/form-data, with a boundary"))?;
         Ok(FieldReader {
             delimiter: format!("\r\n--{boundary}").into_bytes(),

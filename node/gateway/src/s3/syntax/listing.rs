@@ -77,7 +77,11 @@ impl<'a> Listing<'a> {
     /// Returns the response, given the result of [`Listing::query`].
     pub fn document(&self, bucket: &str, found: &[KeyEntry]) -> Xml {
         let entries = &found[..found.len().min(self.keys_max)];
-        let last = entries.last().filter(|_| found.len() > entries.len());
+        let last = if found.len() > entries.len() {
+            entries.last()
+        } else {
+            None
+        };
         let delimiter = self.parameters.given("delimiter");
         let (root, element) = match self.version {
             ListVersion::V1 | ListVersion::V2 => ("ListBucketResult", "Contents"),

@@ -187,7 +187,7 @@ impl Completion {
             .iter()
             .map(|(_, record)| Some(record.checksum.as_ref()?.algorithm));
         let first = algorithms.next().flatten();
-        let common = first.filter(|_| algorithms.all(|other| other == first));
+        let common = first.filter(|first| algorithms.all(|other| other == Some(*first)));
         let mut parts = Vec::with_capacity(stored.len());
         for (named, &(size, record)) in self.parts.iter().zip(stored) {
             let (number, checksum) = (named.number, record.checksum.as_ref());
@@ -246,7 +246,7 @@ impl Completion {
 
 /// Returns the checksum of an object. Only a CRC can cover the data without reading it again.
 fn combined(algorithm: ChecksumAlgorithm, is_composite: bool, parts: &[Part]) -> Checksum {
-    let crc = Crc::of(algorithm).filter(|_| !is_composite);
+    let crc = if is_composite { None } else { Crc::of(algorithm) };
     let digest = match crc {
         Some(crc) => crc.combine(parts),
         None => {

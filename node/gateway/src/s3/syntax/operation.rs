@@ -139,7 +139,11 @@ impl Operation {
             (Object(..), "POST") if has("uploadId") => Operation::CompleteMultipartUpload,
             _ => Operation::Unknown,
         };
-        let setting = setting.filter(|_| operation.is_about_setting());
+        let setting = if operation.is_about_setting() {
+            setting
+        } else {
+            None
+        };
         let is_download = matches!(operation, Operation::GetObject | Operation::HeadObject);
         for (name, value) in parameters.iter() {
             // Parameters that select an operation have no value. Those that begin with `x-` belong to signatures and to SDKs.

@@ -105,7 +105,9 @@ impl Rebuild {
     /// Remembers a directory for [`Rebuild::rebind`].
     pub(crate) fn note_copy(&self, directory: &Directory) {
         let original = directory.wanted.inode.in_present();
-        if let Some(copies) = self.copies.as_ref().filter(|_| original != directory.place) {
+        if let Some(copies) = &self.copies
+            && original != directory.place
+        {
             let mut copies = copies.lock();
             copies.all.push((original, directory.place));
             // An administrator's token that is restricted to a directory may not publish.
@@ -221,7 +223,9 @@ impl Rebuild {
             inode,
         });
         // Send the batch now, because the file's other hard links need the new inode number.
-        if let Some(mut linked) = linked.filter(|_| inode.is_none()) {
+        if let Some(mut linked) = linked
+            && inode.is_none()
+        {
             linked.extend(
                 self.send(batch, parent, Vec::new())
                     .await?
@@ -390,7 +394,9 @@ impl Copier for Rebuild {
             other: present,
         } = directory;
         let (mut batch, mut has_changed) = (Batch::default(), !is_unchanged(&wanted, present.as_ref()));
-        if let Some(present) = present.filter(|_| has_changed) {
+        if let Some(present) = present
+            && has_changed
+        {
             self.replace_xattrs(&wanted, &present).await?;
         }
         while let Some(pair) = self.spared.next(&mut pairs, self.access()).await? {

@@ -384,9 +384,10 @@ pub(super) async fn authority(
     let context = &parts(&node)?.context;
     let view = context.view();
     // With a line break in the nonce, a caller could have its own certificate signed.
-    let job = parse_token_id(&id)
-        .filter(|_| nonce.bytes().all(|byte| byte.is_ascii_alphanumeric()))
-        .and_then(|id| view.backup_job(id));
+    let job = match parse_token_id(&id) {
+        Some(id) if nonce.bytes().all(|byte| byte.is_ascii_alphanumeric()) => view.backup_job(id),
+        _ => None,
+    };
     let (job, tls) = job
         .zip(context.transport.certificates())
         .ok_or_else(|| no_job(&id))?;

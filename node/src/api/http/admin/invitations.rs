@@ -110,7 +110,10 @@ pub(super) async fn create(
     let identities = store::update(context, &|_, _| Ok(())).await?;
     let issuer = rules::issuer(&identities, tls.own()).map(|ca| ca.fingerprint);
     // A mount needs no certificate, so the cluster need not hold the key.
-    let fingerprint = issuer.or_else(|error| tls.issuer().filter(|_| request.node.is_none()).ok_or(error))?;
+    let fingerprint = match issuer {
+        Err(error) if request.node.is_none() => tls.issuer().ok_or(error)?,
+        issuer => issuer?,
+    };
     let members = context.consensus.members();
     let mut taken = context.placement.quorum().awaited();
     taken.extend(members.iter().map(|member| member.id.slot));

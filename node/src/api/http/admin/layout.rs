@@ -166,10 +166,11 @@ fn layout_view(parts: &Components) -> LayoutView {
         replica_count: parts.context.placement.copies(),
         rebuild_after_s: table.and_then(|table| table.settings.rebuild_after_s()),
         members: table.map(|table| members(parts, table)).unwrap_or_default(),
-        rebalance: parts
-            .rebalancer
-            .progress()
-            .filter(|_| !parts.relocations.is_removed()),
+        rebalance: if parts.relocations.is_removed() {
+            None
+        } else {
+            parts.rebalancer.progress()
+        },
         notices: parts.rebalancer.notices(),
     }
 }

@@ -74,7 +74,11 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         replicas: parts.context.placement.replicas(),
         replica_count: copies,
         copies,
-        removal: changes.pending_removal().filter(|_| !is_removed),
+        removal: if is_removed {
+            None
+        } else {
+            changes.pending_removal()
+        },
         warning: None,
     })
 }

@@ -107,10 +107,13 @@ impl Authorizer {
             return Err(invalid_link());
         }
         let now = Timestamp::from(SystemTime::now());
-        let Some(permission) = permission.filter(|_| now.seconds < share.expires_s) else {
-            return Err(ErrorCode::LinkExpired
-                .because("this link has expired")
-                .hint("ask its sender for a new one"));
+        let permission = match permission {
+            Some(permission) if now.seconds < share.expires_s => permission,
+            _ => {
+                return Err(ErrorCode::LinkExpired
+                    .because("this link has expired")
+                    .hint("ask its sender for a new one"));
+            }
         };
         permission.require(&Requirement::Files(TokenScope::Read, share.path.clone()))?;
         Ok(permission.directory)

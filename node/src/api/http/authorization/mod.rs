@@ -207,7 +207,10 @@ impl Authorizer {
             return Ok(None);
         }
         let owner = view.token_owner(token.id).map_err(unreadable)?;
-        Ok(owner.filter(|_| self.permission(&token).is_ok()).map(TokenOwner))
+        Ok(match owner {
+            Some(owner) if self.permission(&token).is_ok() => Some(TokenOwner(owner)),
+            _ => None,
+        })
     }
 
     /// Returns the settings of the backup job whose token the request has, if any.
