@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_of_it_arrives_in_order() {
+    async fn monitored_body_forwards_data_and_errors() {
         let body = monitored_body(source(3, Arc::default()), progress());
         assert_eq!(to_bytes(body, usize::MAX).await.unwrap().len(), 3 << 20);
         let failing = stream::iter([Ok(Bytes::from_static(b"x")), Err(io::Error::other("broken"))]);

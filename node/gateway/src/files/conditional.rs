@@ -329,7 +329,7 @@ mod tests {
     const PART: PreconditionResult = PreconditionResult::Serve(Selected::Part { start: 0, end: 5 });
 
     #[test]
-    fn tags_decide() {
+    fn etag_preconditions_apply() {
         assert_eq!(etag(&file()), "\"1f-a\"");
         assert_eq!(outcome(&[]), WHOLE);
         assert_eq!(
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_decide_where_there_is_no_tag() {
+    fn dates_apply_without_etags() {
         let same = "Sun, 06 Nov 1994 08:49:37 GMT";
         let before = "Sun, 06 Nov 1994 08:49:36 GMT";
         assert_eq!(
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_permitted_only_of_what_the_client_has_seen() {
+    fn change_requires_matching_version() {
         let permits = |name: &'static str, value: &str, exists: bool| {
             let headers = HeaderMap::from_iter([(
                 HeaderName::from_static(name),

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn verdicts_have_fitting_statuses() {
+    fn filesystem_errors_map_to_statuses() {
         for (error, status) in [
             (FsError::NotFound, 404),
             (FsError::NotEmpty, 409),

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_answer_is_the_answer() {
+    fn repeated_key_gets_first_response() {
         let memory = Arc::new(IdempotencyCache::with_capacity(10));
         let first = fresh(&memory, "k");
         assert_eq!(error(&memory, "k", 1), 409, "under way");

@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_page_of_another_site_would_change_is_refused() {
+    fn only_cross_site_changes_are_rejected() {
         let here = ("host", "10.0.0.1:8081");
         assert!(!refused(Method::POST, &[here]), "curl");
         assert!(!refused(

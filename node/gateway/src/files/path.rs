@@ -209,7 +209,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_cannot_be_a_path_is_refused_with_its_reason() {
+    fn invalid_paths_are_rejected_with_reasons() {
         for (bad, reason) in [
             ("", PathError::Empty),
             ("a//b", PathError::EmptyComponent),

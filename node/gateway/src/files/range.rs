@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_one_range_of_bytes_is_ignored() {
+    fn unsupported_ranges_are_ignored() {
         for header in [
             "",
             "bytes",

@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_larger_than_what_is_kept_is_listed_whole() {
+    fn directory_larger_than_buffer_is_listed() {
         let count = 2 * LEVEL_ITEMS_MAX + 17;
         let paths: BTreeSet<Vec<u8>> = (0..count).map(|n| format!("d/{n:06}").into_bytes()).collect();
         let tree = Tree::of(&paths);
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_wanted_is_kept() {
+    fn filtered_entries_are_not_buffered() {
         let paths: BTreeSet<Vec<u8>> = (0..2 * LEVEL_ITEMS_MAX)
             .map(|n| format!("d/{n:06}").into_bytes())
             .chain([b"d/e/000777".to_vec()])

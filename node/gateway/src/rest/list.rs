@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_page_asks_the_same_question() {
+    fn next_page_keeps_parameters() {
         let query = "prefix=d%C3%A9+s/%ff&limit=7&recursive=false&kind=file,directory&after=x&glob=*.%5Bab%5D&ignore_case";
         let parameters = parse(query);
         assert_eq!(parameters.prefix_bytes, b"d\xc3\xa9 s/\xff");
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_or_contradictory_is_refused() {
+    fn invalid_parameters_are_rejected() {
         for query in [
             "limit=0",
             "limit=10001",

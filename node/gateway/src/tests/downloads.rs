@@ -6,7 +6,7 @@ use quorumfs_fs::readahead::READAHEAD_CHUNKS_MAX;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn parts_are_exactly_what_was_asked_for() {
+async fn ranges_return_exact_bytes() {
     let rest = Rest::start().await;
     let content = bytes(3_500_000);
     rest.put("f.html", content.clone()).await;
@@ -197,7 +197,7 @@ async fn a_client_that_disconnects_leaves_no_open_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cache_must_ask_before_it_shows_a_file_again() {
+async fn downloads_require_revalidation() {
     let rest = Rest::start().await;
     rest.put("a", "1").await;
     for uri in ["/download/a", "/dav/a"] {

@@ -131,7 +131,7 @@ async fn only_files_are_replaced_and_only_directories_traversed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn if_none_match_stores_only_what_is_not_there() {
+async fn if_none_match_prevents_replacement() {
     let rest = Rest::start().await;
     let absent = [("if-none-match", "*")];
     assert_eq!(rest.ask("PUT", "/upload/a", &absent, "first").await.status, 201);

@@ -35,7 +35,7 @@ fn tree(files: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_replaces_what_was_there_and_nothing_else() {
+async fn move_replaces_only_its_destination() {
     let rest = Rest::start().await;
     rest.make_files(&["a/x/1", "a/x/2", "b/old", "c"]).await;
     let to = |destination| [("destination", destination), ("overwrite", "T")];
@@ -100,7 +100,7 @@ async fn a_tree_is_copied_whole_and_deleted_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_removed_while_it_is_copied_has_no_copy() {
+async fn removed_source_leaves_no_copy() {
     let rest = Rest::start().await;
     for number in 0..700 {
         rest.put(&format!("from/{}/{number}", number % 7), "x").await;
@@ -135,7 +135,7 @@ async fn what_is_removed_while_it_is_copied_has_no_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_is_for_its_owner_on_every_way_to_the_file() {
+async fn lock_applies_on_every_route() {
     let rest = Rest::start().await;
     rest.make_files(&["doc", "other"]).await;
     let body = "<D:lockinfo xmlns:D='DAV:'><D:lockscope><D:exclusive/></D:lockscope><D:locktype><D:write/></D:locktype>\
@@ -261,7 +261,7 @@ async fn a_name_is_found_in_the_other_form_of_unicode() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_permitted_directory_is_not_left_by_a_name_in_another_form() {
+async fn normalization_stays_in_permitted_directory() {
     let rest = Rest::start().await;
     rest.make_files(&["cafe%CC%81/f"]).await;
     let permitted = Name::new("café".as_bytes().to_vec()).unwrap();

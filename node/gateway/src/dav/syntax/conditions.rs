@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn one_list_must_be_met_as_a_whole() {
+    fn if_header_needs_one_matching_list() {
         assert!(met("(<urn:uuid:1>)"));
         assert!(met(r#"(<urn:uuid:1> ["a]b"])"#));
         assert!(!met(r#"(<urn:uuid:1> ["other"])"#));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_is_refused() {
+    fn malformed_if_header_is_rejected() {
         for bad in [
             "", "()", "(", "(<a", "(<a>", "x", "([a])", "([\"a)", "(Not)", "<a>", "(ü)", "(<a>) x",
         ] {

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_xml_with_a_group_for_each_status() {
+    fn multistatus_groups_properties_by_status() {
         let mut properties = Properties::default();
         properties.add(200, &XmlName::dav("getetag"), "&quot;1&quot;");
         properties.add(404, &XmlName::new("urn:<", "x"), "");
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_to_a_lock_is_xml() {
+    fn lock_response_is_xml() {
         let lock = PathLock {
             token: quorumfs_proto::path_lock::LockToken([1; 16]),
             mode: LockMode::Exclusive,

@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copied_element_means_the_same_elsewhere() {
+    fn copied_element_keeps_namespaces() {
         let sent = r#"<a:x xmlns:a="one" xmlns:b="two" xml:lang="en" b:c="&lt;&quot;"><b:y/>1 &amp; 2<!-- no --><z/></a:x>"#;
         let document = Document::parse(sent).unwrap();
         let mut copied = String::new();
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_value_is_one_element_of_its_own_name_whatever_it_is() {
+    fn stored_value_yields_one_element() {
         let stored = |local: &str, value: &str| stored_element(&XmlName::new("urn:x", local), value);
         let own = r#"<a xmlns="urn:x">1<b xmlns=""/></a>"#;
         assert_eq!(stored("a", own).unwrap(), own);

@@ -255,7 +255,7 @@ fn handlers_see_the_headers_as_they_were_signed() {
 }
 
 #[test]
-fn a_request_is_never_taken_for_another() {
+fn requests_map_to_their_operations() {
     for (request, expected) in [
         ("PUT /b/k?x-id=PutObject", "PutObject"),
         ("GET /b/k?nocache=1", "GetObject"),

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_names_and_nothing_else() {
+    fn paths_contain_only_valid_names() {
         let count = |path: &str| names(path).map(|names| names.len()).ok();
         assert_eq!(count("a/b c/ü"), Some(3));
         assert_eq!(count("/a"), Some(1));

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn every_operation_has_its_own_name_and_a_way_to_fail_or_none() {
+    fn operations_have_unique_ids_and_error_bodies() {
         let mut document = document();
         let mut names: BTreeMap<String, usize> = BTreeMap::new();
         for item in document.paths.paths.values_mut() {

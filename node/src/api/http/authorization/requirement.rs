@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn each_endpoint_requires_what_it_can_do() {
+    fn endpoints_require_matching_scopes() {
         use TokenScope::{Admin, Read, Write};
         assert_eq!(of(Method::GET, "/"), Requirement::Nothing);
         assert_eq!(of(Method::GET, "/healthz"), Requirement::Nothing);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_could_name_something_else_is_refused() {
+    fn ambiguous_paths_are_rejected() {
         for path in ["/download/a/../b", "/upload/a//b", "/files?prefix=a/../b"] {
             let refused = requirement_of(&Method::GET, &path.parse().unwrap(), &HeaderMap::new());
             assert_eq!(refused.unwrap_err().status.as_u16(), 400, "{path}");
