@@ -76,7 +76,8 @@ pub(crate) async fn is_symlink(access: &Access, names: &[Name], link: &Attribute
         Ok(target) => format!(" to '{}'", display(target.as_bytes())),
         Err(_) => String::new(),
     };
-    ErrorCode::SymbolicLink.because(format!("'{}' is a symbolic link{target}", display_names(names)),
+    ErrorCode::SymbolicLink.because(
+        format!("'{}' is a symbolic link{target}", display_names(names)),
     )
     .hint("symbolic links are not followed over HTTP; use the path of the file itself (DELETE removes the link)")
 }

@@ -20,10 +20,10 @@
 //!   and symbolic links. Another page exists if and only if the response has a `Link: …; rel="next"` header. A page may be short if
 //!   the walk reached the request timeout.
 //! - **Errors** are JSON objects `{code, message, hint}`. A timeout while waiting for a quorum is a 503 with `Retry-After`.
-//! - **Memory** is limited to shared buffers and 1 MiB per transfer, as `node/docs/http.md` states. Each transfer needs a permit, and fails with
-//!   503 if none becomes free within the request timeout. One client can hold at most three quarters of the permits. An inactive
-//!   client loses its permit to a waiting request after 3 s, and is disconnected after 30 s. Transfers of up to 64 KiB use separate
-//!   permits, which they hold only while the node is processing them. An S3 upload may hold one more chunk while it is hashed.
+//! - **Memory** comes from one budget, as `node/docs/http.md` states. A request fails with 503 if it gets none
+//!   within the request timeout. One client can hold at most three quarters. An inactive client loses its
+//!   memory to a waiting request after 3 s, and is disconnected after 30 s. Transfers of up to 64 KiB have a
+//!   reserve, which slow clients cannot hold. An S3 upload may hold one more chunk while it is hashed.
 
 pub(crate) mod archive;
 pub(crate) mod download;

@@ -172,7 +172,8 @@ pub(crate) fn snapshot_name(text: &[u8]) -> Result<Name, ApiError> {
         .ok()
         .filter(|name| name.require_fit_for_snapshot().is_ok());
     name.ok_or_else(|| {
-        ErrorCode::InvalidName.because(format!("'{}' is not a valid snapshot name", String::from_utf8_lossy(text)),
+        ErrorCode::InvalidName.because(
+            format!("'{}' is not a valid snapshot name", String::from_utf8_lossy(text)),
         )
         .hint(format!(
             r#"a name consists of 1 to {SNAPSHOT_NAME_BYTES_MAX} bytes of printable text, is not . or .., and contains none of / \ : * ? " < > |"#

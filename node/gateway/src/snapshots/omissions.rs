@@ -22,10 +22,12 @@ const FEATURE: &str = "excluding and purging paths";
 async fn omit(access: &Access, action: OmitAction, path: &str) -> Result<(), ApiError> {
     let is_purge = matches!(action, OmitAction::Purge { .. });
     match access.change_snapshots(SnapshotAction::Omit(action)).await? {
-        Err(FsError::NoAttribute) => Err(ErrorCode::NotExcluded.because(format!("'/{path}' has no exclusion of its own"),
+        Err(FsError::NoAttribute) => Err(ErrorCode::NotExcluded.because(
+            format!("'/{path}' has no exclusion of its own"),
         )
         .hint("`quorumfs snapshot exclusions` lists the excluded directories")),
-        Err(FsError::NotPermitted) if is_purge => Err(ErrorCode::SnapshotLocked.because(format!("a locked snapshot contains '/{path}'"),
+        Err(FsError::NotPermitted) if is_purge => Err(ErrorCode::SnapshotLocked.because(
+            format!("a locked snapshot contains '/{path}'"),
         )
         .hint(
             "nothing was purged; wait until the lock ends, or use skip_locked to purge the other snapshots",
@@ -166,7 +168,8 @@ pub(crate) async fn purge(
     let path = display_names(&names);
     if preview.snapshots.is_empty() && preview.locked.is_empty() {
         let message = format!("no snapshot contains '/{path}'");
-        return Err(ErrorCode::NotInSnapshots.because(message).hint("specify the path that it had in the snapshots, from the root of the filesystem and without .snapshots/NAME"));
+        return Err(ErrorCode::NotInSnapshots.because(message)
+            .hint("specify the path that it had in the snapshots, from the root of the filesystem and without .snapshots/NAME"));
     }
     if !dry_run {
         omit(

@@ -133,18 +133,22 @@ pub(super) async fn add(
     };
     change(&node, token.id, JobChange::Add(settings))
         .await?
-        .map_err(|error| match error {
-            FsError::Exists => ErrorCode::Exists.because(format!("the backup job '{name}' already exists"),
+        .map_err(|error| {
+            match error {
+            FsError::Exists => ErrorCode::Exists.because(
+                format!("the backup job '{name}' already exists"),
             )
             .hint(
                 "choose another name; for a new invitation or interval, run `quorumfs backup remove` first",
             ),
-            FsError::NoSpace => ErrorCode::TooManyBackupJobs.because(format!("the limit of {JOBS_MAX} backup jobs has been reached"),
+            FsError::NoSpace => ErrorCode::TooManyBackupJobs.because(
+                format!("the limit of {JOBS_MAX} backup jobs has been reached"),
             )
             .hint("remove one with `quorumfs backup remove`"),
             FsError::NotFound | FsError::NotDirectory => no_directory(&directory)
                 .hint("paths begin at the root of the filesystem, and do not include a mount point"),
             other => other.into(),
+        }
         })?;
     creator.record(&node, token.id).await?;
     let added = NewBackupJob {
