@@ -19,6 +19,7 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_runtime::tls::issue::certificate_of_key;
+use utoipa_axum::routes;
 
 use super::leader::{confirmed_view, unsupported};
 use super::{RequestBody, parts};
@@ -79,6 +80,12 @@ pub(super) fn view_of(context: &Context, tls: &Certificates, identities: &Identi
     })
 }
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(show, adopt))
+        .routes(routes!(rotate))
+}
+
 /// Returns the state of the CA.
 #[utoipa::path(
     get,
@@ -90,7 +97,7 @@ pub(super) fn view_of(context: &Context, tls: &Certificates, identities: &Identi
         errors::NoLeader,
     )
 )]
-pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<AuthorityView>, ApiError> {
+async fn show(State(node): State<Arc<Node>>) -> Result<Json<AuthorityView>, ApiError> {
     let (context, tls) = with_tls(&node)?;
     Ok(view_of(
         context,
@@ -112,10 +119,7 @@ pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<Authority
         errors::NoLeader,
     )
 )]
-pub(super) async fn adopt(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<AuthorityView>, ApiError> {
+async fn adopt(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<AuthorityView>, ApiError> {
     let AdoptRequest { key, reserved_slots } = json_body(body, r#"{"key": "PEM"}"#)?;
     let (context, tls) = with_tls(&node)?;
     let ca = rules::authority_of(
@@ -157,10 +161,7 @@ pub(super) async fn adopt(
         errors::NoLeader,
     )
 )]
-pub(super) async fn rotate(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<AuthorityView>, ApiError> {
+async fn rotate(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<AuthorityView>, ApiError> {
     let RotationRequest {
         action,
         stolen_unix_s,

@@ -21,6 +21,7 @@ use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{FsError, InodeNumber, Name, Sha256};
 use ring::hmac;
+use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view, key_and_view, unsupported};
 use super::provenance::Creator;
@@ -70,6 +71,16 @@ async fn contact(parts: &Components, name: &str) -> Result<BackupContact, ApiErr
     })
 }
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(list, add))
+        .routes(routes!(show, remove))
+        .routes(routes!(begin))
+        .routes(routes!(finish))
+        .routes(routes!(verified))
+        .routes(routes!(authority))
+}
+
 /// Returns the backup jobs.
 #[utoipa::path(
     get,
@@ -80,7 +91,7 @@ async fn contact(parts: &Components, name: &str) -> Result<BackupContact, ApiErr
         errors::NoLeader,
     )
 )]
-pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<BackupJobView>>, ApiError> {
+async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<BackupJobView>>, ApiError> {
     let parts = parts(&node)?;
     confirmed_view(parts).await?;
     Ok(Json(parts.backup_jobs()))
@@ -102,7 +113,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Backu
         errors::NoLeader,
     )
 )]
-pub(super) async fn add(
+async fn add(
     State(node): State<Arc<Node>>,
     creator: Creator,
     body: RequestBody,
@@ -174,7 +185,7 @@ pub(super) async fn add(
         errors::NoLeader,
     )
 )]
-pub(super) async fn show(
+async fn show(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
     uri: Uri,
@@ -197,10 +208,7 @@ pub(super) async fn show(
         errors::NoLeader,
     )
 )]
-pub(super) async fn remove(
-    State(node): State<Arc<Node>>,
-    Path(name): Path<String>,
-) -> Result<StatusCode, ApiError> {
+async fn remove(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
     let (id, _) = current_job(&node, &name).await?;
     change(&node, id, JobChange::Remove).await??;
     Ok(StatusCode::NO_CONTENT)
@@ -220,7 +228,7 @@ pub(super) async fn remove(
         errors::NoLeader,
     )
 )]
-pub(super) async fn begin(
+async fn begin(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
     body: RequestBody,
@@ -310,7 +318,7 @@ async fn allow_mount(node: &Node, id: TokenId, job: &Job) -> Result<(), ApiError
         errors::NoLeader,
     )
 )]
-pub(super) async fn finish(
+async fn finish(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
     body: RequestBody,
@@ -345,10 +353,7 @@ pub(super) async fn finish(
         errors::NoLeader,
     )
 )]
-pub(super) async fn verified(
-    State(node): State<Arc<Node>>,
-    Path(name): Path<String>,
-) -> Result<StatusCode, ApiError> {
+async fn verified(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
     record(&node, &name, JobChange::Verified).await
 }
 
@@ -381,7 +386,7 @@ async fn record(node: &Node, name: &str, report: JobChange) -> Result<StatusCode
         errors::Starting,
     )
 )]
-pub(super) async fn authority(
+async fn authority(
     State(node): State<Arc<Node>>,
     Path((id, nonce)): Path<(String, String)>,
 ) -> Result<Json<BackupAuthority>, ApiError> {

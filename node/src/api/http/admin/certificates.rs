@@ -21,6 +21,7 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::{NodeId, Timestamp};
 use quorumfs_runtime::tls::issue::Subject;
 use quorumfs_runtime::tls::{Certificates, Fingerprint, certificates_in, fingerprint};
+use utoipa_axum::routes;
 
 use super::authority::{invalid, view_of, with_tls};
 use super::leader::confirmed_view;
@@ -29,6 +30,12 @@ use super::{RequestBody, parts};
 use crate::identities::rules::{self, IdentityError, refuse};
 use crate::identities::{certificates, keeper, store, theft};
 use crate::node::{Components, Node};
+
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(list, issue))
+        .routes(routes!(revoke))
+}
 
 /// Returns the members' keys, the certificates that the cluster has issued or accepted, and the revoked keys.
 ///
@@ -43,7 +50,7 @@ use crate::node::{Components, Node};
         errors::NoLeader,
     )
 )]
-pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<CertificateView>>, ApiError> {
+async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<CertificateView>>, ApiError> {
     with_tls(&node)?;
     listed(parts(&node)?).await.map(Json)
 }
@@ -118,7 +125,7 @@ fn name_of(context: &Context, node: NodeId) -> String {
         errors::NoLeader,
     )
 )]
-pub(super) async fn issue(
+async fn issue(
     State(node): State<Arc<Node>>,
     Creator(provenance): Creator,
     body: RequestBody,
@@ -214,10 +221,7 @@ fn signer<'a>(
         errors::NoLeader,
     )
 )]
-pub(super) async fn revoke(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<AuthorityView>, ApiError> {
+async fn revoke(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<AuthorityView>, ApiError> {
     let RevokeRequest {
         certificate,
         key,

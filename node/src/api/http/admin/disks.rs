@@ -7,6 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use quorumfs_api::errors;
 use quorumfs_api::nodes::{DiskRequest, LocalDisk, LocalDisks};
+use utoipa_axum::routes;
 
 use super::{RequestBody, parts};
 use crate::node::Node;
@@ -14,6 +15,14 @@ use quorumfs_node_cluster::config::disk_path;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_storage::DiskError;
+
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(list))
+        .routes(routes!(add))
+        .routes(routes!(drain))
+        .routes(routes!(forget))
+}
 
 /// Lists the disks of this node.
 #[utoipa::path(
@@ -25,7 +34,7 @@ use quorumfs_node_storage::DiskError;
         errors::Starting,
     )
 )]
-pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisks>, ApiError> {
+async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisks>, ApiError> {
     let disks = parts(&node)?
         .context
         .content
@@ -62,10 +71,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisk
         errors::Starting,
     )
 )]
-pub(super) async fn add(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<LocalDisks>, ApiError> {
+async fn add(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
     let (path, force) = decode(body)?;
     parts(&node)?
         .disk_manager
@@ -88,10 +94,7 @@ pub(super) async fn add(
         errors::Starting,
     )
 )]
-pub(super) async fn drain(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<LocalDisks>, ApiError> {
+async fn drain(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
     let (path, _) = decode(body)?;
     parts(&node)?.disk_manager.drain(path).await.map_err(rejection)?;
     list(State(node)).await
@@ -110,10 +113,7 @@ pub(super) async fn drain(
         errors::Starting,
     )
 )]
-pub(super) async fn forget(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<LocalDisks>, ApiError> {
+async fn forget(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
     let (path, force) = decode(body)?;
     parts(&node)?
         .disk_manager

@@ -10,6 +10,7 @@ use quorumfs_api::healing::{
     AuditReport, FileResult, RecoveryStatus, RepairStatus, SyncReport, VerifyRequest,
 };
 use quorumfs_proto::{FsError, Name};
+use utoipa_axum::routes;
 
 use super::leader::call_leader;
 use super::{RequestBody, blocking, parts};
@@ -22,6 +23,15 @@ use quorumfs_node_gateway::files::json_body::json_body;
 /// The maximum length of a decoded path (Linux's PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(recovery_status))
+        .routes(routes!(sync))
+        .routes(routes!(repair_status))
+        .routes(routes!(verify))
+        .routes(routes!(audit, begin_audit))
+}
+
 /// Returns the progress and the results of the scrub on this node.
 #[utoipa::path(
     get,
@@ -32,7 +42,7 @@ const PATH_BYTES_MAX: usize = 4096;
         errors::Starting,
     )
 )]
-pub(super) async fn repair_status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
+async fn repair_status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
     let parts = parts(&node)?;
     let (repair, lost) = (Arc::clone(&parts.repair), parts.lost_chunks());
     blocking(move || repair.status(lost)).await.map(Json)
@@ -48,7 +58,7 @@ pub(super) async fn repair_status(State(node): State<Arc<Node>>) -> Result<Json<
         errors::Starting,
     )
 )]
-pub(super) async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<AuditReport>>, ApiError> {
+async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<AuditReport>>, ApiError> {
     Ok(Json(parts(&node)?.auditor.report()))
 }
 
@@ -64,7 +74,7 @@ pub(super) async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<A
         (status = 503, description = "There is no leader, or not all members support audits"),
     )
 )]
-pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
+async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
     call_leader(&node, AdminRequest::BeginAudit).await??;
     Ok(StatusCode::ACCEPTED)
 }
@@ -83,10 +93,7 @@ pub(super) async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusC
         (status = 503, description = "The node is still starting, or cannot read the metadata"),
     )
 )]
-pub(super) async fn verify(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<FileResult>, ApiError> {
+async fn verify(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<FileResult>, ApiError> {
     let request: VerifyRequest = json_body(body, r#"{"file_path": "docs/letter.txt"}"#)?;
     let path = names(&request.file_path)?;
     let verified = parts(&node)?
@@ -137,7 +144,7 @@ fn names(path: &str) -> Result<Vec<Name>, ApiError> {
         errors::Starting,
     )
 )]
-pub(super) async fn recovery_status(State(node): State<Arc<Node>>) -> Result<Json<RecoveryStatus>, ApiError> {
+async fn recovery_status(State(node): State<Arc<Node>>) -> Result<Json<RecoveryStatus>, ApiError> {
     Ok(Json(parts(&node)?.recovery.status_now().await))
 }
 
@@ -151,7 +158,7 @@ pub(super) async fn recovery_status(State(node): State<Arc<Node>>) -> Result<Jso
         errors::Starting,
     )
 )]
-pub(super) async fn sync(State(node): State<Arc<Node>>) -> Result<(StatusCode, Json<SyncReport>), ApiError> {
+async fn sync(State(node): State<Arc<Node>>) -> Result<(StatusCode, Json<SyncReport>), ApiError> {
     Ok((StatusCode::ACCEPTED, Json(parts(&node)?.recovery.sync())))
 }
 

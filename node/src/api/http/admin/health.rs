@@ -12,12 +12,23 @@ use quorumfs_api::health::{Alive, ClusterState, Health, Ready, WebhookTest};
 use quorumfs_api::history::HistoryReport;
 use quorumfs_api::nodes::NodeView;
 use tokio::sync::watch;
+use utoipa_axum::routes;
 
 use super::parts;
 use crate::node::Node;
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_status::members::node_view;
+
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(status))
+        .routes(routes!(alive))
+        .routes(routes!(ready))
+        .routes(routes!(nodes))
+        .routes(routes!(history))
+        .routes(routes!(test_webhook))
+}
 
 /// Returns reachability, response times and clocks of the nodes, with a list of problems.
 #[utoipa::path(
@@ -29,7 +40,7 @@ use quorumfs_node_status::members::node_view;
         errors::Starting,
     )
 )]
-pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>, ApiError> {
+async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>, ApiError> {
     let (mut probes, health) = (parts(&node)?.health.report(), node.health());
     probes.healthy &= health.state == ClusterState::Healthy;
     Ok(Json(Health { health, probes }))
@@ -42,7 +53,7 @@ pub(super) async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>
     tag = "node",
     responses((status = 200, description = "The process is alive", body = Alive))
 )]
-pub(super) async fn alive() -> Json<Alive> {
+async fn alive() -> Json<Alive> {
     Json(Alive { alive: true })
 }
 
@@ -58,7 +69,7 @@ pub(super) async fn alive() -> Json<Alive> {
         (status = 503, description = "The node is not ready; the message gives the reason"),
     )
 )]
-pub(super) async fn ready(
+async fn ready(
     State(node): State<Arc<Node>>,
     Extension(client): Extension<watch::Receiver<ClientHandle>>,
 ) -> Result<Json<Ready>, ApiError> {
@@ -87,7 +98,7 @@ pub(super) async fn ready(
         errors::Starting,
     )
 )]
-pub(super) async fn nodes(State(node): State<Arc<Node>>) -> Result<Json<Vec<NodeView>>, ApiError> {
+async fn nodes(State(node): State<Arc<Node>>) -> Result<Json<Vec<NodeView>>, ApiError> {
     let health = &parts(&node)?.health;
     health.refresh().await;
     Ok(Json(health.members().iter().map(node_view).collect()))
@@ -102,7 +113,7 @@ pub(super) async fn nodes(State(node): State<Arc<Node>>) -> Result<Json<Vec<Node
     tag = "node",
     responses((status = 200, description = "The last hour of samples, and recent events", body = HistoryReport))
 )]
-pub(super) async fn history(State(node): State<Arc<Node>>) -> Json<HistoryReport> {
+async fn history(State(node): State<Arc<Node>>) -> Json<HistoryReport> {
     Json(node.history().report())
 }
 
@@ -117,7 +128,7 @@ pub(super) async fn history(State(node): State<Arc<Node>>) -> Json<HistoryReport
         (status = 502, description = "The receiver is unreachable, or has rejected the message"),
     )
 )]
-pub(super) async fn test_webhook(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiError> {
+async fn test_webhook(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiError> {
     let slot = node.own().id.slot;
     let notifier = node.notifier().ok_or_else(|| {
         ErrorCode::NoWebhook

@@ -20,6 +20,7 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::invitation::Invitation;
+use utoipa_axum::routes;
 
 use super::authority::{invalid, with_tls};
 use super::leader::confirmed_view;
@@ -59,6 +60,12 @@ fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<
     })
 }
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(list, create))
+        .routes(routes!(revoke))
+}
+
 /// Returns the invitations. Each is listed until a week after its expiry.
 #[utoipa::path(
     get,
@@ -69,7 +76,7 @@ fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<
         errors::NoLeader,
     )
 )]
-pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<InvitationView>>, ApiError> {
+async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<InvitationView>>, ApiError> {
     let parts = parts(&node)?;
     let mut all = Vec::from_iter(store::read(&parts.context, &confirmed_view(parts).await?).invitations);
     all.sort_by_key(|(_, record)| record.created);
@@ -94,7 +101,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<Invit
         errors::NoLeader,
     )
 )]
-pub(super) async fn create(
+async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
     creator: Creator,
@@ -219,10 +226,7 @@ fn seat_of(context: &Context, guest: InvitedNode) -> Result<Seat, ApiError> {
         errors::NoLeader,
     )
 )]
-pub(super) async fn revoke(
-    State(node): State<Arc<Node>>,
-    Path(text): Path<String>,
-) -> Result<StatusCode, ApiError> {
+async fn revoke(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Result<StatusCode, ApiError> {
     let parts = parts(&node)?;
     let mut known = store::read(&parts.context, &confirmed_view(parts).await?).invitations;
     let (id, record) = parse_token_id(&text)

@@ -13,6 +13,7 @@ use quorumfs_api::membership::{
 };
 use quorumfs_api::metrics::{HardwareReport, RebalanceFigures};
 use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation};
+use utoipa_axum::routes;
 
 use super::leader::call_leader;
 use super::{RequestBody, parts};
@@ -24,6 +25,15 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
 use quorumfs_node_status::members::disk_summary;
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(show))
+        .routes(routes!(enable))
+        .routes(routes!(set_rebuild_after))
+        .routes(routes!(set_maintenance))
+        .routes(routes!(set_member))
+}
+
 /// Returns the members' zones, weights and shares of the data, and the progress of a rebalance.
 #[utoipa::path(
     get,
@@ -34,7 +44,7 @@ use quorumfs_node_status::members::disk_summary;
         errors::Starting,
     )
 )]
-pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutView>, ApiError> {
+async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutView>, ApiError> {
     let parts = parts(&node)?;
     parts.rebalancer.refresh().await;
     Ok(Json(layout_view(parts)))
@@ -55,10 +65,7 @@ pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutVie
         (status = 503, description = "There is no leader, or a voter does not respond"),
     )
 )]
-pub(super) async fn enable(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<LayoutView>, ApiError> {
+async fn enable(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LayoutView>, ApiError> {
     let EnableRequest {} = json_body_or_none(body, "{}")?;
     forward(node, AdminRequest::EnableLayout).await
 }
@@ -75,7 +82,7 @@ pub(super) async fn enable(
         errors::NoLeader,
     )
 )]
-pub(super) async fn set_rebuild_after(
+async fn set_rebuild_after(
     State(node): State<Arc<Node>>,
     body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
@@ -96,7 +103,7 @@ pub(super) async fn set_rebuild_after(
         errors::NoLeader,
     )
 )]
-pub(super) async fn set_maintenance(
+async fn set_maintenance(
     State(node): State<Arc<Node>>,
     body: RequestBody,
 ) -> Result<Json<LayoutView>, ApiError> {
@@ -119,10 +126,7 @@ pub(super) async fn set_maintenance(
         errors::NoLeader,
     )
 )]
-pub(super) async fn set_member(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<LayoutView>, ApiError> {
+async fn set_member(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LayoutView>, ApiError> {
     let SetMemberRequest {
         slot,
         zone,

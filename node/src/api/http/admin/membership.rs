@@ -13,6 +13,7 @@ use quorumfs_api::membership::{
     AddRequest, MemberView, MembershipView, RemoveRequest, ReplicasRequest, TransferRequest, TransferView,
 };
 use quorumfs_wire::AdminReply;
+use utoipa_axum::routes;
 
 use super::leader::{LEADER_TIMEOUT, call_leader};
 use super::{RequestBody, parts};
@@ -28,6 +29,15 @@ const NEWS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum replica count.
 const REPLICAS_MAX: u8 = 9;
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(show))
+        .routes(routes!(add))
+        .routes(routes!(remove))
+        .routes(routes!(set_replicas))
+        .routes(routes!(transfer))
+}
+
 /// Returns the members of the cluster.
 #[utoipa::path(
     get,
@@ -38,7 +48,7 @@ const REPLICAS_MAX: u8 = 9;
         errors::Starting,
     )
 )]
-pub(super) async fn show(State(node): State<Arc<Node>>) -> Result<Json<MembershipView>, ApiError> {
+async fn show(State(node): State<Arc<Node>>) -> Result<Json<MembershipView>, ApiError> {
     view(&node).map(Json)
 }
 
@@ -98,7 +108,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         errors::NoLeader,
     )
 )]
-pub(super) async fn add(
+async fn add(
     State(node): State<Arc<Node>>,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
@@ -134,7 +144,7 @@ pub(super) async fn add(
         errors::NoLeader,
     )
 )]
-pub(super) async fn remove(
+async fn remove(
     State(node): State<Arc<Node>>,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
@@ -200,7 +210,7 @@ pub(super) async fn remove(
         errors::NoLeader,
     )
 )]
-pub(super) async fn set_replicas(
+async fn set_replicas(
     State(node): State<Arc<Node>>,
     body: RequestBody,
 ) -> Result<Json<MembershipView>, ApiError> {
@@ -232,10 +242,7 @@ pub(super) async fn set_replicas(
         (status = 503, description = "There is no leader, or the node did not take over"),
     )
 )]
-pub(super) async fn transfer(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<TransferView>, ApiError> {
+async fn transfer(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<TransferView>, ApiError> {
     let TransferRequest { slot } = json_body_or_none(body, r#"{"slot": 2}"#)?;
     let reply = call_leader(&node, AdminRequest::TransferLeadership { to: slot }).await??;
     // A status request that follows this one should show the new leader.

@@ -12,6 +12,7 @@ use quorumfs_api::metrics::{FormatQuery, MetricsReport};
 use quorumfs_api::tradeoffs::Tradeoffs;
 use quorumfs_proto::limits::INLINE_BYTES_MAX;
 use quorumfs_proto::measure::HistogramSnapshot;
+use utoipa_axum::routes;
 
 use super::layout::hardware_report;
 use super::parts;
@@ -46,6 +47,12 @@ fn wants_prometheus(query: &FormatQuery, headers: &HeaderMap) -> Result<bool, Ap
     }
 }
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(metrics))
+        .routes(routes!(tradeoffs))
+}
+
 /// Returns the counters of this node since it started.
 ///
 /// The leader counts the calls of all clients; other nodes count only requests that they received themselves. The
@@ -65,7 +72,7 @@ fn wants_prometheus(query: &FormatQuery, headers: &HeaderMap) -> Result<bool, Ap
         errors::Starting,
     )
 )]
-pub(super) async fn metrics(
+async fn metrics(
     State(node): State<Arc<Node>>,
     query: Result<Query<FormatQuery>, axum::extract::rejection::QueryRejection>,
     headers: HeaderMap,
@@ -98,7 +105,7 @@ pub(super) async fn metrics(
         errors::Starting,
     )
 )]
-pub(super) async fn tradeoffs(State(node): State<Arc<Node>>) -> Result<Json<Tradeoffs>, ApiError> {
+async fn tradeoffs(State(node): State<Arc<Node>>) -> Result<Json<Tradeoffs>, ApiError> {
     let parts = parts(&node)?;
     Ok(Json(tradeoffs::analyse(&inputs(reading(&node)?, parts))))
 }

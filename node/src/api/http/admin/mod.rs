@@ -1,6 +1,6 @@
 //! The administration and monitoring endpoints.
 //!
-//! Each submodule has the handlers for one topic. They decode requests, call the node's components and encode the results.
+//! Each submodule has the routes of one topic. Its handlers decode requests, call the node's components and encode the results.
 //! Errors have the same format as in the file API.
 
 mod authority;
@@ -25,8 +25,8 @@ mod usage;
 
 use std::sync::Arc;
 
+use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::{Extension, Router};
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
 use super::parts;
@@ -35,11 +35,9 @@ use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_metadata::{Failure, View};
 use quorumfs_node_gateway::connections::ClientTimeouts;
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_node_gateway::openapi::with_empty_path;
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
-use utoipa_axum::routes;
+use utoipa_axum::router::OpenApiRouter;
 
 pub use self::shares::share_downloads;
 
@@ -68,63 +66,27 @@ pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
         .with_state(node)
 }
 
-/// Lists the handlers. Those in one `routes!` must have the same path.
-fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
-    let usage = routes!(usage::usage).layer(Extension(usage::SharedCache::default()));
-    OpenApiRouter::new()
-        .routes(routes!(authority::show, authority::adopt))
-        .routes(routes!(authority::rotate))
-        .routes(routes!(certificates::list, certificates::issue))
-        .routes(routes!(certificates::revoke))
-        .routes(routes!(thefts::list, thefts::report))
-        .routes(routes!(backups::list, backups::add))
-        .routes(routes!(backups::show, backups::remove))
-        .routes(routes!(backups::begin))
-        .routes(routes!(backups::finish))
-        .routes(routes!(backups::verified))
-        .routes(routes!(backups::authority))
-        .routes(routes!(invitations::list, invitations::create))
-        .routes(routes!(invitations::revoke))
-        .routes(routes!(disks::list))
-        .routes(routes!(disks::add))
-        .routes(routes!(disks::drain))
-        .routes(routes!(disks::forget))
-        .routes(routes!(health::status))
-        .routes(routes!(health::alive))
-        .routes(routes!(health::ready))
-        .routes(routes!(health::nodes))
-        .routes(routes!(health::history))
-        .routes(routes!(health::test_webhook))
-        .routes(routes!(layout::show))
-        .routes(routes!(layout::enable))
-        .routes(routes!(layout::set_rebuild_after))
-        .routes(routes!(layout::set_maintenance))
-        .routes(routes!(layout::set_member))
-        .routes(routes!(membership::show))
-        .routes(routes!(membership::add))
-        .routes(routes!(membership::remove))
-        .routes(routes!(membership::set_replicas))
-        .routes(routes!(membership::transfer))
-        .routes(routes!(metrics::metrics))
-        .routes(routes!(metrics::tradeoffs))
-        .routes(routes!(mounts::list))
-        .routes(routes!(mounts::evict))
-        .routes(routes!(mounts::fence))
-        .routes(routes!(openapi::openapi))
-        .routes(routes!(healing::recovery_status))
-        .routes(routes!(healing::sync))
-        .routes(routes!(healing::repair_status))
-        .routes(routes!(healing::verify))
-        .routes(routes!(healing::audit, healing::begin_audit))
-        .routes(routes!(tokens::s3_keys_of_caller))
-        .routes(routes!(tokens::s3_keys_of_token))
-        .routes(routes!(shares::create))
-        .routes(routes!(tokens::list, tokens::create))
-        .routes(routes!(tokens::revoke))
-        .routes(routes!(tokens::unused_scopes))
-        .routes(routes!(usage::snapshot_space).layer(Extension(usage::ScanLock::default())))
-        .merge(with_empty_path(usage, &["", "/"]))
-        .merge(with_empty_path(routes!(usage::quotas), &["", "/"]))
+/// The handlers of a topic. Those in one `routes!` must have the same path.
+type Routes = OpenApiRouter<Arc<Node>>;
+
+fn routes(secret: Option<ClusterSecret>) -> Routes {
+    Routes::new()
+        .merge(authority::routes())
+        .merge(backups::routes())
+        .merge(certificates::routes())
+        .merge(disks::routes())
+        .merge(healing::routes())
+        .merge(health::routes())
+        .merge(invitations::routes())
+        .merge(layout::routes())
+        .merge(membership::routes())
+        .merge(metrics::routes())
+        .merge(mounts::routes())
+        .merge(openapi::routes())
+        .merge(shares::routes())
+        .merge(thefts::routes())
+        .merge(tokens::routes())
+        .merge(usage::routes())
         .merge(internal::routes(secret))
 }
 

@@ -22,6 +22,7 @@ use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_proto::{FsError, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
+use utoipa_axum::routes;
 
 use super::tokens::mount_token_view;
 use super::{parts, refusal};
@@ -30,6 +31,13 @@ use super::{parts, refusal};
 const LOCKED_FILES_MAX: usize = 10_000;
 /// A fenced mount is listed for this many seconds. The fence itself stays.
 const FENCE_LISTED_S: i64 = 24 * 3600;
+
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(list))
+        .routes(routes!(evict))
+        .routes(routes!(fence))
+}
 
 /// Returns the mounts that have a session.
 #[utoipa::path(
@@ -43,7 +51,7 @@ const FENCE_LISTED_S: i64 = 24 * 3600;
         errors::NoLeader,
     )
 )]
-pub(super) async fn list(
+async fn list(
     State(node): State<Arc<Node>>,
     query: Result<Query<MountsQuery>, QueryRejection>,
 ) -> Result<Json<Vec<MountView>>, ApiError> {
@@ -173,10 +181,7 @@ fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<O
         errors::NoLeader,
     )
 )]
-pub(super) async fn evict(
-    State(node): State<Arc<Node>>,
-    Path(text): Path<String>,
-) -> Result<StatusCode, ApiError> {
+async fn evict(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Result<StatusCode, ApiError> {
     let unknown = || {
         ErrorCode::NoSuchMount
             .because(format!("no mount has the session '{text}'"))
@@ -210,10 +215,7 @@ pub(super) async fn evict(
         errors::NoLeader,
     )
 )]
-pub(super) async fn fence(
-    State(node): State<Arc<Node>>,
-    Path(text): Path<String>,
-) -> Result<StatusCode, ApiError> {
+async fn fence(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Result<StatusCode, ApiError> {
     let unknown = || {
         ErrorCode::NoSuchMount
             .because(format!("no mount has the session '{text}'"))

@@ -7,6 +7,7 @@ use axum::Json;
 use utoipa::OpenApi;
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::{Content, PathItem, Ref, RefOr, Response};
+use utoipa_axum::routes;
 
 use crate::api::http::authorization::login;
 use crate::api::http::authorization::requirement::is_public;
@@ -39,6 +40,10 @@ const JSON: &str = "application/json";
 )]
 struct Document;
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new().routes(routes!(openapi))
+}
+
 /// Returns this document.
 #[utoipa::path(
     get,
@@ -46,7 +51,7 @@ struct Document;
     tag = "node",
     responses((status = 200, description = "An OpenAPI 3.1 document", content_type = "application/json"))
 )]
-pub(super) async fn openapi() -> Json<utoipa::openapi::OpenApi> {
+async fn openapi() -> Json<utoipa::openapi::OpenApi> {
     Json(document())
 }
 

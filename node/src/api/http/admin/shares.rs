@@ -43,6 +43,10 @@ pub fn share_downloads(authorizer: Arc<Authorizer>, gateway: Gateway) -> Router 
         .into()
 }
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new().routes(routes!(create))
+}
+
 /// Creates a link with which anybody can download a file or directory.
 #[utoipa::path(
     post,
@@ -59,7 +63,7 @@ pub fn share_downloads(authorizer: Arc<Authorizer>, gateway: Gateway) -> Router 
         errors::NoLeader,
     )
 )]
-pub(super) async fn create(
+async fn create(
     State(node): State<Arc<Node>>,
     Extension(gateway): Extension<Gateway>,
     Extension(urls): Extension<Urls>,

@@ -12,6 +12,7 @@ use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::level;
+use utoipa_axum::routes;
 
 use super::authority::{invalid, with_tls};
 use super::certificates::{find_key, listed, revoke_key};
@@ -35,6 +36,10 @@ fn view_of(credentials: &Credentials) -> Json<TheftsView> {
     })
 }
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new().routes(routes!(list, report))
+}
+
 /// Returns the machines that were reported as stolen.
 #[utoipa::path(
     get,
@@ -45,7 +50,7 @@ fn view_of(credentials: &Credentials) -> Json<TheftsView> {
         errors::NoLeader,
     )
 )]
-pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<TheftsView>, ApiError> {
+async fn list(State(node): State<Arc<Node>>) -> Result<Json<TheftsView>, ApiError> {
     Ok(view_of(&confirmed_view(parts(&node)?).await?.credentials()))
 }
 
@@ -63,10 +68,7 @@ pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<TheftsVie
         errors::NoLeader,
     )
 )]
-pub(super) async fn report(
-    State(node): State<Arc<Node>>,
-    body: RequestBody,
-) -> Result<Json<TheftsView>, ApiError> {
+async fn report(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<TheftsView>, ApiError> {
     let request: TheftRequest = json_body(body, r#"{"name": "d", "keys": ["HEX"], "node": true}"#)?;
     if !(1..=NAME_BYTES_MAX).contains(&request.name.len()) {
         return Err(invalid(format!("name must have 1 to {NAME_BYTES_MAX} bytes")));

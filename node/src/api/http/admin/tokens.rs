@@ -15,6 +15,7 @@ use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
 use quorumfs_proto::{FsError, InodeNumber, Name, Timestamp, level};
 use quorumfs_runtime::mount_string::MountString;
+use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view, key_and_view, require_support, unsupported};
 use super::provenance::{Creator, creators};
@@ -92,6 +93,15 @@ fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
     }
 }
 
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(s3_keys_of_caller))
+        .routes(routes!(s3_keys_of_token))
+        .routes(routes!(list, create))
+        .routes(routes!(revoke))
+        .routes(routes!(unused_scopes))
+}
+
 /// Returns all tokens.
 #[utoipa::path(
     get,
@@ -102,7 +112,7 @@ fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
         errors::Starting,
     )
 )]
-pub(super) async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
+async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
     let view = parts(&node)?.context.view();
     blocking(move || all_tokens(&view))
         .await?
@@ -161,7 +171,7 @@ fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
         errors::NoLeader,
     )
 )]
-pub(super) async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>>, ApiError> {
+async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>>, ApiError> {
     let view = confirmed_view(parts(&node)?).await?;
     blocking(move || {
         let mut paths = Vec::new();
@@ -189,7 +199,7 @@ pub(super) async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<
         errors::NoLeader,
     )
 )]
-pub(super) async fn create(
+async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
     creator: Creator,
@@ -503,7 +513,7 @@ fn credentials_of(key: &ClusterKey, id: TokenId, token: &Token, urls: Urls) -> S
         errors::NoLeader,
     )
 )]
-pub(super) async fn s3_keys_of_caller(
+async fn s3_keys_of_caller(
     State(node): State<Arc<Node>>,
     Extension(authorizer): Extension<Arc<Authorizer>>,
     Extension(urls): Extension<Urls>,
@@ -525,7 +535,7 @@ pub(super) async fn s3_keys_of_caller(
         errors::NoLeader,
     )
 )]
-pub(super) async fn s3_keys_of_token(
+async fn s3_keys_of_token(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
     Path(id): Path<String>,

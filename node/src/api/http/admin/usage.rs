@@ -12,9 +12,12 @@ use quorumfs_api::errors;
 use quorumfs_api::files::{DirectoryQuota, DirectoryUsage, UsageReport};
 use quorumfs_api::snapshots::{RetainedInDirectory, SnapshotSpaceReport};
 use quorumfs_metadata::{CountedTrees, Failure, Usage, View};
+use quorumfs_node_gateway::openapi::with_empty_path;
 use quorumfs_node_gateway::snapshots::{no_snapshot, snapshot_named_in};
 use quorumfs_proto::{InodeNumber, Name};
 use tokio::sync::Mutex;
+use utoipa_axum::router::UtoipaMethodRouterExt as _;
+use utoipa_axum::routes;
 
 use super::{blocking, current_view, existing_directory, parts, refusal};
 use crate::node::Node;
@@ -51,6 +54,14 @@ fn named(name: Option<&Name>, usage: Usage) -> DirectoryUsage {
     }
 }
 
+pub(super) fn routes() -> super::Routes {
+    let cached = routes!(usage).layer(Extension(SharedCache::default()));
+    super::Routes::new()
+        .routes(routes!(snapshot_space).layer(Extension(ScanLock::default())))
+        .merge(with_empty_path(cached, &["", "/"]))
+        .merge(with_empty_path(routes!(quotas), &["", "/"]))
+}
+
 /// Returns the disk usage of a directory and of each of its subdirectories.
 ///
 /// Totals for large directories are cached for up to a minute; `Cache-Control: max-age=0` bypasses the cache.
@@ -66,7 +77,7 @@ fn named(name: Option<&Name>, usage: Usage) -> DirectoryUsage {
         errors::NoLeader,
     )
 )]
-pub(super) async fn usage(
+async fn usage(
     State(node): State<Arc<Node>>,
     Extension(cache): Extension<SharedCache>,
     uri: Uri,
@@ -139,10 +150,7 @@ fn keep_largest(all: &mut Vec<DirectoryUsage>) {
         errors::NoLeader,
     )
 )]
-pub(super) async fn quotas(
-    State(node): State<Arc<Node>>,
-    uri: Uri,
-) -> Result<Json<Vec<DirectoryQuota>>, ApiError> {
+async fn quotas(State(node): State<Arc<Node>>, uri: Uri) -> Result<Json<Vec<DirectoryQuota>>, ApiError> {
     let path = names_of(&uri)?;
     let (view, top) = existing_directory(parts(&node)?, &path).await?;
     let list = move || {
@@ -178,7 +186,7 @@ pub(super) type ScanLock = Arc<Mutex<()>>;
         errors::NoLeader,
     )
 )]
-pub(super) async fn snapshot_space(
+async fn snapshot_space(
     State(node): State<Arc<Node>>,
     Extension(scan_lock): Extension<ScanLock>,
     uri: Uri,
