@@ -337,7 +337,7 @@ fn node_joins_full_cluster() {
     let [a, b] = &installed(&sandbox, ["a", "b"]);
     run(
         a,
-        "mkdir /var/lib/quorumfs; mount -t tmpfs -o size=128m disk /var/lib/quorumfs
+        "truncate -s 160M disk; mkfs.ext4 -q disk; mkdir /var/lib/quorumfs; mount -o loop disk /var/lib/quorumfs
         quorumfs init a; quorumfs put hosts kept; head -c 1M /dev/urandom >filler",
     );
     eventually(
