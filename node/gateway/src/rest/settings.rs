@@ -8,7 +8,7 @@ use quorumfs_proto::settings::ClusterSettings;
 use quorumfs_proto::{FsError, Operation, Query};
 
 use super::durability::older_settings;
-use crate::files::access::{Caller, fs_result};
+use crate::files::access::{Caller, fs_result, needs_newer_nodes};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 
@@ -56,6 +56,9 @@ pub(crate) async fn set(caller: Caller, body: ReceivedBody) -> Result<StatusCode
     let operations = values
         .into_iter()
         .map(|(setting, value)| Operation::change_setting(setting, value));
-    caller.access().await?.apply(operations.collect()).await?;
-    Ok(StatusCode::NO_CONTENT)
+    match fs_result(caller.access().await?.apply(operations.collect()).await)? {
+        Ok(_) => Ok(StatusCode::NO_CONTENT),
+        Err(FsError::NotSupported) => Err(needs_newer_nodes("these settings")),
+        Err(error) => Err(error.into()),
+    }
 }
