@@ -29,6 +29,8 @@ use crate::connections::{ClientAddress, ClientProgress};
 const BUDGET_BYTES: usize = 1280 << 20;
 /// The memory of a transfer without a chunk buffer: one short chunk, or a few blocks.
 pub(crate) const TRANSFER_BYTES: usize = 256 << 10;
+/// The memory of a small transfer: its data, and the copy that goes to or comes from the cluster.
+pub(crate) const SMALL_TRANSFER_BYTES: usize = 2 * super::SMALL_BYTES_MAX;
 /// The memory of a directory entry with its attributes and a typical name.
 pub(crate) const ENTRY_BYTES: usize = 320;
 /// The maximum that one traversal of a tree is charged, so that no tree is too large for an idle node.
@@ -39,16 +41,20 @@ const TRAVERSAL_BYTES_MAX: usize = 128 << 20;
 pub(crate) enum Purpose {
     /// An upload or a streamed response.
     Transfer,
-    /// An XML body or a ZIP index, which stays in memory until it is complete.
+    /// A large XML body, until it has been parsed.
     Document,
+    /// The index of a ZIP archive, until it has been sent.
+    ZipIndex,
     /// Whole chunks, without which a download costs more CPU time.
     DownloadChunks,
     /// Whole chunks, without which an upload is stored in shorter ones.
     UploadChunks,
     /// Sorted entries, without which a walk reads large directories more often.
     WalkEntries,
-    /// Listing, parsing or completing something, which never waits for the client.
+    /// Listing or parsing, which needs the CPU and never waits for the client.
     Work,
+    /// Completing a multipart upload, which may take minutes but never waits for the client.
+    Completion,
     /// One query for the next directory page of a streamed response.
     PageRead,
     /// A small download or upload, which never waits for the client.
@@ -63,10 +69,11 @@ impl Purpose {
         match self {
             Purpose::Transfer
             | Purpose::Document
+            | Purpose::ZipIndex
             | Purpose::DownloadChunks
             | Purpose::UploadChunks
             | Purpose::WalkEntries => BUDGET_BYTES - (128 << 20),
-            Purpose::Work => BUDGET_BYTES - (32 << 20),
+            Purpose::Work | Purpose::Completion => BUDGET_BYTES - (32 << 20),
             Purpose::PageRead => BUDGET_BYTES - (16 << 20),
             Purpose::Small => BUDGET_BYTES,
         }
@@ -77,10 +84,11 @@ impl Purpose {
     pub(super) fn quota(self) -> usize {
         match self {
             Purpose::Transfer => self.ceiling(),
-            Purpose::Document => 384 << 20,
-            Purpose::Work | Purpose::Small => 256 << 20,
+            Purpose::ZipIndex => 384 << 20,
+            Purpose::Completion => 256 << 20,
             Purpose::WalkEntries => 128 << 20,
-            Purpose::DownloadChunks | Purpose::UploadChunks => 64 << 20,
+            Purpose::Document | Purpose::Work | Purpose::DownloadChunks | Purpose::UploadChunks => 64 << 20,
+            Purpose::Small => 32 << 20,
             Purpose::PageRead => 5 << 20,
         }
     }

@@ -27,7 +27,7 @@ use super::access::{
     ATTEMPTS_MAX, Access, DIRECTORY_MODE, FILE_MODE, OpenFile, Xattrs, changed_each_time, if_exists,
     unless_outdated,
 };
-use super::budget::{Purpose, Reservation, TRANSFER_BYTES};
+use super::budget::{Purpose, Reservation, SMALL_TRANSFER_BYTES, TRANSFER_BYTES};
 use super::conditional::{Entry, Guard};
 use super::error::{ApiError, ErrorCode};
 use super::locate::{self, Directory, display_names};
@@ -162,7 +162,7 @@ impl Upload {
         );
         // Receive a small body before reserving memory, so that an inactive client cannot hold any.
         let memory = if body.fits_in(SMALL_BYTES_MAX).await? {
-            self.access.reserve(Purpose::Small, SMALL_BYTES_MAX).await?
+            self.access.reserve(Purpose::Small, SMALL_TRANSFER_BYTES).await?
         } else {
             self.access.reserve(Purpose::Transfer, TRANSFER_BYTES).await?
         };

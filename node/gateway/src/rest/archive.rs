@@ -132,7 +132,7 @@ pub(crate) async fn archive_of(
         let pages = StreamedPages(&access);
         let mut framing = match format {
             Format::Tar => Framing::Tar,
-            Format::Zip => Framing::Zip(Box::new(ZipFraming::new(access.empty_reservation(Purpose::Document)))),
+            Format::Zip => Framing::Zip(Box::new(ZipFraming::new(access.empty_reservation(Purpose::ZipIndex)))),
         };
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;

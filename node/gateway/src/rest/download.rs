@@ -18,7 +18,7 @@ use quorumfs_proto::object::Object;
 
 use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, if_exists};
-use crate::files::budget::{Purpose, TRANSFER_BYTES};
+use crate::files::budget::{Purpose, SMALL_TRANSFER_BYTES, TRANSFER_BYTES};
 use crate::files::conditional::{self, PreconditionResult, ascii, precondition_failed};
 use crate::files::content::Content;
 use crate::files::error::{ApiError, ErrorCode};
@@ -163,7 +163,7 @@ pub(crate) async fn respond(
     {
         let content = |memory| Content::new(access, file, attributes, Arc::new(memory));
         if end - start <= SMALL_BYTES_MAX as u64 {
-            let content = content(access.reserve(Purpose::Small, SMALL_BYTES_MAX).await?);
+            let content = content(access.reserve(Purpose::Small, SMALL_TRANSFER_BYTES).await?);
             // Read before responding, so that a slow client does not hold the reservation.
             let Some(bytes) = content.read_block(start..end).await? else {
                 return Ok(None);

@@ -281,7 +281,7 @@ pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error
     let completion = Completion::parse(&request.headers, body)?;
     let memory = request
         .access
-        .reserve(Purpose::Work, records_bytes(completion.numbers().len()))
+        .reserve(Purpose::Completion, records_bytes(completion.numbers().len()))
         .await?;
     keep_alive::respond(request.label.clone(), async move {
         let _memory = memory;

@@ -27,7 +27,7 @@ use super::syntax::uri::Parameters;
 use super::syntax::xml::{self, DOCUMENT_BYTES_MAX, Element};
 use crate::files::SMALL_BYTES_MAX;
 use crate::files::access::Access;
-use crate::files::budget::Purpose;
+use crate::files::budget::{Purpose, TRANSFER_BYTES};
 use crate::files::error::ApiError;
 use crate::files::path::FilePath;
 use crate::files::upload_body::UploadBody;
@@ -175,13 +175,17 @@ impl S3Request {
         let is_large = !body.fits_in(SMALL_BYTES_MAX).await?;
         let mut document = Vec::new();
         if is_large {
-            let bytes = length.map_or(DOCUMENT_BYTES_MAX, |length| length as usize);
+            let bytes = length.map_or(TRANSFER_BYTES, |length| length as usize);
             memory.push(self.access.reserve(Purpose::Document, bytes).await?);
             document.reserve_exact(bytes);
         }
         while let Some(frame) = body.next_frame().await? {
             if document.len() + frame.len() > DOCUMENT_BYTES_MAX {
                 return Err(too_large());
+            }
+            // Only a body of unknown length outgrows its reservation.
+            if let Some(memory) = memory.first() {
+                memory.grow_to(document.len() + frame.len())?;
             }
             document.extend_from_slice(&frame);
         }

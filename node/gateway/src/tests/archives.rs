@@ -120,7 +120,7 @@ async fn failed_zip_is_not_an_archive() {
 async fn zip_exceeds_32_bit_limits() {
     let (small, directory) = (small_file().await, tempfile::tempdir().unwrap());
     let mut file = File::create(directory.path().join("large.zip")).unwrap();
-    let mut zip = ZipFraming::new(MemoryBudget::default().empty(Purpose::Document, None));
+    let mut zip = ZipFraming::new(MemoryBudget::default().empty(Purpose::ZipIndex, None));
     let large = Attributes {
         size: 4097 << 20,
         ..small.clone()
@@ -152,7 +152,7 @@ async fn zip_exceeds_32_bit_limits() {
 async fn zip_indexes_share_a_budget() {
     let (small, budget) = (small_file().await, MemoryBudget::default());
     let _others = budget.fill(10_000);
-    let [mut first, mut second] = [(); 2].map(|()| ZipFraming::new(budget.empty(Purpose::Document, None)));
+    let [mut first, mut second] = [(); 2].map(|()| ZipFraming::new(budget.empty(Purpose::ZipIndex, None)));
     let mut added = (0..100).map(|number| first.head(&[b'0' + number], &small, None));
     assert!(added.next().unwrap().is_ok() && added.any(|head| head.is_err()));
     let index = first.finish().unwrap();
@@ -163,5 +163,5 @@ async fn zip_indexes_share_a_budget() {
     drop(index);
     second.head(b"a", &small, None).unwrap();
     drop(second);
-    assert_eq!(budget.used_bytes(Purpose::Document), 0);
+    assert_eq!(budget.used_bytes(Purpose::ZipIndex), 0);
 }

@@ -102,7 +102,8 @@ async fn each_ceiling_has_a_reserve() {
     let (budget, mut held) = (MemoryBudget::default(), Vec::new());
     for (purpose, mebibytes) in [
         (Purpose::Transfer, 1152),
-        (Purpose::Work, 96),
+        (Purpose::Work, 64),
+        (Purpose::Completion, 32),
         (Purpose::PageRead, 5),
         (Purpose::Small, 27),
     ] {
@@ -115,6 +116,22 @@ async fn each_ceiling_has_a_reserve() {
         assert_eq!(held.len() - before, mebibytes, "{purpose:?}");
     }
     assert_eq!(held.len() << 20, BUDGET_BYTES);
+}
+
+#[test]
+fn bursts_stay_small_and_leave_room_for_other_kinds() {
+    let (budget, mut held) = (MemoryBudget::default(), Vec::new());
+    for (purpose, mebibytes) in [
+        (Purpose::Completion, 256),
+        (Purpose::Work, 64),
+        (Purpose::Document, 64),
+        (Purpose::ZipIndex, 384),
+        (Purpose::Small, 32),
+    ] {
+        let burst = std::iter::repeat_with(|| budget.empty(purpose, None));
+        held.extend(burst.take_while(|more| more.try_grow_to(1 << 20)));
+        assert_eq!(budget.used_bytes(purpose) >> 20, mebibytes, "{purpose:?}");
+    }
 }
 
 #[tokio::test]
