@@ -113,7 +113,7 @@ pub fn find(dir: &Path, name: Option<&str>) -> anyhow::Result<Generation> {
             None if is_plain_backup(dir) => Generation::read(dir),
             newest => newest.with_context(|| {
                 format!(
-                    "{} contains no backup; check that its disk is mounted",
+                    "{} contains no backup; check that its disk is mounted, or wait for its first run to finish",
                     dir.display()
                 )
             }),
