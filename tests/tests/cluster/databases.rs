@@ -58,7 +58,12 @@ mount /mnt/shared
 const POSTGRESQL: &str = r#"
 export PATH=$(ls -dv /usr/lib/postgresql/*/bin | tail -1):$PATH PGUSER=postgres PGCTLTIMEOUT=240
 sql() { psql -XqAt -c "$1"; }
-create() { set_up_postgresql; pgbench -iq; sql 'create extension amcheck'; sql checkpoint; }
+# The load runs as root, so that it outlives the server's processes.
+admit_root() {
+    fails 'authentication failed' psql -c ''; sed -i '1i local all all trust' /mnt/shared/pg/pg_hba.conf
+    runuser -u postgres -- psql -c 'select pg_reload_conf()'; await sql 'select 1'
+}
+create() { set_up_postgresql; admit_root; pgbench -iq; sql 'create extension amcheck'; sql checkpoint; }
 start() { start_postgresql; }
 load() { pgbench -n -c 3 -R 50 -T 3600; }
 stored() { sql 'select count(*) from pgbench_history'; }
