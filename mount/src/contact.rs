@@ -1,7 +1,7 @@
 //! Combines the command line, the TLS files and the token file into the addresses and credentials of a mount.
 //!
-//! Invariants: the command line overrides the mount string. The token file is first read before the process moves into the
-//! background, so it may be a pipe.
+//! Invariants: the command line overrides the mount string. The token file is first read before the process
+//! moves into the background, so it may be a pipe.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
@@ -67,7 +67,8 @@ impl Contact {
         Ok(contact)
     }
 
-    /// Adds what the token file provides. Redeeming an invitation starts threads, so this must follow the last fork.
+    /// Adds what the token file provides. Redeeming an invitation starts threads, so this must follow the
+    /// last fork.
     pub(crate) async fn complete(mut self, request: &MountRequest) -> anyhow::Result<Contact> {
         let (Some(mut file), Some(path)) = (self.token_file.take(), &request.options.token_file) else {
             return Ok(self);
@@ -88,7 +89,8 @@ impl Contact {
         Ok(self)
     }
 
-    /// Returns the file that keeps the cluster's members for the next mount with this token, and creates its private directory.
+    /// Returns the file that keeps the cluster's members for the next mount with this token, and creates its
+    /// private directory.
     pub(crate) fn address_file(&self, mount_point: &Path) -> Option<PathBuf> {
         let name = self.address_file_name.as_ref()?;
         let mounts = mount_table::read().ok()?.into_iter();
@@ -98,7 +100,8 @@ impl Contact {
                 .map(|mount| mount.path),
         );
         avoided.push(mount_point.to_owned());
-        // Resolved name by name, because any access to a QuorumFS mount may wait for the cluster that this file helps to find.
+        // Resolved name by name, because any access to a QuorumFS mount may wait for the cluster that this
+        // file helps to find.
         let mut directory = PathBuf::new();
         for part in &state_directory()?.join("quorumfs-mount") {
             directory.push(part);

@@ -1,8 +1,8 @@
 //! Moves the mount process into the background, and reports the result of its startup to the parent.
 //!
-//! [`into_background`] forks before any other thread exists. The parent keeps the terminal and waits on a pipe for the final
-//! report, so `mount` returns success only when the directory is usable. Until the mount is ready, the child receives SIGTERM if
-//! its parent dies, so `^C` ends both.
+//! [`into_background`] forks before any other thread exists. The parent keeps the terminal and waits on a
+//! pipe for the final report, so `mount` returns success only when the directory is usable. Until the mount
+//! is ready, the child receives SIGTERM if its parent dies, so `^C` ends both.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
@@ -47,16 +47,16 @@ pub struct Readiness {
 /// The descriptor on which the child reports. All higher descriptors are closed.
 const REPORT_FD: RawFd = 3;
 
-/// The first byte of a report. `WAITING` is followed by a NUL-terminated reason. Any value other than these two is the exit code
-/// of a [`Failure`], followed by the message.
+/// The first byte of a report. `WAITING` is followed by a NUL-terminated reason. Any value other than these
+/// two is the exit code of a [`Failure`], followed by the message.
 const READY: u8 = 0;
 const WAITING: u8 = u8::MAX;
 
 /// The exit code of a mount that failed, as defined by mount(8).
 const EXIT_MOUNT_FAILED: u8 = 32;
 
-/// Forks. The child leaves the terminal and the working directory, and closes every descriptor it inherited. Its
-/// standard streams go to `/dev/null`, except that standard error goes to `log` if one is given.
+/// Forks. The child leaves the terminal and the working directory, and closes every descriptor it inherited.
+/// Its standard streams go to `/dev/null`, except that standard error goes to `log` if one is given.
 ///
 /// # Errors
 /// If the kernel cannot create a process.
@@ -98,11 +98,12 @@ fn leave_everything(parent: Pid, pipe: io::PipeWriter, log: Option<File>) -> io:
     dup2_stdout(&null)?;
     dup2_stderr(log.as_ref().unwrap_or(&null))?;
     drop((null, log));
-    // Descriptors that the shell left open (locks, pipes that another process reads to their end) must not live as long
-    // as the mount.
+    // Descriptors that the shell left open (locks, pipes that another process reads to their end) must not
+    // live as long as the mount.
     let old = pipe.into_raw_fd();
-    // SAFETY: nothing in this process owns a descriptor above the standard streams any more: `null` and `log` are closed,
-    // `pipe` was given up by `into_raw_fd`, and a program that has just started has opened no others.
+    // SAFETY: nothing in this process owns a descriptor above the standard streams any more: `null` and `log`
+    // are closed, `pipe` was given up by `into_raw_fd`, and a program that has just started has opened no
+    // others.
     unsafe {
         if old != REPORT_FD && libc::dup2(old, REPORT_FD) < 0 {
             return Err(io::Error::last_os_error());
@@ -113,8 +114,8 @@ fn leave_everything(parent: Pid, pipe: io::PipeWriter, log: Option<File>) -> io:
 }
 
 impl Waiting {
-    /// Waits until the child sends its final report or exits; `None` means that the mount is ready. Calls `tell` with the reason of each
-    /// [`Readiness::waiting`].
+    /// Waits until the child sends its final report or exits; `None` means that the mount is ready. Calls
+    /// `tell` with the reason of each [`Readiness::waiting`].
     pub fn wait(self, tell: impl Fn(&str)) -> io::Result<Option<Failure>> {
         let mut pipe = BufReader::new(self.pipe);
         let mut bytes = Vec::new();

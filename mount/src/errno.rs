@@ -25,8 +25,8 @@ pub fn errno(error: FsError) -> Errno {
         FsError::Stale => Errno::ESTALE,
         FsError::NotSupported => Errno::EOPNOTSUPP,
         FsError::ReadOnly => Errno::EROFS,
-        // Most applications do not expect ETIMEDOUT from a file. The client uploads a chunk again after ChunkDead, so that error
-        // arrives here only if the retry failed.
+        // Most applications do not expect ETIMEDOUT from a file. The client uploads a chunk again after
+        // ChunkDead, so that error arrives here only if the retry failed.
         FsError::Io | FsError::TimedOut | FsError::ChunkDead => Errno::EIO,
         FsError::TooBig => Errno::E2BIG,
         FsError::WouldBlock => Errno::EAGAIN,

@@ -1,12 +1,15 @@
 //! The FUSE adapter: decodes each kernel request, calls [`quorumfs_fs::Filesystem`] and encodes the reply.
 //!
-//! - A request's future is first polled on fuser's thread, because a cache hit costs less than a thread switch. If it must wait,
-//!   it moves to tokio. A fuser thread thus never waits for the cluster, and only the kernel limits concurrent requests.
-//! - Every request gets exactly one reply. A panic drops the reply, which then sends EIO; the thread survives.
-//! - The kernel caches names and attributes only while leases cover them (`kernel_caches`). It keeps a file's pages only if the
-//!   reply to OPEN says that they are still valid, and drops them when it sees a different size.
-//! - FORGET and BATCH_FORGET are ignored. Counting lookups would cost memory for every cached inode, but only unlinked inodes
-//!   matter, and `inode_use` queries the kernel about those.
+//! - A request's future is first polled on fuser's thread, because a cache hit costs less than a thread
+//!   switch. If it must wait, it moves to tokio. A fuser thread thus never waits for the cluster, and only
+//!   the kernel limits concurrent requests.
+//! - Every request gets exactly one reply. A panic drops the reply, which then sends EIO; the thread
+//!   survives.
+//! - The kernel caches names and attributes only while leases cover them (`kernel_caches`). It keeps a file's
+//!   pages only if the reply to OPEN says that they are still valid, and drops them when it sees a different
+//!   size.
+//! - FORGET and BATCH_FORGET are ignored. Counting lookups would cost memory for every cached inode, but only
+//!   unlinked inodes matter, and `inode_use` queries the kernel about those.
 
 mod activity;
 mod adapter;
@@ -78,7 +81,8 @@ use replies::{
 pub use adapter::FuseAdapter;
 pub use session::KernelSession;
 
-/// Size of one batch of directory entries. This matches the C library's buffer; older kernels accept only one page of it.
+/// Size of one batch of directory entries. This matches the C library's buffer; older kernels accept only one
+/// page of it.
 const LISTING_BYTES: usize = 32 << 10;
 /// Maximum size of one copy_file_range(2), whose reply has a 32-bit length.
 const COPY_BYTES_MAX: u64 = 1 << 30;
@@ -418,7 +422,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             move |reply, (attributes, opened): (Attributes, Opened)| {
                 let replying = view.caches.begin_reply();
                 let (attr, _, _) = view.entry(&replying, &attributes, place);
-                // The kernel does not check this reply against concurrent invalidations (`reply_made`), so it must not cache it.
+                // The kernel does not check this reply against concurrent invalidations (`reply_made`), so it
+                // must not cache it.
                 let (keep, handle) = (Duration::ZERO, FileHandle(opened.handle));
                 reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened, maps_direct));
             },
@@ -520,7 +525,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             data,
             move |fs, payload| async move {
                 let write = async {
-                    // This comes first, because waiting parts must not hold the memory that their predecessor needs.
+                    // This comes first, because waiting parts must not hold the memory that their predecessor
+                    // needs.
                     if let Some(part) = &mut part {
                         part.wait_for_turn(|| fs.reported_size(handle.0)).await?;
                     }
@@ -621,7 +627,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         );
     }
 
-    // So far, Linux sends SYNCFS only to `fuseblk` mounts. QuorumFS does not use that type, which needs root and a block device.
+    // So far, Linux sends SYNCFS only to `fuseblk` mounts. QuorumFS does not use that type, which needs root
+    // and a block device.
     fn syncfs(&self, request: &Request, root: INodeNo, reply: ReplyEmpty) {
         self.serve(
             (Verb::Syncfs, request, root, reply),
@@ -1026,7 +1033,8 @@ impl<C: Cluster> FuseAdapter<C> {
         );
     }
 
-    /// Converts the flags of open(2), and applies the mount's access time option unless they include O_NOATIME.
+    /// Converts the flags of open(2), and applies the mount's access time option unless they include
+    /// O_NOATIME.
     fn effective_flags(&self, request: &Request, flags: i32) -> OpenFlags {
         let mut flags = OpenFlags::from(flags);
         if flags.write {
@@ -1048,7 +1056,8 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 }
 
-/// Decides whether setuid and setgid survive FALLOCATE or COPY_FILE_RANGE, for which the kernel sends no `kill_suid_gid` flag.
+/// Decides whether setuid and setgid survive FALLOCATE or COPY_FILE_RANGE, for which the kernel sends no
+/// `kill_suid_gid` flag.
 fn privileges_of(caller: Credentials) -> Privileges {
     if caller.is_root() {
         Privileges::Keep

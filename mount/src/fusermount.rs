@@ -1,7 +1,7 @@
 //! Mounts and unmounts without root, through the setuid helper `fusermount3`.
 //!
-//! The helper enforces the system's policy: the user needs write access to the mount point, the mount is `nosuid,nodev`, and
-//! `allow_other` must be enabled in `/etc/fuse.conf`.
+//! The helper enforces the system's policy: the user needs write access to the mount point, the mount is
+//! `nosuid,nodev`, and `allow_other` must be enabled in `/etc/fuse.conf`.
 
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};

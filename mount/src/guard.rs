@@ -1,11 +1,14 @@
-//! A watchdog process that aborts the FUSE connection when the mount process is killed, and can then take its place.
+//! A watchdog process that aborts the FUSE connection when the mount process is killed, and can then take its
+//! place.
 //!
-//! The kernel ends a connection when the last descriptor of its device is closed, but a killed process may never get that far.
-//! Its thread that invalidates pages can be waiting for an application that holds a page lock, while that application waits for a
-//! reply that will never come. Neither can be killed, and every other access to the mount hangs too. The guard holds no reference
-//! to the mount. It aborts the connection, so that applications get an error instead.
+//! The kernel ends a connection when the last descriptor of its device is closed, but a killed process may
+//! never get that far. Its thread that invalidates pages can be waiting for an application that holds a page
+//! lock, while that application waits for a reply that will never come. Neither can be killed, and every
+//! other access to the mount hangs too. The guard holds no reference to the mount. It aborts the connection,
+//! so that applications get an error instead.
 //!
-//! The guard is forked before any thread exists, so it has the options and credentials of the mount, and needs no file to start again.
+//! The guard is forked before any thread exists, so it has the options and credentials of the mount, and
+//! needs no file to start again.
 
 use std::ffi::{CStr, CString};
 use std::io::{self, Read as _, Write as _};
@@ -34,7 +37,8 @@ const DEATH: Signal = Signal::SIGUSR1;
 #[derive(Debug)]
 struct Shared {
     at_risk: AtRisk,
-    /// Set from when the mount is reported as ready until it begins to stop. An exit during that time is a crash.
+    /// Set from when the mount is reported as ready until it begins to stop. An exit during that time is a
+    /// crash.
     is_in_service: AtomicBool,
 }
 
@@ -84,7 +88,8 @@ impl Guard {
         if memory == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the mapping is aligned and never removed, and `Shared` consists of atomics, for which zero is valid.
+        // SAFETY: the mapping is aligned and never removed, and `Shared` consists of atomics, for which zero
+        // is valid.
         let shared = unsafe { &*memory.cast::<Shared>() };
         let (parent, (ours, theirs)) = (Pid::this(), UnixStream::pair()?);
         Ok(match daemon::fork()? {
@@ -101,7 +106,8 @@ impl Guard {
         })
     }
 
-    /// Has the guard abort `connection`, the minor device number of the mount, if this process exits before [`Guard::end`].
+    /// Has the guard abort `connection`, the minor device number of the mount, if this process exits before
+    /// [`Guard::end`].
     pub(crate) fn watch(&self, connection: u32) -> io::Result<()> {
         (&self.socket).write_all(&connection.to_ne_bytes())?;
         (&self.socket).read_exact(&mut [0])
@@ -130,8 +136,8 @@ impl Guard {
 }
 
 impl Watch {
-    /// Waits until the mount process has ended, and aborts its connection. Returns `None` unless it has crashed. Signals from a
-    /// terminal or service manager take effect only afterwards.
+    /// Waits until the mount process has ended, and aborts its connection. Returns `None` unless it has
+    /// crashed. Signals from a terminal or service manager take effect only afterwards.
     pub fn wait(mut self) -> io::Result<Option<Crash>> {
         let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
         let name = prctl::get_name()?;
@@ -144,8 +150,8 @@ impl Watch {
             return Ok(None);
         }
         let connection = u32::from_ne_bytes(connection);
-        // Open the file now, which binds it to this connection. The kernel reuses connection numbers, so opening it later could
-        // abort a different mount.
+        // Open the file now, which binds it to this connection. The kernel reuses connection numbers, so
+        // opening it later could abort a different mount.
         let abort = open_control(&CString::new(format!("{connection}/abort"))?);
         // The parent may have died before the signal was set up.
         if self.socket.write_all(&[0]).is_ok() && Pid::parent() == self.parent {

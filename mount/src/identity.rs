@@ -1,7 +1,8 @@
 //! Chooses the identity by which a mount is fenced.
 //!
-//! Invariant: it is chosen before the guard is forked, so a restart after a crash keeps it. Nothing tells a service manager's restart
-//! from a person's command, so a new process keeps the identity only through `identity-file`.
+//! Invariant: it is chosen before the guard is forked, so a restart after a crash keeps it. Nothing tells a
+//! service manager's restart from a person's command, so a new process keeps the identity only through
+//! `identity-file`.
 
 use std::path::Path;
 use std::{fs, io};
@@ -41,7 +42,8 @@ fn read_or_create(path: &Path) -> anyhow::Result<MountId> {
     }
 }
 
-/// Asks the kernel, because every restart would inherit a generator that was seeded here, and repeat its session IDs.
+/// Asks the kernel, because every restart would inherit a generator that was seeded here, and repeat its
+/// session IDs.
 fn random() -> anyhow::Result<MountId> {
     let mut bytes = [0; 8];
     // SAFETY: the call writes at most `bytes.len()` bytes. So few are never returned in part.

@@ -1,7 +1,8 @@
 //! The `quorumfs-mount` binary, which also serves as the helpers `mount.quorumfs` and `umount.fuse.quorumfs`.
 //!
-//! Checks that do not need the cluster run in the foreground. The process then moves into the background, and the command returns
-//! when the mount is usable. Exit codes follow mount(8): 0 for success, 1 for wrong usage or missing permission, 32 for failure.
+//! Checks that do not need the cluster run in the foreground. The process then moves into the background, and
+//! the command returns when the mount is usable. Exit codes follow mount(8): 0 for success, 1 for wrong usage
+//! or missing permission, 32 for failure.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -30,9 +31,10 @@ const EXIT_MOUNT_FAILED: u8 = 32;
 /// The environment variable with a log filter, in the syntax of tracing-subscriber.
 const LOG_VARIABLE: &str = "QUORUMFS_LOG";
 
-/// Maximum number of glibc malloc arenas. The default is eight per core, and arenas do not share free memory, which is wasteful
-/// for chunks that are allocated on one thread and freed on another. With 200 MiB in use, the process took 350 MiB by default,
-/// 275 with jemalloc, 290 with mimalloc, and 250 with two arenas, which was also faster.
+/// Maximum number of glibc malloc arenas. The default is eight per core, and arenas do not share free memory,
+/// which is wasteful for chunks that are allocated on one thread and freed on another. With 200 MiB in use,
+/// the process took 350 MiB by default, 275 with jemalloc, 290 with mimalloc, and 250 with two arenas, which
+/// was also faster.
 #[cfg(target_env = "gnu")]
 const ARENAS_MAX: libc::c_int = 2;
 
@@ -45,7 +47,8 @@ fn main() -> ExitCode {
             Err(information) => print(&information.to_string()),
         };
     }
-    // SAFETY: mallopt only sets a parameter of the allocator. It runs before other threads exist, and overrides `MALLOC_ARENA_MAX`.
+    // SAFETY: mallopt only sets a parameter of the allocator. It runs before other threads exist, and
+    // overrides `MALLOC_ARENA_MAX`.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, ARENAS_MAX);
@@ -158,7 +161,8 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Serves the mount. The guard's process runs this loop too: after a crash, it forks a guard of its own and becomes the mount process.
+/// Serves the mount. The guard's process runs this loop too: after a crash, it forks a guard of its own and
+/// becomes the mount process.
 fn serve_with_guard(
     mut request: MountRequest,
     mut mount_point: MountPoint,
@@ -188,7 +192,8 @@ fn start_logging(request: &MountRequest, file: Option<File>) {
     };
     let filter = EnvFilter::try_from_env(LOG_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default));
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
-    // Nobody reads the standard error of a background process. syslog(3) reaches systemd's journal, and also works without it.
+    // Nobody reads the standard error of a background process. syslog(3) reaches systemd's journal, and also
+    // works without it.
     let is_unheard = !request.foreground && request.options.log_file.is_none();
     let system = is_unheard.then(|| Syslog::new(c"quorumfs-mount", Options::LOG_PID, Facility::Daemon));
     match (file, system.flatten()) {

@@ -1,7 +1,7 @@
 //! Examines the mount point, mounts on it and unmounts it.
 //!
-//! fuser's own mounting is not used, because stopping a mount needs control over when a busy mount is detached, and must never
-//! block a thread of this process on its own mount.
+//! fuser's own mounting is not used, because stopping a mount needs control over when a busy mount is
+//! detached, and must never block a thread of this process on its own mount.
 
 mod bare_directory;
 mod child_calls;
@@ -29,8 +29,8 @@ use quorumfs_runtime::mount_table::{self, Mount, topmost};
 /// The filesystem type that the kernel and `findmnt` show.
 pub(crate) const FILESYSTEM_TYPE: &str = "fuse.quorumfs";
 
-/// The kernel's readahead for sequential readers. The default of 128 KiB is only a fraction of a chunk. The mount itself reads
-/// further ahead, and from several nodes.
+/// The kernel's readahead for sequential readers. The default of 128 KiB is only a fraction of a chunk. The
+/// mount itself reads further ahead, and from several nodes.
 const READ_AHEAD_KIB: u32 = 1024;
 
 /// Why a directory cannot be mounted on or unmounted. Each message includes its cause.
@@ -96,8 +96,8 @@ pub struct MountPoint {
 }
 
 impl MountPoint {
-    /// Examines `directory` without changing it. Fails if it is missing, is not a directory, or has a live QuorumFS mount that
-    /// `stacking` does not allow to be covered.
+    /// Examines `directory` without changing it. Fails if it is missing, is not a directory, or has a live
+    /// QuorumFS mount that `stacking` does not allow to be covered.
     pub fn find(directory: &Path, stacking: Stacking) -> Result<MountPoint, MountPointError> {
         let path = match directory.canonicalize() {
             Ok(path) => path,
@@ -164,8 +164,9 @@ impl MountPoint {
         }
     }
 
-    /// Removes the mounts that killed processes have left here, and returns their number. Root keeps the last one, which hides the
-    /// directory until it is replaced; `fusermount3` cannot do that. Fails if it uncovers a live QuorumFS mount.
+    /// Removes the mounts that killed processes have left here, and returns their number. Root keeps the last
+    /// one, which hides the directory until it is replaced; `fusermount3` cannot do that. Fails if it
+    /// uncovers a live QuorumFS mount.
     pub fn clear(self, stacking: Stacking) -> Result<(MountPoint, usize), MountPointError> {
         let (mut current, is_root) = (self, nix::unistd::geteuid().is_root());
         let mut cleared = 0;
@@ -184,7 +185,8 @@ impl MountPoint {
         Ok((current, cleared))
     }
 
-    /// Mounts, through `fusermount3` if this process lacks the privilege. Returns the FUSE device, on which INIT is waiting.
+    /// Mounts, through `fusermount3` if this process lacks the privilege. Returns the FUSE device, on which
+    /// INIT is waiting.
     pub fn mount(
         &self,
         source: &str,
@@ -267,7 +269,8 @@ pub enum Urgency {
 }
 
 impl Mounted {
-    /// Keeps `access_time` in line with the options of this mount. FUSE does not report remounts, so this watches the mount table.
+    /// Keeps `access_time` in line with the options of this mount. FUSE does not report remounts, so this
+    /// watches the mount table.
     pub async fn follow_remounts(self, access_time: Arc<Mutex<AccessTime>>) -> io::Result<()> {
         let file = File::open(mount_table::PATH)?;
         // SAFETY: `table` owns the file, so the descriptor stays open and unchanged while it is registered.
@@ -301,14 +304,16 @@ impl Mounted {
         self.device_number.split_once(':')?.1.parse().ok()
     }
 
-    /// Raises the kernel's readahead. Fails if sysfs is missing or not writable, in which case the mount still works.
+    /// Raises the kernel's readahead. Fails if sysfs is missing or not writable, in which case the mount
+    /// still works.
     pub fn raise_read_ahead(&self) -> io::Result<()> {
         let file = format!("/sys/class/bdi/{}/read_ahead_kb", self.device_number);
         std::fs::write(file, READ_AHEAD_KIB.to_string())
     }
 
-    /// Unmounts this mount, but never another one on the same directory. Blocks while the kernel writes back dirty pages, so
-    /// requests must be served meanwhile. If they are not, this process can still exit (see [`unmount_in_child`]).
+    /// Unmounts this mount, but never another one on the same directory. Blocks while the kernel writes back
+    /// dirty pages, so requests must be served meanwhile. If they are not, this process can still exit (see
+    /// [`unmount_in_child`]).
     pub fn unmount(&self, urgency: Urgency) -> Result<Unmounting, MountPointError> {
         let result = self.unmount_own(urgency)?;
         if self.covers_dead && result == Unmounting::Done {

@@ -1,7 +1,7 @@
 //! Parses and validates the command line, without any I/O.
 //!
-//! There are two forms: `quorumfs-mount [OPTIONS] SPEC DIR` for users, and `mount.quorumfs SPEC DIR [-sfnv] [-o …]`, which
-//! mount(8) calls for `mount -t quorumfs` and fstab.
+//! There are two forms: `quorumfs-mount [OPTIONS] SPEC DIR` for users, and
+//! `mount.quorumfs SPEC DIR [-sfnv] [-o …]`, which mount(8) calls for `mount -t quorumfs` and fstab.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ pub const CACHE_BYTES_MAX: u64 = 10_000_000_000;
 /// Default for `mount-timeout` if `timeout` is not set either.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Earlier releases of `quorumfs join` wrote fstab lines with a token file in this directory and with this `mount-timeout`, the
-/// longest wait that systemd allows. Such a line now means `mount-timeout=none`.
+/// Earlier releases of `quorumfs join` wrote fstab lines with a token file in this directory and with this
+/// `mount-timeout`, the longest wait that systemd allows. Such a line now means `mount-timeout=none`.
 const JOINED_TOKENS: &str = "/etc/quorumfs/mounts";
 const JOINED_TIMEOUT: Duration = Duration::from_secs(80);
 
@@ -43,8 +43,8 @@ pub struct MountRequest {
     pub source: String,
     /// The mount options, from `-o` and from the equivalent command-line flags.
     pub options: MountOptions,
-    /// The mount flags that a remount keeps if they are currently set. Empty for `mount.quorumfs`, because mount(8) passes all
-    /// flags.
+    /// The mount flags that a remount keeps if they are currently set. Empty for `mount.quorumfs`, because
+    /// mount(8) passes all flags.
     pub kept_flags: MsFlags,
     /// Maximum time to wait for the cluster while mounting, or [`NO_TIMEOUT`].
     pub mount_timeout: Duration,
@@ -109,17 +109,18 @@ pub(crate) fn parse_as<T: Parser>(arguments: &[OsString], version: &'static str)
 #[command(override_usage = "quorumfs-mount [OPTIONS] <SPEC> <DIRECTORY>\n       \
                             quorumfs-mount [OPTIONS] --token-file <FILE> <DIRECTORY>")]
 struct PlainArguments {
-    /// Nodes to contact and an optional subdirectory: `HOST:PORT[,HOST:PORT…][:/subdir]`. With a token file, omit it, or give
-    /// `LABEL[:/subdir]` with any label
+    /// Nodes to contact and an optional subdirectory: `HOST:PORT[,HOST:PORT…][:/subdir]`. With a token file,
+    /// omit it, or give `LABEL[:/subdir]` with any label
     spec: String,
     /// The mount point
     directory: Option<PathBuf>,
-    /// Comma-separated mount options: the generic ones (ro, remount, nodev, nosuid, noexec, noatime, …), timeout=SECONDS,
-    /// mount-timeout=SECONDS|none, restart=never|safe|always, durability=close|fsync,
+    /// Comma-separated mount options: the generic ones (ro, remount, nodev, nosuid, noexec, noatime, …),
+    /// timeout=SECONDS, mount-timeout=SECONDS|none, restart=never|safe|always, durability=close|fsync,
     /// cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, extent-cache=SIZE, allow_other,
-    /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME, tls-ca=FILE,
-    /// tls-cert=FILE, tls-key=FILE, token-file=FILE, uid=N, gid=N, log-file=FILE, identity-file=FILE, snapshot=NAME. With dirsync,
-    /// directory changes are durable when the call returns; with sync, writes are too. Both override durability=fsync
+    /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME,
+    /// tls-ca=FILE, tls-cert=FILE, tls-key=FILE, token-file=FILE, uid=N, gid=N, log-file=FILE,
+    /// identity-file=FILE, snapshot=NAME. With dirsync, directory changes are durable when the call returns;
+    /// with sync, writes are too. Both override durability=fsync
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
     /// Stay in the foreground and log to standard error
@@ -134,12 +135,13 @@ struct PlainArguments {
     /// Fail calls with EIO if no quorum is reachable for this long (default: wait forever)
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<String>,
-    /// When changes become durable. `close`: before close(2), mkdir(2) and similar calls return. `fsync`: on fsync(2) or within a
-    /// second, in the order in which they were made (default: the cluster's setting, see `quorumfs durability`; `fsync` in a new
-    /// cluster)
+    /// When changes become durable. `close`: before close(2), mkdir(2) and similar calls return. `fsync`: on
+    /// fsync(2) or within a second, in the order in which they were made (default: the cluster's setting, see
+    /// `quorumfs durability`; `fsync` in a new cluster)
     #[arg(long, value_name = "close|fsync")]
     durability: Option<String>,
-    /// File with the output of `quorumfs token create NAME --mount`; supplies the addresses, the CA's certificate and the token
+    /// File with the output of `quorumfs token create NAME --mount`; supplies the addresses, the CA's
+    /// certificate and the token
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Certificate of the CA that signed the nodes' certificates (PEM); enables TLS
@@ -156,7 +158,8 @@ struct PlainArguments {
     verbose: bool,
 }
 
-/// The mount(8) helper of QuorumFS, for a line in /etc/fstab such as `a:3030,b:3030,c:3030 /mnt/shared quorumfs _netdev,nofail 0 0`.
+/// The mount(8) helper of QuorumFS, for a line in /etc/fstab such as
+/// `a:3030,b:3030,c:3030 /mnt/shared quorumfs _netdev,nofail 0 0`.
 #[derive(Debug, Parser)]
 #[command(name = "mount.quorumfs")]
 struct HelperArguments {

@@ -1,14 +1,15 @@
 //! The text format of a directory's quota in the extended attribute [`ATTRIBUTE`].
 //!
-//! The value is a list such as `bytes=100GiB inodes=1000000`. An omitted limit, or `none`, means unlimited. Reading the attribute
-//! returns the limits and the current usage.
+//! The value is a list such as `bytes=100GiB inodes=1000000`. An omitted limit, or `none`, means unlimited.
+//! Reading the attribute returns the limits and the current usage.
 
 use std::str::FromStr as _;
 
 use bytesize::ByteSize;
 use quorumfs_proto::quota::{Quota, QuotaLimits};
 
-/// The extended attribute that holds a directory's quota. Only root may change it. It is not listed, so copying tools skip it.
+/// The extended attribute that holds a directory's quota. Only root may change it. It is not listed, so
+/// copying tools skip it.
 pub const ATTRIBUTE: &str = "user.quorumfs.quota";
 
 /// Parses the limits in an attribute value. The error is a message for the user.

@@ -1,7 +1,8 @@
 //! Decides whether and when a crashed mount starts again.
 //!
-//! Invariants: by default, a mount that has lost something keeps failing, because a script could otherwise delete an original whose
-//! copy is gone. A mount that somebody has unmounted or replaced in the meantime never comes back.
+//! Invariants: by default, a mount that has lost something keeps failing, because a script could otherwise
+//! delete an original whose copy is gone. A mount that somebody has unmounted or replaced in the meantime
+//! never comes back.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -17,7 +18,8 @@ use crate::guard::Crash;
 use crate::mountpoint::{FILESYSTEM_TYPE, MountPoint, shown_flags};
 use crate::options::{MountRequest, NO_TIMEOUT, Restart};
 
-/// The pause before a restart. It doubles with each crash, until a process has lived for longer than the maximum.
+/// The pause before a restart. It doubles with each crash, until a process has lived for longer than the
+/// maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
@@ -66,7 +68,8 @@ impl Restarts {
         Some((request, mount_point.after_crash()))
     }
 
-    /// Returns the mount's flags after the pause, `None` as soon as it is gone, or the reason why it must not restart.
+    /// Returns the mount's flags after the pause, `None` as soon as it is gone, or the reason why it must not
+    /// restart.
     fn wait_for_restart(
         &mut self,
         crash: &Crash,
@@ -122,13 +125,15 @@ fn obstacle(request: &MountRequest, crash: &Crash, has_inner_mounts: bool) -> Op
     }
 }
 
-/// Whether something is mounted inside the topmost mount on `path`. The table lists the mounts that it hides before it.
+/// Whether something is mounted inside the topmost mount on `path`. The table lists the mounts that it hides
+/// before it.
 fn has_inner_mounts(mounts: &[Mount], path: &Path) -> bool {
     let mut later = mounts.iter().rev().take_while(|mount| mount.path != path);
     later.any(|mount| mount.path.starts_with(path))
 }
 
-/// Returns the flags of the mount, which a remount may have changed, if it is still the topmost one on `path`.
+/// Returns the flags of the mount, which a remount may have changed, if it is still the topmost one on
+/// `path`.
 fn current_flags(mounts: &[Mount], path: &Path, connection: u32) -> Option<MsFlags> {
     let mount = topmost(mounts, path)
         .filter(|top| top.kind == FILESYSTEM_TYPE && top.device == format!("0:{connection}"))?;

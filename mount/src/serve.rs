@@ -2,8 +2,8 @@
 //!
 //! 1. Connect to the cluster and resolve the root directory ([`connect`]).
 //! 2. Mount, start fuser's threads, and report that the mount is ready ([`startup`]).
-//! 3. On SIGTERM, SIGINT or SIGHUP, flush everything and unmount. A busy mount is detached, and served for at most
-//!    [`STOP_TIMEOUT`] or until a second signal.
+//! 3. On SIGTERM, SIGINT or SIGHUP, flush everything and unmount. A busy mount is detached, and served for at
+//!    most [`STOP_TIMEOUT`] or until a second signal.
 //! 4. After an external unmount, keep running until everything is committed or a signal arrives.
 //!
 //! Invariant: no thread of this process ever waits for its own mount.
@@ -30,7 +30,8 @@ use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
 use crate::options::MountRequest;
 use quorumfs_fs::{Cluster, Filesystem, spawn_commit};
 
-/// Maximum time that a stopping mount keeps serving. This leaves time to flush before a service manager kills it after 90 s.
+/// Maximum time that a stopping mount keeps serving. This leaves time to flush before a service manager kills
+/// it after 90 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout of the final flush, enough for a few seconds of writing and a leader change.
@@ -45,8 +46,8 @@ const NAMED_FILES_MAX: usize = 16;
 /// prctl(2)'s flag for a process that serves a filesystem; the libc crate does not define it.
 const PR_SET_IO_FLUSHER: libc::c_int = 57;
 
-/// Mounts on `mount_point`, reports progress through `readiness`, and returns when the mount has ended. The caller must report
-/// errors, including those that occur after the mount was ready.
+/// Mounts on `mount_point`, reports progress through `readiness`, and returns when the mount has ended. The
+/// caller must report errors, including those that occur after the mount was ready.
 pub fn serve(
     request: &MountRequest,
     mount_point: &MountPoint,
@@ -55,12 +56,13 @@ pub fn serve(
     readiness: &mut Readiness,
 ) -> anyhow::Result<()> {
     // SAFETY: prctl with these arguments touches no memory.
-    // The kernel must not wait for this mount when it needs memory for a thread of this process. New threads inherit the flag.
+    // The kernel must not wait for this mount when it needs memory for a thread of this process. New threads
+    // inherit the flag.
     if unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1, 0, 0, 0) } != 0 {
         tracing::debug!(error = %io::Error::last_os_error(), "cannot become an I/O flusher");
     }
-    // Use few workers: a call is a chain of short tasks, and each handover between threads costs a context switch. Cache hits are
-    // served on fuser's threads anyway.
+    // Use few workers: a call is a chain of short tasks, and each handover between threads costs a context
+    // switch. Cache hits are served on fuser's threads anyway.
     let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
     let workers = (cores / 2).max(1);
     let runtime = match workers {
@@ -107,8 +109,9 @@ pub fn serve(
     result
 }
 
-/// Runs `work`, which may block, on this thread while other threads run the tasks of `runtime`. A single-worker runtime avoids
-/// the cost of work stealing but has no thread of its own, so one is started here.
+/// Runs `work`, which may block, on this thread while other threads run the tasks of `runtime`. A
+/// single-worker runtime avoids the cost of work stealing but has no thread of its own, so one is started
+/// here.
 fn run_beside_tasks<T>(
     runtime: &tokio::runtime::Runtime,
     workers: usize,
@@ -165,13 +168,14 @@ struct Service<C: Cluster> {
 }
 
 impl<C: Cluster> Service<C> {
-    /// Serves until the mount is unmounted or a `stop` request arrives. After such a request, the mount's users have `stop_timeout`
-    /// to finish.
+    /// Serves until the mount is unmounted or a `stop` request arrives. After such a request, the mount's
+    /// users have `stop_timeout` to finish.
     async fn run(&mut self, stop: &mut mpsc::Receiver<()>, stop_timeout: Duration) -> Result<(), FsError> {
         let early = tokio::select! {
             ended = &mut self.ended => {
-                // After `umount -f` the kernel has released the mount, but leaves it in the tree if files are open. A mount that
-                // has failed must stay, because applications would otherwise use the directory below it.
+                // After `umount -f` the kernel has released the mount, but leaves it in the tree if files are
+                // open. A mount that has failed must stay, because applications would otherwise use the
+                // directory below it.
                 self.released(ended);
                 if self.failure.is_none() {
                     self.detach().await;
@@ -205,7 +209,8 @@ impl<C: Cluster> Service<C> {
         }
     }
 
-    /// Commits the remaining changes, because umount(2) does not wait for them. Only a `stop` request ends the wait early.
+    /// Commits the remaining changes, because umount(2) does not wait for them. Only a `stop` request ends
+    /// the wait early.
     async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let committing = spawn_commit(async move {
@@ -220,8 +225,8 @@ impl<C: Cluster> Service<C> {
         }
     }
 
-    /// Flushes and unmounts, and returns the result of the flush. A busy mount is served until `deadline` or a second `stop`
-    /// request, and is detached in any case.
+    /// Flushes and unmounts, and returns the result of the flush. A busy mount is served until `deadline` or
+    /// a second `stop` request, and is detached in any case.
     async fn stop(&mut self, stop: &mut mpsc::Receiver<()>, deadline: Instant) -> Result<(), FsError> {
         if let Some(guard) = &self.guard {
             guard.end_service();

@@ -1,7 +1,8 @@
 //! Counts the kernel's requests by type ([`Verb`]).
 //!
-//! Users read the statistics from the extended attribute [`ATTRIBUTE`] of the mount's root, and the cluster receives them with
-//! the keep-alives. Recording a request costs a few atomic additions (see [`quorumfs_proto::measure`]).
+//! Users read the statistics from the extended attribute [`ATTRIBUTE`] of the mount's root, and the cluster
+//! receives them with the keep-alives. Recording a request costs a few atomic additions (see
+//! [`quorumfs_proto::measure`]).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,12 +13,12 @@ use quorumfs_api::statistics::{
 use quorumfs_proto::measure::{CallCounter, Ending};
 use quorumfs_runtime::Tasks;
 
-/// The extended attribute of a mount's root that contains its statistics as JSON. It is not listed, so that copies of
-/// the tree do not include it.
+/// The extended attribute of a mount's root that contains its statistics as JSON. It is not listed, so that
+/// copies of the tree do not include it.
 pub const ATTRIBUTE: &str = "user.quorumfs.statistics";
 
-/// The value is padded with spaces to a multiple of this size, so that it rarely grows between a caller's query for its length and
-/// the read that follows.
+/// The value is padded with spaces to a multiple of this size, so that it rarely grows between a caller's
+/// query for its length and the read that follows.
 const PADDED_TO_BYTES: usize = 8 << 10;
 
 macro_rules! verbs {

@@ -1,10 +1,12 @@
 //! Moves a mount that root makes in a login session into a systemd scope of its own.
 //!
-//! At shutdown, systemd ends sessions early, so the mount would stop before the services that use it. The scope stops after them, and
-//! before the network and this machine's node. The process is not started again, so it keeps its arguments, descriptors and messages.
+//! At shutdown, systemd ends sessions early, so the mount would stop before the services that use it. The
+//! scope stops after them, and before the network and this machine's node. The process is not started again,
+//! so it keeps its arguments, descriptors and messages.
 //!
-//! Invariants: a mount that a unit or a container has started stays where it is. A failure leaves the mount in its session, and a
-//! program that hangs is given up. No thread is started, because the process has yet to fork.
+//! Invariants: a mount that a unit or a container has started stays where it is. A failure leaves the mount
+//! in its session, and a program that hangs is given up. No thread is started, because the process has yet to
+//! fork.
 
 use std::fs;
 use std::io::Read as _;
@@ -24,7 +26,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const OWN_GROUPS: &str = "/proc/self/cgroup";
 const HIERARCHIES: &str = "/sys/fs/cgroup";
 
-/// Hands this process and its later children to systemd, if it is about to mount `source` on `directory` in a login session.
+/// Hands this process and its later children to systemd, if it is about to mount `source` on `directory` in a
+/// login session.
 pub fn leave_session(source: &str, directory: &Path) -> anyhow::Result<()> {
     let namespace = |process| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
     // Only root can order a unit among the system's, and systemd sees only the mounts of its own namespace.
@@ -39,8 +42,9 @@ pub fn leave_session(source: &str, directory: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     let users = units_to_outlast(source, directory)?;
-    // `systemd-run` can put only itself into a scope, and the mount must survive its failure. It therefore runs a placeholder, which
-    // reports the scope's control groups and keeps them alive until this process has joined them.
+    // `systemd-run` can put only itself into a scope, and the mount must survive its failure. It therefore
+    // runs a placeholder, which reports the scope's control groups and keeps them alive until this process
+    // has joined them.
     let mut command = Command::new("systemd-run");
     command
         .args(["--scope", "--quiet", "--collect", "--property=Delegate=yes"])
@@ -85,13 +89,15 @@ fn units_to_outlast(source: &str, directory: &Path) -> anyhow::Result<String> {
     let unit = property("Id=").with_context(|| format!("systemctl named no unit: {}", shown.trim()))?;
     let later = Vec::from_iter(property("Before=").unwrap_or_default().split(' '));
     if later.contains(&"local-fs.target") {
-        // A line of fstab without `_netdev` is unmounted after the network has stopped, so waiting for it would be a cycle.
+        // A line of fstab without `_netdev` is unmounted after the network has stopped, so waiting for it
+        // would be a cycle.
         let services = later
             .into_iter()
             .filter(|unit| unit.trim_end_matches('"').ends_with(".service"));
         return Ok(Vec::from_iter(services).join(" "));
     }
-    // systemd would take an unknown type for a local disk too. This only records the option in the table of mount(8).
+    // systemd would take an unknown type for a local disk too. This only records the option in the table of
+    // mount(8).
     let mut command = Command::new("mount");
     command
         .args([

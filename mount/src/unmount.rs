@@ -1,7 +1,8 @@
-//! Unmounts or remounts after all pending changes are committed, because the system calls themselves do not wait for that.
+//! Unmounts or remounts after all pending changes are committed, because the system calls themselves do not
+//! wait for that.
 //!
-//! umount(8), and thus systemd, calls this code as `umount.fuse.quorumfs`. With `-l` or `-f` it does not wait; the mount process
-//! then keeps running until it has committed everything.
+//! umount(8), and thus systemd, calls this code as `umount.fuse.quorumfs`. With `-l` or `-f` it does not
+//! wait; the mount process then keeps running until it has committed everything.
 
 use std::ffi::{CStr, OsString};
 use std::fs::File;
@@ -26,16 +27,18 @@ use quorumfs_runtime::mount_table::{self, topmost};
 /// The prefix of the executable name that selects the unmount helper.
 const PREFIX: &[u8] = b"umount.";
 
-/// Reading this attribute of a mount's root announces an unmount. The mount commits its deferred changes and briefly defers no
-/// new ones, so that applications that exit before the unmount leave nothing uncommitted.
+/// Reading this attribute of a mount's root announces an unmount. The mount commits its deferred changes and
+/// briefly defers no new ones, so that applications that exit before the unmount leave nothing uncommitted.
 pub(crate) const LEAVING: &CStr = c"user.quorumfs.leaving";
 
-/// Like [`LEAVING`], in a namespace for which the kernel checks no permissions. That check needs the attributes of the root, which
-/// a deleted snapshot no longer has, and which cannot be fetched without a quorum.
+/// Like [`LEAVING`], in a namespace for which the kernel checks no permissions. That check needs the
+/// attributes of the root, which a deleted snapshot no longer has, and which cannot be fetched without a
+/// quorum.
 pub(crate) const LEAVING_UNCHECKED: &CStr = c"system.quorumfs.leaving";
 
-/// Reading this attribute of a mount's root commits everything, including the data of open files. It leaves pending error
-/// reports to their applications, and ignores `timeout=`, because a timeout must not discard the data of other applications.
+/// Reading this attribute of a mount's root commits everything, including the data of open files. It leaves
+/// pending error reports to their applications, and ignores `timeout=`, because a timeout must not discard
+/// the data of other applications.
 pub(crate) const SYNC: &CStr = c"user.quorumfs.sync";
 
 /// Time after which the user is told why the command is waiting.
@@ -120,8 +123,8 @@ impl UnmountRequest {
     }
 }
 
-/// Sets `flags` on the mount on `directory`, and clears all others except `kept`. Commits everything before the mount becomes
-/// read-only.
+/// Sets `flags` on the mount on `directory`, and clears all others except `kept`. Commits everything before
+/// the mount becomes read-only.
 pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::Result<()> {
     let path = directory.display();
     let directory = directory
@@ -132,7 +135,8 @@ pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::R
         bail!("cannot remount {path}: it is not a QuorumFS mount point");
     };
     flags |= kept & shown_flags(current);
-    // The user who runs a mount controls the modes that it reports, and must not gain privileges through them.
+    // The user who runs a mount controls the modes that it reports, and must not gain privileges through
+    // them.
     if current.option("user_id") != Some("0") {
         flags |= MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     }
@@ -211,7 +215,8 @@ fn read_attributes(directory: &Path, attributes: &[&CStr]) -> io::Result<()> {
                 Err(errno @ (Errno::EIO | Errno::ENOSPC | Errno::EDQUOT | Errno::ECONNABORTED)) => {
                     Err(errno.into())
                 }
-                // An older mount process does not know the attribute, and reports failures through fsync instead.
+                // An older mount process does not know the attribute, and reports failures through fsync
+                // instead.
                 Err(_) => root.sync_all(),
             }
         }),
@@ -241,7 +246,8 @@ fn explain(error: io::Error) -> anyhow::Error {
     )
 }
 
-/// Syncs a user's private mount, which even root cannot open, as that user. Returns `None` if that is not permitted either.
+/// Syncs a user's private mount, which even root cannot open, as that user. Returns `None` if that is not
+/// permitted either.
 fn sync_as_owner(directory: &Path) -> Option<io::Result<()>> {
     let mounts = mount_table::read().ok()?;
     let id = |name| topmost(&mounts, directory)?.option(name)?.parse().ok();

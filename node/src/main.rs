@@ -33,17 +33,19 @@ const NETWORK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time to wait for background tasks after the server has stopped.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Idle timeout of blocking threads. Tokio uses idle threads in rotation, so with its default of 10 s, one blocking task per second
-/// would keep ten threads alive.
+/// Idle timeout of blocking threads. Tokio uses idle threads in rotation, so with its default of 10 s, one
+/// blocking task per second would keep ten threads alive.
 const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_millis(200);
 
-/// A command makes a few hundred small allocations, often freed on another thread. With mimalloc, a `mkdir` on three nodes uses 6 %
-/// less CPU time than with glibc's allocator (jemalloc saves 3 %), and memory use after 600 MiB of writes is the same.
+/// A command makes a few hundred small allocations, often freed on another thread. With mimalloc, a `mkdir`
+/// on three nodes uses 6 % less CPU time than with glibc's allocator (jemalloc saves 3 %), and memory use
+/// after 600 MiB of writes is the same.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Lets the allocator keep free memory for ten seconds instead of one. During a long write it would otherwise return the buffers of
-/// chunks to the kernel and fault them in again all the time, which takes a tenth of the CPU time.
+/// Lets the allocator keep free memory for ten seconds instead of one. During a long write it would otherwise
+/// return the buffers of chunks to the kernel and fault them in again all the time, which takes a tenth of
+/// the CPU time.
 fn keep_free_memory_longer() {
     // SAFETY: no other thread exists yet. The call only sets a number.
     unsafe { libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_purge_delay, 10_000) };
@@ -84,7 +86,8 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(again) if again.is::<StartAgain>() => {
             error!("{again:#}");
-            // Re-execute in the same process, so that no service manager is needed. The exec closes all open files.
+            // Re-execute in the same process, so that no service manager is needed. The exec closes all open
+            // files.
             let mut command = std::process::Command::new("/proc/self/exe");
             let failed = command.arg0(&arguments[0]).args(&arguments[1..]).exec();
             error!(%failed, "cannot restart");
@@ -209,24 +212,26 @@ fn run_recovery(settings: RecoverSettings) -> ExitCode {
 
 fn run(config: Config) -> anyhow::Result<()> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // A call is a chain of short tasks; moving it from one thread to another costs a context switch. Half the cores leave enough for
-    // the other work (the log, the chunk store, other programs). tokio's own TOKIO_WORKER_THREADS overrides this.
+    // A call is a chain of short tasks; moving it from one thread to another costs a context switch. Half the
+    // cores leave enough for the other work (the log, the chunk store, other programs). tokio's own
+    // TOKIO_WORKER_THREADS overrides this.
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
         runtime.worker_threads((cores / 2).max(1));
     }
-    // The allocator keeps memory per thread, so the threads created by a burst of blocking work should exit soon.
+    // The allocator keeps memory per thread, so the threads created by a burst of blocking work should exit
+    // soon.
     runtime.thread_keep_alive(BLOCKING_THREAD_IDLE_MAX);
     let runtime = runtime.enable_all().build().context("cannot start the runtime")?;
     let ended = runtime.block_on(run_until_told(config));
-    // Wait only briefly for long blocking work, such as a scan of all chunks or a log write that waits for space. Abandoning it is as
-    // safe as a crash.
+    // Wait only briefly for long blocking work, such as a scan of all chunks or a log write that waits for
+    // space. Abandoning it is as safe as a crash.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     ended
 }
 
-/// Raises the soft limit on open files, because connections, log files and segments can exceed the usual 1024. That default exists
-/// only for select(2), which the node does not use.
+/// Raises the soft limit on open files, because connections, log files and segments can exceed the
+/// usual 1024. That default exists only for select(2), which the node does not use.
 fn raise_open_files_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -246,13 +251,15 @@ async fn run_until_told(config: Config) -> anyhow::Result<()> {
             tokio::select! {
                 _ = terminate.recv() => break,
                 _ = interrupt.recv() => break,
-                // SIGHUP arrives when a terminal closes, or when an administrator expects a configuration reload.
+                // SIGHUP arrives when a terminal closes, or when an administrator expects a configuration
+                // reload.
                 _ = hangup.recv() => info!("SIGHUP is ignored; restart the node to apply new settings"),
             }
         }
         tell_service_manager(NotifyState::Stopping);
     };
-    // Report readiness as soon as the ports are open. A node that is still waiting for its peers says so in `/status`.
+    // Report readiness as soon as the ports are open. A node that is still waiting for its peers says so in
+    // `/status`.
     tell_service_manager(NotifyState::Ready);
     server::serve(config, listeners, Box::pin(shutdown)).await
 }

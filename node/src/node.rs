@@ -82,8 +82,9 @@ pub struct Node {
     first_lineage: OnceLock<Lineage>,
 }
 
-/// A type-erased reference to the node, for the gRPC services. Without `dyn`, the compiler would check every component for `Send` and
-/// `Sync` in each service method, which doubles the time to type-check the services' crate.
+/// A type-erased reference to the node, for the gRPC services. Without `dyn`, the compiler would check every
+/// component for `Send` and `Sync` in each service method, which doubles the time to type-check the services'
+/// crate.
 pub type NodeHandle = Arc<dyn Deref<Target = Node> + Send + Sync>;
 
 /// The components of a node that knows its cluster.
@@ -178,8 +179,8 @@ impl Components {
         }
     }
 
-    /// Returns the number of entries in the recovery directory, according to this node's own metadata. A query through a session
-    /// would need a quorum, and could wait for the write leases of a silent mount.
+    /// Returns the number of entries in the recovery directory, according to this node's own metadata. A
+    /// query through a session would need a quorum, and could wait for the write leases of a silent mount.
     fn recovered_incidents(&self) -> u64 {
         // Unreadable metadata is reported elsewhere, by `Node::trouble`.
         let Ok(name) = Name::new(RECOVERY_DIRECTORY) else {
@@ -381,7 +382,8 @@ impl Node {
         parts.context.consensus.why_no_space().map(Obstacle::Full)
     }
 
-    /// Returns a warning for each certificate of this node or its mounts that needs renewal, with the facts behind it.
+    /// Returns a warning for each certificate of this node or its mounts that needs renewal, with the facts
+    /// behind it.
     pub fn expiring_certificates(&self) -> Vec<(String, wire::EndingCertificate)> {
         let own = self
             .parts()

@@ -1,8 +1,8 @@
 //! Builds and connects a node's components, and serves the given listeners until shutdown.
 //!
-//! The gRPC and HTTP services start before the node knows its cluster. They serve `Hello`, `Discover` and `/status` immediately, and
-//! reject other requests with the reason. Once the cluster is known, the node opens its stores, starts Raft, and sets
-//! [`Node::parts`].
+//! The gRPC and HTTP services start before the node knows its cluster. They serve `Hello`, `Discover` and
+//! `/status` immediately, and reject other requests with the reason. Once the cluster is known, the node
+//! opens its stores, starts Raft, and sets [`Node::parts`].
 
 mod abandoned_uploads;
 mod assembly;
@@ -52,7 +52,8 @@ use quorumfs_node_leader::leases::Leases;
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
 
-/// Maximum number of applied batches queued for recovery and the sweeper. After an overflow, their full passes find the rest.
+/// Maximum number of applied batches queued for recovery and the sweeper. After an overflow, their full
+/// passes find the rest.
 const EFFECTS_QUEUED_MAX: usize = 4096;
 
 /// Maximum time at shutdown for error responses to reach their clients. Running downloads are not awaited.
@@ -61,14 +62,16 @@ const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(250);
 /// The node cannot continue, but can start again in the same process, without a service manager.
 #[derive(Debug, thiserror::Error)]
 pub enum StartAgain {
-    /// The node's Raft state is lost or its metadata is wrong. The node quarantines its log and metadata, keeps its chunks, and
-    /// rejoins as a new incarnation.
+    /// The node's Raft state is lost or its metadata is wrong. The node quarantines its log and metadata,
+    /// keeps its chunks, and rejoins as a new incarnation.
     #[error(transparent)]
     AsNew(#[from] StateDiscarded),
-    /// The node restarts unchanged: either its disk is intact, or it cannot be rebuilt because other nodes have failed too.
+    /// The node restarts unchanged: either its disk is intact, or it cannot be rebuilt because other nodes
+    /// have failed too.
     #[error("{0}; the node restarts unchanged")]
     AsItWas(String),
-    /// Chunk files disappeared while the node was running. The node keeps its identity and fetches the missing chunks.
+    /// Chunk files disappeared while the node was running. The node keeps its identity and fetches the
+    /// missing chunks.
     #[error("{0}; the node restarts with its remaining data")]
     WithLessContent(Stopped),
 }
@@ -93,7 +96,8 @@ async fn serve_with(
     tasks: Arc<Tasks>,
     mut shutdown: BoxFuture<'static, ()>,
 ) -> anyhow::Result<()> {
-    // Check the TLS files before upgrading the data directory, because the previous version cannot use it afterwards.
+    // Check the TLS files before upgrading the data directory, because the previous version cannot use it
+    // afterwards.
     let tls = config.tls.as_ref().map(Certificates::read).transpose()?;
     let identity = config.tls.as_ref().and_then(|files| files.identity.as_ref());
     if let Some(identity) = identity
@@ -159,7 +163,8 @@ async fn serve_with(
         result = &mut http_server => Err(service_ended("HTTP", result)),
     };
     begin_stop.send_replace(true);
-    // Close the session while this node is still serving, because it may be the leader that has to process the request.
+    // Close the session while this node is still serving, because it may be the leader that has to process
+    // the request.
     close_session(&config.data, &closing).await;
     shut_down(&node, &stop).await;
     node.history().save();
@@ -169,7 +174,8 @@ async fn serve_with(
     result
 }
 
-/// Decides how the node restarts after `error`. The node discards its state only after confirming that other nodes have it.
+/// Decides how the node restarts after `error`. The node discards its state only after confirming that other
+/// nodes have it.
 async fn may_start_again(
     config: &Config,
     node: &Node,

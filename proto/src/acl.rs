@@ -1,7 +1,8 @@
-//! POSIX access control lists (IEEE 1003.1e draft 17, acl(5)), in the form in which Linux passes them as extended attributes.
+//! POSIX access control lists (IEEE 1003.1e draft 17, acl(5)), in the form in which Linux passes them as
+//! extended attributes.
 //!
-//! The kernel on each mount's machine enforces ACLs. This module keeps them consistent with the mode, using the same rules as local
-//! Linux filesystems (`fs/posix_acl.c`).
+//! The kernel on each mount's machine enforces ACLs. This module keeps them consistent with the mode, using
+//! the same rules as local Linux filesystems (`fs/posix_acl.c`).
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -100,8 +101,8 @@ struct Entry {
     permissions: u16,
 }
 
-/// A valid access control list: the owner, the owning group and others have an entry each, and there is a mask if other
-/// users or groups have entries.
+/// A valid access control list: the owner, the owning group and others have an entry each, and there is a
+/// mask if other users or groups have entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl(Vec<Entry>);
 
@@ -118,11 +119,12 @@ impl std::fmt::Display for Acl {
 }
 
 impl Acl {
-    /// Decodes the value of an extended attribute. Returns `None` for an empty ACL, which is equivalent to having none.
+    /// Decodes the value of an extended attribute. Returns `None` for an empty ACL, which is equivalent to
+    /// having none.
     ///
     /// # Errors
-    /// [`FsError::NotSupported`] for an unknown encoding, [`FsError::InvalidArgument`] for an invalid list, [`FsError::TooBig`]
-    /// above 4 KiB.
+    /// [`FsError::NotSupported`] for an unknown encoding, [`FsError::InvalidArgument`] for an invalid list,
+    /// [`FsError::TooBig`] above 4 KiB.
     pub fn decode(value: &[u8]) -> Result<Option<Acl>, FsError> {
         if value.len() > BYTES_MAX {
             return Err(FsError::TooBig);
@@ -179,7 +181,8 @@ impl Acl {
         self.0.len() == 3
     }
 
-    /// Whether the user `uid`, who is not the owner, may search a directory with this list and the group `gid`.
+    /// Whether the user `uid`, who is not the owner, may search a directory with this list and the group
+    /// `gid`.
     pub fn lets_search(&self, uid: u32, gid: u32, is_in_group: impl Fn(u32) -> bool) -> bool {
         let grants = |applies: &dyn Fn(Tag) -> bool| {
             let entries = self.0.iter().filter(|entry| applies(entry.tag));
@@ -212,7 +215,8 @@ impl Acl {
         mode & !PERMISSION_BITS | self.mode()
     }
 
-    /// Returns the nine permission bits that correspond to this ACL. The group bits come from the mask, if there is one.
+    /// Returns the nine permission bits that correspond to this ACL. The group bits come from the mask, if
+    /// there is one.
     fn mode(&self) -> u16 {
         let shifted = self.0.iter().map(|entry| match self.shift(entry.tag) {
             Some(shift) => entry.permissions << shift,
@@ -227,7 +231,8 @@ impl Acl {
         self.map(|_, bits| bits, mode)
     }
 
-    /// Returns the access ACL of an inode created with `mode` in a directory that has this default ACL. The umask does not apply.
+    /// Returns the access ACL of an inode created with `mode` in a directory that has this default ACL. The
+    /// umask does not apply.
     #[must_use]
     pub fn inherited(&self, mode: u16) -> Acl {
         self.map(|own, bits| own & bits, mode)

@@ -109,8 +109,8 @@ pub enum FileKind {
 
 /// The attributes that stat(2) returns, plus those that caches need.
 ///
-/// The derived encoding is the wire format, which released mounts depend on. Nodes store attributes in a separate layout; see
-/// `node/docs/internals/formats.md` before adding a field.
+/// The derived encoding is the wire format, which released mounts depend on. Nodes store attributes in a
+/// separate layout; see `node/docs/internals/formats.md` before adding a field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attributes {
     /// The inode's number.
@@ -123,9 +123,11 @@ pub struct Attributes {
     pub uid: u32,
     /// The group ID.
     pub gid: u32,
-    /// Number of hard links; for a directory 2 plus the number of its subdirectories. 0 means unlinked, but maybe still open.
+    /// Number of hard links; for a directory 2 plus the number of its subdirectories. 0 means unlinked, but
+    /// maybe still open.
     pub links: u32,
-    /// File size in bytes. For a directory this is the number of entries, and for a symbolic link the length of its target.
+    /// File size in bytes. For a directory this is the number of entries, and for a symbolic link the length
+    /// of its target.
     pub size: u64,
     /// Bytes that extents cover (holes do not count).
     pub allocated_bytes: u64,
@@ -145,8 +147,8 @@ pub struct Attributes {
     pub xattr_count: u32,
     /// Whether the inode has the extended attribute `security.capability`.
     pub has_capability: bool,
-    /// The parent of a directory; the root is its own parent. For other kinds of inodes, replies carry the quota directory (or 0)
-    /// here, which only mounts of an earlier release read.
+    /// The parent of a directory; the root is its own parent. For other kinds of inodes, replies carry the
+    /// quota directory (or 0) here, which only mounts of an earlier release read.
     pub parent: InodeNumber,
 }
 

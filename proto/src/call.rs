@@ -1,4 +1,5 @@
-//! The requests and responses that clients and the leader exchange inside the envelopes of the `Calls` stream.
+//! The requests and responses that clients and the leader exchange inside the envelopes of the `Calls`
+//! stream.
 
 use serde::{Deserialize, Serialize};
 
@@ -34,8 +35,8 @@ pub enum ClientRequest {
         /// ID of the session.
         session: SessionId,
     },
-    /// Like [`ClientRequest::OpenSession`], but only streams that present the secret may act for the session afterwards. The
-    /// request is rejected if the session already has a different secret.
+    /// Like [`ClientRequest::OpenSession`], but only streams that present the secret may act for the session
+    /// afterwards. The request is rejected if the session already has a different secret.
     OpenSessionWithKey {
         /// Random ID chosen by the client.
         session: SessionId,
@@ -44,7 +45,8 @@ pub enum ClientRequest {
         /// Random secret chosen by the client.
         secret: SessionSecret,
     },
-    /// Acts as a keep-alive, and replies to the query about unlinked inodes that came with the previous one. Idempotent.
+    /// Acts as a keep-alive, and replies to the query about unlinked inodes that came with the previous one.
+    /// Idempotent.
     UnlinkedReplies {
         /// ID of the session.
         session: SessionId,
@@ -52,17 +54,20 @@ pub enum ClientRequest {
         from: u64,
         /// `through` of the query.
         through: u64,
-        /// The queried inodes that the session has open. The session guarantees never to open the other queried inodes again.
+        /// The queried inodes that the session has open. The session guarantees never to open the other
+        /// queried inodes again.
         held: Vec<InodeNumber>,
     },
-    /// Ends a session whose process is known to be gone. The response is that of [`ClientRequest::CloseSession`].
+    /// Ends a session whose process is known to be gone. The response is that of
+    /// [`ClientRequest::CloseSession`].
     CloseSessionWithKey {
         /// ID of the session.
         session: SessionId,
         /// The secret with which the session was opened.
         secret: SessionSecret,
     },
-    /// Acknowledges a [`crate::lease::Recall`]: the session and its kernel have invalidated the recalled state.
+    /// Acknowledges a [`crate::lease::Recall`]: the session and its kernel have invalidated the recalled
+    /// state.
     ReturnLeases {
         /// ID of the session.
         session: SessionId,
@@ -105,8 +110,9 @@ pub enum ClientResponse {
 /// The leader's report to a client about its session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionState {
-    /// Unlinked inodes that are kept until this session releases them ([`crate::command::Operation::ReleaseUnlinked`]). A response
-    /// lists at most [`crate::limits::HELD_ASKED_MAX`]; the rest follow in later responses.
+    /// Unlinked inodes that are kept until this session releases them
+    /// ([`crate::command::Operation::ReleaseUnlinked`]). A response lists at most
+    /// [`crate::limits::HELD_ASKED_MAX`]; the rest follow in later responses.
     pub unlinked: Vec<InodeNumber>,
 }
 
@@ -145,14 +151,14 @@ pub enum Refusal {
         /// Explanation for `/status` and the log.
         reason: String,
     },
-    /// These chunks are not known to be on f + 1 members: the client puts them again, then sends the same mutation
-    /// again.
+    /// These chunks are not known to be on f + 1 members: the client puts them again, then sends the same
+    /// mutation again.
     PutAgain {
         /// Ids of the chunks.
         chunks: Vec<ChunkId>,
     },
-    /// The session is unknown or has ended. Its unacknowledged mutations may or may not have been applied, so they fail with EIO
-    /// and must not be retried under another session.
+    /// The session is unknown or has ended. Its unacknowledged mutations may or may not have been applied, so
+    /// they fail with EIO and must not be retried under another session.
     UnknownSession,
     /// A later mutation of the lane was already decided; the sender's sequence numbers are wrong.
     StaleSequence,
@@ -161,8 +167,8 @@ pub enum Refusal {
         /// Description of the problem.
         reason: String,
     },
-    /// The session has ended, and its lanes prove that this mutation was not decided: it never will be, and may be sent
-    /// again under another session.
+    /// The session has ended, and its lanes prove that this mutation was not decided: it never will be, and
+    /// may be sent again under another session.
     NeverDecided,
 }
 

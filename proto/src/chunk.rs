@@ -25,8 +25,9 @@ impl Sha256 {
         }
     }
 
-    /// Returns the digest of each of `payloads`. A CPU without instructions for SHA-256 hashes up to 16 of them in the lanes of its
-    /// vector registers, in the time that it would need for two or three. They should therefore have similar lengths.
+    /// Returns the digest of each of `payloads`. A CPU without instructions for SHA-256 hashes up to 16 of
+    /// them in the lanes of its vector registers, in the time that it would need for two or three. They
+    /// should therefore have similar lengths.
     pub fn of_each(payloads: &[&[u8]]) -> Vec<Sha256> {
         const LANES_USED_MIN: usize = 3;
         if has_sha_instructions() || payloads.len() < LANES_USED_MIN || !has_wide_vectors() {
@@ -47,8 +48,8 @@ impl Sha256 {
         digests.into_iter().map(Sha256).collect()
     }
 
-    /// Only release builds optimize the vector code, which takes minutes. Unoptimized, it is fifty times slower than `of`, and merely
-    /// linking it slows down the `sim` profile (see Cargo.toml).
+    /// Only release builds optimize the vector code, which takes minutes. Unoptimized, it is fifty times
+    /// slower than `of`, and merely linking it slows down the `sim` profile (see Cargo.toml).
     #[cfg(not(any(test, not(debug_assertions))))]
     fn of_each_in_lanes(payloads: &[&[u8]]) -> Vec<Sha256> {
         Sha256::of_each_in_turn(payloads)
@@ -90,8 +91,8 @@ impl fmt::Display for Sha256 {
     }
 }
 
-/// Returns the CRC-32C (Castagnoli, RFC 3720 appendix B.4) of each 4 KiB block of `payload`; the last block may be
-/// short.
+/// Returns the CRC-32C (Castagnoli, RFC 3720 appendix B.4) of each 4 KiB block of `payload`; the last block
+/// may be short.
 pub fn block_crcs(payload: &[u8]) -> Vec<u32> {
     payload.chunks(BLOCK_BYTES as usize).map(crc32c::crc32c).collect()
 }
@@ -122,8 +123,9 @@ pub enum BadChunk {
     Crc,
 }
 
-/// A complete chunk: 1 to [`CHUNK_BYTES_MAX`] bytes, their SHA-256, and the CRC-32C of each block. The constructors guarantee that
-/// the CRCs match. The SHA-256 comes from the chunk's writer and is not verified here.
+/// A complete chunk: 1 to [`CHUNK_BYTES_MAX`] bytes, their SHA-256, and the CRC-32C of each block. The
+/// constructors guarantee that the CRCs match. The SHA-256 comes from the chunk's writer and is not verified
+/// here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chunk {
     id: ChunkId,
@@ -157,7 +159,8 @@ impl Chunk {
         })
     }
 
-    /// Creates a chunk of bytes that came over a network or from a disk, and checks them against the CRCs that came with them.
+    /// Creates a chunk of bytes that came over a network or from a disk, and checks them against the CRCs
+    /// that came with them.
     ///
     /// # Errors
     /// Any [`BadChunk`].
@@ -205,8 +208,8 @@ pub struct ChunkRange {
 }
 
 impl ChunkRange {
-    /// Creates a range of the blocks `payload`, which begin at `offset` in their chunk, and checks them against the CRCs that came
-    /// with them. A range may be empty.
+    /// Creates a range of the blocks `payload`, which begin at `offset` in their chunk, and checks them
+    /// against the CRCs that came with them. A range may be empty.
     ///
     /// # Errors
     /// Any [`BadChunk`].
@@ -357,8 +360,8 @@ impl Extent {
     /// Checks the bounds.
     ///
     /// # Errors
-    /// [`FsError::InvalidArgument`] if the extent is empty or reaches past the largest chunk, [`FsError::FileTooLarge`]
-    /// if it ends past the largest file.
+    /// [`FsError::InvalidArgument`] if the extent is empty or reaches past the largest chunk,
+    /// [`FsError::FileTooLarge`] if it ends past the largest file.
     pub fn validate(&self) -> Result<(), FsError> {
         if self.length == 0
             || self

@@ -1,10 +1,12 @@
-//! The encoding of domain types: a version byte followed by postcard (<https://postcard.jamesmunns.com/wire-format>).
+//! The encoding of domain types: a version byte followed by postcard
+//! (<https://postcard.jamesmunns.com/wire-format>).
 //!
-//! Domain types do not use protobuf, because decoding must run their validating constructors, the log stores commands as they are
-//! sent, and no third party reads them. The envelopes around them are protobuf, which gives streams and peers a documented
-//! interface.
+//! Domain types do not use protobuf, because decoding must run their validating constructors, the log stores
+//! commands as they are sent, and no third party reads them. The envelopes around them are protobuf, which
+//! gives streams and peers a documented interface.
 //!
-//! Decoders reject unknown versions. Table rows are versioned separately, in `node/metadata/src/tables/versions.rs`.
+//! Decoders reject unknown versions. Table rows are versioned separately, in
+//! `node/metadata/src/tables/versions.rs`.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -55,8 +57,8 @@ pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
     postcard::serialize_with_flavor(value, Buffer(out)).expect("encoding to memory");
 }
 
-/// An output buffer for postcard. Postcard's own writers reallocate or copy byte by byte, which matters because every node encodes
-/// several rows per command.
+/// An output buffer for postcard. Postcard's own writers reallocate or copy byte by byte, which matters
+/// because every node encodes several rows per command.
 struct Buffer<'a>(&'a mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for Buffer<'_> {
@@ -136,7 +138,8 @@ pub fn encode_checked_as<T: Serialize>(version: u8, value: &T) -> Bytes {
     Bytes::from(out)
 }
 
-/// Verifies the output of [`encode_checked_as`], and returns the version and the encoded fields. `T` is used only in the error.
+/// Verifies the output of [`encode_checked_as`], and returns the version and the encoded fields. `T` is used
+/// only in the error.
 ///
 /// # Errors
 /// [`DecodeError::Checksum`] if the checksum does not match.

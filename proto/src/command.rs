@@ -106,7 +106,8 @@ impl Command {
             chunk.id == extent.chunk
                 && u64::from(extent.chunk_offset) + u64::from(extent.length) <= u64::from(chunk.length)
         };
-        // An extent may reference only a chunk of the same command, because its bounds are not checked anywhere else.
+        // An extent may reference only a chunk of the same command, because its bounds are not checked
+        // anywhere else.
         let is_covered = |extent| self.chunks.iter().any(|chunk| covers(chunk, extent));
         let is_used = |chunk: &NewChunk| extents().any(|extent| extent.chunk == chunk.id);
         if !extents().all(is_covered) || !self.chunks.iter().all(is_used) {
@@ -115,8 +116,9 @@ impl Command {
         Ok(())
     }
 
-    /// Checks that the command's log entry fits into a replication message. The API layer calls this on receipt. `apply` calls only
-    /// [`Command::validate`], because a command that is in the log has already been accepted.
+    /// Checks that the command's log entry fits into a replication message. The API layer calls this on
+    /// receipt. `apply` calls only [`Command::validate`], because a command that is in the log has already
+    /// been accepted.
     ///
     /// # Errors
     /// The [`FsError`] with which the command is rejected.
@@ -172,13 +174,14 @@ pub enum Operation {
         /// The behavior if the name exists.
         existing: IfExists,
     },
-    /// Creates a regular file without a name. The session holds it open until it ends or releases it (O_TMPFILE, and REST uploads
-    /// in progress). Returns `Entry`.
+    /// Creates a regular file without a name. The session holds it open until it ends or releases it
+    /// (O_TMPFILE, and REST uploads in progress). Returns `Entry`.
     CreateUnlinked {
         /// The new inode; its kind must be [`NewKind::File`].
         inode: NewInode,
     },
-    /// Adds a name to an inode (link(2)). The first name of a `CreateUnlinked` inode is given this way. Returns `Entry`.
+    /// Adds a name to an inode (link(2)). The first name of a `CreateUnlinked` inode is given this way.
+    /// Returns `Entry`.
     Link {
         /// The inode to link. A directory is allowed only if the sender created it with `CreateDetached`.
         inode: Target,
@@ -186,7 +189,8 @@ pub enum Operation {
         parent: Target,
         /// The new name.
         name: Name,
-        /// The behavior if the name exists. Here [`IfExists::Open`] replaces the existing file, like rename(2).
+        /// The behavior if the name exists. Here [`IfExists::Open`] replaces the existing file, like
+        /// rename(2).
         existing: IfExists,
     },
     /// Removes a name of a file (unlink(2)). Returns `Removed`.
@@ -227,20 +231,22 @@ pub enum Operation {
         /// The attributes to change.
         changes: AttributeChanges,
     },
-    /// Writes extents of this command's chunks to a file. The size becomes max(size, end of the last extent). Returns `Entry`.
+    /// Writes extents of this command's chunks to a file. The size becomes max(size, end of the last extent).
+    /// Returns `Entry`.
     Write {
         /// The file to change.
         inode: Target,
         /// The extents to write. Where they overlap, the later one wins.
         extents: Vec<Extent>,
-        /// The time of the application's write, which becomes mtime. `None` keeps mtime, because `utimens` was called after the
-        /// write.
+        /// The time of the application's write, which becomes mtime. `None` keeps mtime, because `utimens`
+        /// was called after the write.
         mtime: Option<Timestamp>,
-        /// Whether setuid, setgid and `security.capability` are dropped, as by a write of an unprivileged process.
+        /// Whether setuid, setgid and `security.capability` are dropped, as by a write of an unprivileged
+        /// process.
         privileges: Privileges,
     },
-    /// Appends extents to a file. Each `file_offset` is relative to the file's size when the command is applied. Returns
-    /// `Appended`.
+    /// Appends extents to a file. Each `file_offset` is relative to the file's size when the command is
+    /// applied. Returns `Appended`.
     Append {
         /// The file to change.
         inode: Target,
@@ -279,15 +285,16 @@ pub enum Operation {
         /// The action.
         action: LockAction,
     },
-    /// Marks the next operation as deferred: the session has already made its effect visible to applications, under write leases.
-    /// That operation creates, links, removes or renames, or changes attributes other than the size; from
-    /// [`crate::level::TEAMS`] on, also extended ones. Returns `Done`.
+    /// Marks the next operation as deferred: the session has already made its effect visible to applications,
+    /// under write leases. That operation creates, links, removes or renames, or changes attributes other
+    /// than the size; from [`crate::level::TEAMS`] on, also extended ones. Returns `Done`.
     Deferred {
-        /// The time at which applications saw the change. The operation uses this time, capped at the time of the command.
+        /// The time at which applications saw the change. The operation uses this time, capped at the time of
+        /// the command.
         at: Timestamp,
-        /// For a creation, the new inode's number, obtained from `ReserveInodes` (older mounts use `CreateUnlinked`). Otherwise,
-        /// the inode that the operation's first name must refer to. A mismatch, which is possible only after the leases were lost,
-        /// fails the command with [`FsError::Stale`].
+        /// For a creation, the new inode's number, obtained from `ReserveInodes` (older mounts use
+        /// `CreateUnlinked`). Otherwise, the inode that the operation's first name must refer to. A mismatch,
+        /// which is possible only after the leases were lost, fails the command with [`FsError::Stale`].
         inode: InodeNumber,
         /// The inode to which the new name of a rename refers.
         other: Option<InodeNumber>,
@@ -298,14 +305,16 @@ pub enum Operation {
         inode: Target,
         /// The range.
         range: FileRange,
-        /// Whether the range becomes a hole, which reads as zeros (FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE).
+        /// Whether the range becomes a hole, which reads as zeros (FALLOC_FL_PUNCH_HOLE,
+        /// FALLOC_FL_ZERO_RANGE).
         clears: bool,
         /// Whether a file that ends within the range is extended to its end (without FALLOC_FL_KEEP_SIZE).
         extends: bool,
         /// Whether privileges are dropped, as for `Write`.
         privileges: Privileges,
     },
-    /// Copies a range by sharing its chunks (copy_file_range(2)). The copy stops at the end of the source. Returns `Processed`.
+    /// Copies a range by sharing its chunks (copy_file_range(2)). The copy stops at the end of the source.
+    /// Returns `Processed`.
     CopyRange {
         /// The source file, which may be in a snapshot.
         from: Target,
@@ -318,7 +327,8 @@ pub enum Operation {
         /// Whether privileges are dropped, as for `Write`.
         privileges: Privileges,
     },
-    /// Advances the atime of files, and changes nothing else. Must be the only operation of its command. Returns `Done`.
+    /// Advances the atime of files, and changes nothing else. Must be the only operation of its command.
+    /// Returns `Done`.
     Accessed {
         /// The files with their times, at most [`limits::COMMAND_ACCESSED_MAX`]. Unknown ones are ignored.
         files: Vec<(InodeNumber, Timestamp)>,
@@ -330,16 +340,18 @@ pub enum Operation {
         /// The limits; `None` removes the quota.
         limits: Option<QuotaLimits>,
     },
-    /// Removes a file or an entire directory tree. The tree's contents are freed by later log entries. Returns `Removed`.
+    /// Removes a file or an entire directory tree. The tree's contents are freed by later log entries.
+    /// Returns `Removed`.
     Remove {
         /// The parent directory.
         parent: Target,
         /// Name of the entry.
         name: Name,
     },
-    /// Creates an unnamed directory or file that inherits from `parent`. The session fills it and then names it with `Link`; it is
-    /// removed if the session ends first. A directory counts towards the quota of `parent` immediately, and a file once it is
-    /// linked. Until then, that quota limits the file together with its other unnamed files. Returns `Entry`.
+    /// Creates an unnamed directory or file that inherits from `parent`. The session fills it and then names
+    /// it with `Link`; it is removed if the session ends first. A directory counts towards the quota of
+    /// `parent` immediately, and a file once it is linked. Until then, that quota limits the file together
+    /// with its other unnamed files. Returns `Entry`.
     CreateDetached {
         /// The directory into which the inode will be linked.
         parent: Target,
@@ -355,11 +367,12 @@ pub enum Operation {
         /// The change to the lock.
         action: PathLockAction,
     },
-    /// Creates or deletes a snapshot and returns `Snapshot`, or sets the schedule and returns `Done`. Must be the only operation of
-    /// its command. Fails with [`FsError::NotPermitted`] if mounts are not allowed to take the action.
+    /// Creates or deletes a snapshot and returns `Snapshot`, or sets the schedule and returns `Done`. Must be
+    /// the only operation of its command. Fails with [`FsError::NotPermitted`] if mounts are not allowed to
+    /// take the action.
     Snapshot(SnapshotAction),
-    /// Reserves inode numbers for deferred creations. They are never issued again, and stay valid after the session ends. Returns
-    /// `Reserved`.
+    /// Reserves inode numbers for deferred creations. They are never issued again, and stay valid after the
+    /// session ends. Returns `Reserved`.
     ReserveInodes {
         /// How many: 1 to [`limits::RESERVED_INODES_MAX`].
         count: u32,
@@ -368,14 +381,15 @@ pub enum Operation {
     DeferredWriteV1 {
         /// The file.
         inode: InodeNumber,
-        /// The content version that the write was based on. A mismatch, which is possible only after the leases were lost, fails
-        /// the command with [`FsError::Stale`], so the newer data is kept.
+        /// The content version that the write was based on. A mismatch, which is possible only after the
+        /// leases were lost, fails the command with [`FsError::Stale`], so the newer data is kept.
         content_version: u64,
     },
     /// Sets the durability of mounts that do not choose one. Returns `Done`.
     SetDurability(Durability),
-    /// Like [`Operation::Deferred`], for a change of mode, owner or group. The command fails with [`FsError::Stale`] if the
-    /// permissions are no longer those that the sender saw, which is possible only after the leases were lost. Returns `Done`.
+    /// Like [`Operation::Deferred`], for a change of mode, owner or group. The command fails with
+    /// [`FsError::Stale`] if the permissions are no longer those that the sender saw, which is possible only
+    /// after the leases were lost. Returns `Done`.
     DeferredPermissions {
         /// As for `Deferred`.
         at: Timestamp,
@@ -388,8 +402,9 @@ pub enum Operation {
         /// The expected group.
         gid: u32,
     },
-    /// Like [`Operation::Deferred`], before an operation that removes a name: unlink, rmdir or rename. If the change is late and an
-    /// inode is no longer as the sender saw it, the command is rejected with [`FsError::Stale`]. Returns `Done`.
+    /// Like [`Operation::Deferred`], before an operation that removes a name: unlink, rmdir or rename. If the
+    /// change is late and an inode is no longer as the sender saw it, the command is rejected with
+    /// [`FsError::Stale`]. Returns `Done`.
     DeferredRemoval {
         /// As for `Deferred`.
         at: Timestamp,
@@ -397,14 +412,16 @@ pub enum Operation {
         inode: InodeNumber,
         /// As for `Deferred`.
         other: Option<InodeNumber>,
-        /// The tenure in which the change was made. `seen` is not checked within that tenure, because a process on another mount
-        /// may still write to a removed file that it has open, as on a local filesystem.
+        /// The tenure in which the change was made. `seen` is not checked within that tenure, because a
+        /// process on another mount may still write to a removed file that it has open, as on a local
+        /// filesystem.
         tenure: Tenure,
         /// The inodes that the operation removes or replaces, and the files that it moves.
         seen: Vec<SeenState>,
     },
-    /// Declares that the next operation writes data that was queued under write leases. If it is late and the file is no longer as
-    /// the sender saw it, the command is rejected with [`FsError::Stale`]: the newer data stays. Returns `Done`.
+    /// Declares that the next operation writes data that was queued under write leases. If it is late and the
+    /// file is no longer as the sender saw it, the command is rejected with [`FsError::Stale`]: the newer
+    /// data stays. Returns `Done`.
     DeferredWrite {
         /// The file.
         inode: InodeNumber,
@@ -412,12 +429,12 @@ pub enum Operation {
         tenure: Tenure,
         /// The content version that the write was based on.
         content_version: u64,
-        /// Whether the file must have a name before this command, so that closed data does not vanish with a file that another
-        /// session has removed.
+        /// Whether the file must have a name before this command, so that closed data does not vanish with a
+        /// file that another session has removed.
         is_named: bool,
     },
-    /// Records that the sender may hold write leases, so that a later leader waits for it. The leader appends this to the sender's
-    /// command, and so it has no result.
+    /// Records that the sender may hold write leases, so that a later leader waits for it. The leader appends
+    /// this to the sender's command, and so it has no result.
     RecordWriteLeases {
         /// Inodes that exist before the command.
         inodes: Vec<InodeNumber>,
@@ -433,25 +450,27 @@ pub enum Operation {
     },
     /// Like [`Operation::Snapshot`], with the rights of an administrator.
     AdministerSnapshots(SnapshotAction),
-    /// Records how S3 describes a file or directory. For a file, it must follow the last change to the data. Returns `Entry`.
+    /// Records how S3 describes a file or directory. For a file, it must follow the last change to the data.
+    /// Returns `Entry`.
     SetObject {
         /// The file or directory.
         inode: Target,
         /// What to record.
         change: ObjectChange,
     },
-    /// Takes one step towards indexing a large directory by name. It has no effect on any other inode, or once the index is
-    /// complete. It must be the only operation of its command. Returns `Done`.
+    /// Takes one step towards indexing a large directory by name. It has no effect on any other inode, or
+    /// once the index is complete. It must be the only operation of its command. Returns `Done`.
     SortNames(InodeNumber),
-    /// Takes over the locks that an expired session has on all of these files. Fails with [`FsError::Stale`], and takes over none, if
-    /// another session has locked or written one of the files since. Returns `Done`.
+    /// Takes over the locks that an expired session has on all of these files. Fails with [`FsError::Stale`],
+    /// and takes over none, if another session has locked or written one of the files since. Returns `Done`.
     ReclaimLocks {
         /// The sender's previous session.
         from: SessionId,
         /// At most [`limits::RECLAIMED_FILES_MAX`] distinct files.
         inodes: Vec<InodeNumber>,
     },
-    /// Like [`Operation::Write`], but first truncates the file to zero. The content version increases by exactly 1. Returns `Entry`.
+    /// Like [`Operation::Write`], but first truncates the file to zero. The content version increases by
+    /// exactly 1. Returns `Entry`.
     ReplaceContent {
         /// The file.
         inode: Target,
@@ -464,31 +483,33 @@ pub enum Operation {
     },
     /// Sets whether mounts may defer the truncation of a file that is being rewritten. Returns `Done`.
     SetDefersRewrites(bool),
-    /// Reports directories that were restored in their own place, as (original, copy). If an original is gone, its mount tokens and
-    /// their quota move to the copy, unless that has tokens. Returns `Done`.
+    /// Reports directories that were restored in their own place, as (original, copy). If an original is
+    /// gone, its mount tokens and their quota move to the copy, unless that has tokens. Returns `Done`.
     RebindScopes(Vec<(InodeNumber, InodeNumber)>),
-    /// Ends the scope that revoked mount tokens have left on a directory. Returns `Done`, or fails with `NotEmpty` if there still are
-    /// tokens, and with `NoAttribute` if there is no scope.
+    /// Ends the scope that revoked mount tokens have left on a directory. Returns `Done`, or fails with
+    /// `NotEmpty` if there still are tokens, and with `NoAttribute` if there is no scope.
     EndScope(InodeNumber),
-    /// Sets whether anybody may read the objects of a directory over S3. Returns `Done`. Publishing fails with `Exists` if another
-    /// public bucket has the same last name, and with `TooBig` at [`limits::PUBLIC_BUCKETS_MAX`]. Withdrawing fails with
-    /// `NoAttribute` if the path is not public.
+    /// Sets whether anybody may read the objects of a directory over S3. Returns `Done`. Publishing fails
+    /// with `Exists` if another public bucket has the same last name, and with `TooBig` at
+    /// [`limits::PUBLIC_BUCKETS_MAX`]. Withdrawing fails with `NoAttribute` if the path is not public.
     SetPublic {
         /// The path, as components from the root.
         path: Vec<Name>,
         /// The new setting.
         is_public: bool,
     },
-    /// Like [`Operation::ReclaimLocks`], for files on which the sender holds only shared locks, through read-only handles. It tolerates
-    /// shared locks that other sessions have taken since, and files that the sender has already reclaimed. Returns `Done`.
+    /// Like [`Operation::ReclaimLocks`], for files on which the sender holds only shared locks, through
+    /// read-only handles. It tolerates shared locks that other sessions have taken since, and files that the
+    /// sender has already reclaimed. Returns `Done`.
     ReclaimSharedLocks {
         /// The sender's previous session.
         from: SessionId,
         /// At most [`limits::RECLAIMED_FILES_MAX`] files, each with all locks that the sender holds on it.
         files: Vec<(InodeNumber, Vec<Lock>)>,
     },
-    /// Like [`Operation::Deferred`], for a creation, whose inode then inherits the default ACL of its directory. The command fails with
-    /// [`FsError::Stale`] if that ACL is no longer the one that the sender saw. Returns `Done`.
+    /// Like [`Operation::Deferred`], for a creation, whose inode then inherits the default ACL of its
+    /// directory. The command fails with [`FsError::Stale`] if that ACL is no longer the one that the sender
+    /// saw. Returns `Done`.
     DeferredCreation {
         /// As for `Deferred`.
         at: Timestamp,
@@ -497,7 +518,8 @@ pub enum Operation {
         /// The expected default ACL.
         default_acl: AclDigest,
     },
-    /// Like [`Operation::DeferredPermissions`], but it also compares the ACLs, and may precede a change of them. Returns `Done`.
+    /// Like [`Operation::DeferredPermissions`], but it also compares the ACLs, and may precede a change of
+    /// them. Returns `Done`.
     DeferredAccess {
         /// As for `Deferred`.
         at: Timestamp,
@@ -506,8 +528,8 @@ pub enum Operation {
         /// The expected permissions.
         seen: Access,
     },
-    /// Like [`Operation::RebindScopes`], but only for the copies that the restore itself has created. If a deleted original was public,
-    /// and its copy is at that path, the copy becomes public. Returns `Done`.
+    /// Like [`Operation::RebindScopes`], but only for the copies that the restore itself has created. If a
+    /// deleted original was public, and its copy is at that path, the copy becomes public. Returns `Done`.
     RebindPublicBuckets(Vec<(InodeNumber, InodeNumber)>),
     /// Sets a setting of [`level::SETTINGS`] or later. Returns `Done`.
     ChangeSetting(Setting, u32),

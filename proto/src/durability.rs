@@ -6,14 +6,16 @@ use std::str::FromStr;
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
-/// The point at which a change is on the disks of a quorum. The order of the variants is part of the encoding.
+/// The point at which a change is on the disks of a quorum. The order of the variants is part of the
+/// encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
     /// Writes are durable when the file is closed, and other changes when their system call returns.
     #[display("close")]
     Close,
-    /// Changes are durable after fsync, or within a second. Closes and namespace changes return early, and are committed in order.
+    /// Changes are durable after fsync, or within a second. Closes and namespace changes return early, and
+    /// are committed in order.
     #[display("fsync")]
     Fsync,
 }
@@ -44,11 +46,13 @@ pub struct WriteBackSettings {
 }
 
 impl WriteBackSettings {
-    /// The valid eviction times. The minimum exceeds the length of a read lease, which is how long a mount may take to stop
-    /// deferring. The maximum is one minute, after which the session of a silent mount expires anyway.
+    /// The valid eviction times. The minimum exceeds the length of a read lease, which is how long a mount
+    /// may take to stop deferring. The maximum is one minute, after which the session of a silent mount
+    /// expires anyway.
     pub const EVICTION_S: RangeInclusive<u32> = 3..=60;
 
-    /// The settings of a cluster that was bootstrapped before these settings existed: its appends stay durable on return.
+    /// The settings of a cluster that was bootstrapped before these settings existed: its appends stay
+    /// durable on return.
     pub const UPGRADED: WriteBackSettings = WriteBackSettings {
         eviction_s: 15,
         defers_appends: false,

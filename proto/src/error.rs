@@ -1,8 +1,10 @@
-//! Filesystem errors: the results with which an operation is rejected. A node's storage faults are a separate type.
+//! Filesystem errors: the results with which an operation is rejected. A node's storage faults are a separate
+//! type.
 
 use serde::{Deserialize, Serialize};
 
-/// The POSIX reason why an operation failed. The mount maps it to an errno, and the REST API to an HTTP status.
+/// The POSIX reason why an operation failed. The mount maps it to an errno, and the REST API to an HTTP
+/// status.
 ///
 /// The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
@@ -64,10 +66,12 @@ pub enum FsError {
     /// No quorum responded within the configured timeout. Applications see EIO.
     #[error("no quorum responded in time")]
     TimedOut,
-    /// The command references a dead chunk, below the session's low-water mark. The client uploads the data again.
+    /// The command references a dead chunk, below the session's low-water mark. The client uploads the data
+    /// again.
     #[error("the command references a deleted chunk")]
     ChunkDead,
-    /// E2BIG: an extended attribute, an ACL, the owner description of a path lock or a command exceeds its size limit.
+    /// E2BIG: an extended attribute, an ACL, the owner description of a path lock or a command exceeds its
+    /// size limit.
     #[error("argument list too long")]
     TooBig,
     /// EAGAIN: another owner holds a conflicting lock.
@@ -85,8 +89,9 @@ pub enum FsError {
     /// EDQUOT: a directory would hold more than its quota permits.
     #[error("disk quota exceeded")]
     QuotaExceeded,
-    /// EXDEV: the operation would move a non-empty directory, or one of several hard links, across the boundary of a quota or a
-    /// mount token, or a non-empty directory out of a directory that is excluded from snapshots.
+    /// EXDEV: the operation would move a non-empty directory, or one of several hard links, across the
+    /// boundary of a quota or a mount token, or a non-empty directory out of a directory that is excluded
+    /// from snapshots.
     #[error(
         "the two directories have different quotas or mount tokens, or only the source is excluded from snapshots"
     )]

@@ -1,4 +1,5 @@
-//! The small extended attributes and the link target of an inode, which the leader sends along with its attributes.
+//! The small extended attributes and the link target of an inode, which the leader sends along with its
+//! attributes.
 //!
 //! Invariant: every change of them advances the inode's ctime, so an inode number and a ctime identify them.
 
@@ -51,7 +52,8 @@ impl Extras {
         }
     }
 
-    /// Adds or replaces an extended attribute, without its value if that does not fit. Returns whether it existed.
+    /// Adds or replaces an extended attribute, without its value if that does not fit. Returns whether it
+    /// existed.
     pub fn set(&mut self, name: &XattrName, value: &Bytes) -> bool {
         let existed = self.remove(name);
         let values = self.xattrs.iter().flat_map(|(_, value)| value);

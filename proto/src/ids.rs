@@ -25,8 +25,8 @@ impl fmt::Display for InodeNumber {
 #[display("{_0:016x}")]
 pub struct SessionId(pub u64);
 
-/// The secret that proves that a session belongs to a client. Chosen at random together with the session's ID. The cluster keeps
-/// only its digest.
+/// The secret that proves that a session belongs to a client. Chosen at random together with the session's
+/// ID. The cluster keeps only its digest.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionSecret(pub [u8; 32]);
 
@@ -46,8 +46,8 @@ pub struct ChunkId {
     pub counter: u64,
 }
 
-/// One of a session's lanes (the slots of NFSv4.1, RFC 8881 section 2.10.6). A lane carries one mutation at a time, and
-/// the cluster keeps the result of its last one. Below [`crate::limits::LANES_MAX`].
+/// One of a session's lanes (the slots of NFSv4.1, RFC 8881 section 2.10.6). A lane carries one mutation at a
+/// time, and the cluster keeps the result of its last one. Below [`crate::limits::LANES_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Lane(pub u16);
 

@@ -1,9 +1,10 @@
 //! The query that lists a tree as S3 keys, in the order of their bytes.
 //!
-//! A key is the path of a regular file, or that of a folder marker with a slash at its end. Paths that are not UTF-8 or are too long
-//! have no key.
+//! A key is the path of a regular file, or that of a folder marker with a slash at its end. Paths that are
+//! not UTF-8 or are too long have no key.
 //!
-//! Invariant: a position is a byte string and refers to no state, so a listing continues on any node and after any change.
+//! Invariant: a position is a byte string and refers to no state, so a listing continues on any node and
+//! after any change.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,15 +17,17 @@ pub const KEY_BYTES_MAX: usize = 1024;
 /// The directory of a bucket that holds its unfinished multipart uploads. It is hidden from S3.
 pub const UPLOADS_DIRECTORY: &str = ".s3-uploads";
 
-/// Whether `path` is or leads into the directory of an unfinished upload, whose name is 32 hexadecimal digits. Any directory may be
-/// some token's bucket, but further down, other names below [`UPLOADS_DIRECTORY`] are valid keys.
+/// Whether `path` is or leads into the directory of an unfinished upload, whose name is 32 hexadecimal
+/// digits. Any directory may be some token's bucket, but further down, other names below
+/// [`UPLOADS_DIRECTORY`] are valid keys.
 pub fn is_in_unfinished_upload(path: &[u8]) -> bool {
     let names = path.split(|byte| *byte == b'/');
     names.clone().zip(names.skip(1)).any(|(parent, name)| {
         parent == UPLOADS_DIRECTORY.as_bytes() && name.len() == 32 && name.iter().all(u8::is_ascii_hexdigit)
     })
 }
-/// Maximum number of entries in a reply. It exceeds S3's 1,000, because one more entry shows whether a page is the last.
+/// Maximum number of entries in a reply. It exceeds S3's 1,000, because one more entry shows whether a page
+/// is the last.
 pub const KEYS_REPLY_MAX: usize = 1024;
 
 /// The arguments of [`crate::Query::ListKeys`].
@@ -44,7 +47,8 @@ pub struct KeyQuery {
     pub position: Vec<u8>,
     /// Maximum number of entries in the reply; never more than [`KEYS_REPLY_MAX`].
     pub entries_max: usize,
-    /// Whether to read all names of a large directory that has no index, instead of ending with [`PageEnd::Unsorted`].
+    /// Whether to read all names of a large directory that has no index, instead of ending with
+    /// [`PageEnd::Unsorted`].
     pub may_scan: bool,
 }
 
@@ -86,7 +90,8 @@ pub fn after_key(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
-/// Returns the lowest position above all keys that begin with `prefix`, which must end with a UTF-8 character.
+/// Returns the lowest position above all keys that begin with `prefix`, which must end with a UTF-8
+/// character.
 pub fn after_prefix(prefix: &[u8]) -> Vec<u8> {
     let mut position = prefix.to_vec();
     if let Some(last) = position.last_mut() {
@@ -109,7 +114,8 @@ pub struct KeyEntry {
 pub enum PageEnd {
     /// No keys follow.
     Complete,
-    /// The query reached its limit on entries or on work. The page may be empty, but its position has advanced.
+    /// The query reached its limit on entries or on work. The page may be empty, but its position has
+    /// advanced.
     Limit,
     /// This directory needs an index: send [`crate::Operation::SortNames`], and continue.
     Unsorted(InodeNumber),
@@ -126,7 +132,8 @@ pub struct KeyPage {
     pub end: PageEnd,
     /// The position from which to continue.
     pub position: Vec<u8>,
-    /// The directories whose entries the page depends on. The leader checks their leases, and does not send them.
+    /// The directories whose entries the page depends on. The leader checks their leases, and does not send
+    /// them.
     pub directories: Vec<InodeNumber>,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! With a [`LayoutTable`], the chunk's group names its holders. Without one, they are chosen among the voters
 //! by rendezvous hashing (Thaler and Ravishankar, "Using name-based mappings to increase hit
-//! rates", 1998): each pair of chunk and node has a score, and the nodes with the largest scores hold the chunk. This needs no
-//! communication, and a change of members moves no more replicas than necessary.
+//! rates", 1998): each pair of chunk and node has a score, and the nodes with the largest scores hold the
+//! chunk. This needs no communication, and a change of members moves no more replicas than necessary.
 
 mod groups;
 mod table;
@@ -29,7 +29,8 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Creates a layout with `replicas` replicas of each chunk, clamped between a majority of `voters` and all of them.
+    /// Creates a layout with `replicas` replicas of each chunk, clamped between a majority of `voters` and
+    /// all of them.
     pub fn new(voters: BTreeSet<NodeId>, replicas: u8) -> Layout {
         let majority = voters.len() / 2 + 1;
         let copies = usize::from(replicas).max(majority).min(voters.len());
@@ -42,7 +43,8 @@ impl Layout {
         }
     }
 
-    /// Creates the layout of a [valid](LayoutTable::is_valid) table. `nodes` are the members, with one incarnation per slot.
+    /// Creates the layout of a [valid](LayoutTable::is_valid) table. `nodes` are the members, with one
+    /// incarnation per slot.
     pub fn of_table(table: Arc<LayoutTable>, nodes: BTreeSet<NodeId>) -> Layout {
         let copies = table.groups.iter().map(|group| group.copies).min();
         let is_common =

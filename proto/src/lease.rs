@@ -6,11 +6,12 @@ use crate::ids::{InodeNumber, SessionId};
 use crate::name::Name;
 use crate::settings::ClusterSettings;
 
-/// The leader's request that a session invalidate cached state. The change that caused it is acknowledged only after the session
-/// has responded ([`crate::ClientRequest::ReturnLeases`]) or its lease has expired.
+/// The leader's request that a session invalidate cached state. The change that caused it is acknowledged
+/// only after the session has responded ([`crate::ClientRequest::ReturnLeases`]) or its lease has expired.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Recall {
-    /// The number of the recall, which the acknowledgement repeats. The leader numbers recalls across all sessions.
+    /// The number of the recall, which the acknowledgement repeats. The leader numbers recalls across all
+    /// sessions.
     pub number: u64,
     /// The log index of the change. Replies that show these inodes at an earlier index are also stale.
     pub index: u64,
@@ -23,19 +24,20 @@ pub struct Recall {
 pub enum RecallScope {
     /// These inodes.
     Inodes(Vec<ChangedInode>),
-    /// All leases granted so far, because the session has nearly used up its share of the leader's lease table. The session also
-    /// commits its write-back queue.
+    /// All leases granted so far, because the session has nearly used up its share of the leader's lease
+    /// table. The session also commits its write-back queue.
     All,
-    /// The write leases on these inodes: the session must commit its deferred changes. An empty list means that a snapshot is about
-    /// to be taken, and that the session must commit everything its applications have written.
+    /// The write leases on these inodes: the session must commit its deferred changes. An empty list means
+    /// that a snapshot is about to be taken, and that the session must commit everything its applications
+    /// have written.
     Writes(Vec<InodeNumber>),
-    /// The write leases on these inodes, if they are idle. The session commits its deferred changes and lists the returned leases in
-    /// its response. A lease is idle if it has not been used for 600 ms.
+    /// The write leases on these inodes, if they are idle. The session commits its deferred changes and lists
+    /// the returned leases in its response. A lease is idle if it has not been used for 600 ms.
     IdleWrites(Vec<InodeNumber>),
 }
 
-/// The period between two evictions of a session. A change that arrives in a later tenure than the one in which it was made
-/// is *late*: other sessions may have worked on the same inodes in between.
+/// The period between two evictions of a session. A change that arrives in a later tenure than the one in
+/// which it was made is *late*: other sessions may have worked on the same inodes in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Tenure {
     /// The session.

@@ -1,110 +1,128 @@
 //! Feature levels, oldest first, each with the behavior that it introduces.
 //!
-//! A cluster runs at the highest level that all its members support. It uses no feature of a higher level, because every node must
-//! apply the log identically.
+//! A cluster runs at the highest level that all its members support. It uses no feature of a higher level,
+//! because every node must apply the log identically.
 
-/// All log entries up to `LogBody::Refuse`. A new cluster starts here, and its first leader raises the level immediately.
+/// All log entries up to `LogBody::Refuse`. A new cluster starts here, and its first leader raises the level
+/// immediately.
 pub const FIRST: u32 = 1;
 /// `LogBody::SetReplicas` and `LogBody::Audit`. The root directory gets real timestamps instead of the epoch.
 pub const AUDITS: u32 = 2;
-/// The work of every command is bounded (`ApplyResult::TooFragmented`), and fragmented files are rewritten (`LogBody::Rewrite`).
-/// Every write drops file capabilities, and its mtime is capped at the time of its command. Extended attributes must be in a known
-/// namespace. Adds `LogBody::OpenSessionWithKey` through `LogBody::NoteSilences`, so an unlink no longer writes a row per session.
+/// The work of every command is bounded (`ApplyResult::TooFragmented`), and fragmented files are rewritten
+/// (`LogBody::Rewrite`). Every write drops file capabilities, and its mtime is capped at the time of its
+/// command. Extended attributes must be in a known namespace. Adds `LogBody::OpenSessionWithKey` through
+/// `LogBody::NoteSilences`, so an unlink no longer writes a row per session.
 ///
-/// A command frees or replaces at most 4,096 extents beyond its own, a file has at most 64 cuts, and a rename visits at most 16,384
-/// ancestors. Freeing an orphan resumes where its last step ended. An inode has at most 1,024 extended attributes, in the namespaces
-/// `user.`, `trusted.` and `security.`. A truncation also drops file capabilities.
+/// A command frees or replaces at most 4,096 extents beyond its own, a file has at most 64 cuts, and a rename
+/// visits at most 16,384 ancestors. Freeing an orphan resumes where its last step ended. An inode has at most
+/// 1,024 extended attributes, in the namespaces `user.`, `trusted.` and `security.`. A truncation also drops
+/// file capabilities.
 pub const BOUNDED_WORK: u32 = 3;
-/// `Operation::Locks` and `Operation::Deferred`; a write changes ctime to the time of the application's write. The ctime still always
-/// increases.
+/// `Operation::Locks` and `Operation::Deferred`; a write changes ctime to the time of the application's
+/// write. The ctime still always increases.
 pub const LOCKS: u32 = 4;
-/// `Operation::Allocate`, `Operation::CopyRange` and `Operation::Accessed`, `RenameMode::Whiteout`, and access control lists.
+/// `Operation::Allocate`, `Operation::CopyRange` and `Operation::Accessed`, `RenameMode::Whiteout`, and
+/// access control lists.
 pub const RANGES: u32 = 5;
 /// Quotas (`Operation::SetQuota`). `Operation::Allocate` reserves space.
 pub const QUOTAS: u32 = 6;
 /// Tokens (`LogBody::SetToken`).
 pub const TOKENS: u32 = 7;
-/// `Operation::Remove`, `Operation::CreateDetached`, `Operation::Require` and `Operation::LockPath`. A cluster that is upgraded from
-/// a level between 2 and 6 requires no REST token until its first token is created.
+/// `Operation::Remove`, `Operation::CreateDetached`, `Operation::Require` and `Operation::LockPath`. A
+/// cluster that is upgraded from a level between 2 and 6 requires no REST token until its first token is
+/// created.
 pub const CONDITIONS: u32 = 8;
-/// Snapshots (`Operation::Snapshot`). The name `.snapshots` is reserved. `Operation::CopyRange` can copy from a snapshot.
+/// Snapshots (`Operation::Snapshot`). The name `.snapshots` is reserved. `Operation::CopyRange` can copy from
+/// a snapshot.
 pub const SNAPSHOTS: u32 = 9;
-/// `Operation::ReserveInodes` and `Operation::DeferredWriteV1`. A deferred creation uses a reserved inode number.
+/// `Operation::ReserveInodes` and `Operation::DeferredWriteV1`. A deferred creation uses a reserved inode
+/// number.
 pub const WRITE_BACK: u32 = 10;
 /// `Operation::SetDurability`. Clusters bootstrapped at this level or later default to `fsync`.
 pub const DURABILITY: u32 = 11;
 /// `Operation::DeferredPermissions`.
 pub const PERMISSIONS: u32 = 12;
-/// Write leases are recorded in the log (`Operation::RecordWriteLeases`, `LogBody::WriteLeases`), and none are granted below this
-/// level. `Operation::DeferredRemoval`, `Operation::DeferredWrite` and `Operation::SetWriteBack`. Quotas do not reject deferred
-/// changes. A new cluster allows deferred appends.
+/// Write leases are recorded in the log (`Operation::RecordWriteLeases`, `LogBody::WriteLeases`), and none
+/// are granted below this level. `Operation::DeferredRemoval`, `Operation::DeferredWrite` and
+/// `Operation::SetWriteBack`. Quotas do not reject deferred changes. A new cluster allows deferred appends.
 pub const WRITE_LEASES: u32 = 13;
 /// A new entry may be called `.snapshots` again.
 pub const UNRESERVED_NAMES: u32 = 14;
-/// Inode rows are written in layout 2, which has separate fields for the quota directory and the removal cursor.
-/// `Operation::CreateDetached` also accepts regular files.
+/// Inode rows are written in layout 2, which has separate fields for the quota directory and the removal
+/// cursor. `Operation::CreateDetached` also accepts regular files.
 pub const RECORDS: u32 = 15;
 /// Compaction of partly dead chunks. Snapshot locks and settings, excluded directories and purging.
 ///
-/// Adds `LogBody::Relocate`, `LogBody::WalkOmissions`, `LogBody::FinishPurge`, `LogBody::ObserveTime`, `LogBody::SetTimeBack`,
-/// `Operation::AdministerSnapshots`, `Condition::Restoring`, `PastQuery::Details`, the snapshot actions `Omit`, `Lock` and
-/// `ChangeSettings`, tables 31 to 33 and inode layout 3. `Operation::CopyRange` writes the `copied` rows. In a new cluster,
-/// `Operation::Snapshot` only creates and deletes manual snapshots. The digest covers all rows of `meta`.
+/// Adds `LogBody::Relocate`, `LogBody::WalkOmissions`, `LogBody::FinishPurge`, `LogBody::ObserveTime`,
+/// `LogBody::SetTimeBack`, `Operation::AdministerSnapshots`, `Condition::Restoring`, `PastQuery::Details`,
+/// the snapshot actions `Omit`, `Lock` and `ChangeSettings`, tables 31 to 33 and inode layout 3.
+/// `Operation::CopyRange` writes the `copied` rows. In a new cluster, `Operation::Snapshot` only creates and
+/// deletes manual snapshots. The digest covers all rows of `meta`.
 pub const SPACE: u32 = 16;
 /// The layout table (`LogBody::ChangeLayout`). The row `purge_horizon`.
 pub const LAYOUT: u32 = 17;
-/// Mount tokens (`LogBody::CreateMountToken`, `LogBody::RemoveMountToken`, `LogBody::OpenScopedSession`) and the cluster key. A quota
-/// directory does not move into another quota during a recount.
+/// Mount tokens (`LogBody::CreateMountToken`, `LogBody::RemoveMountToken`, `LogBody::OpenScopedSession`) and
+/// the cluster key. A quota directory does not move into another quota during a recount.
 ///
-/// Adds tables 34 to 37. During a recount, a new boundary is assigned to its enclosing one immediately, and a step ends after reading
-/// 16,384 ancestors. Moving a directory into a removed tree whose top has been freed fails with `NotFound`.
+/// Adds tables 34 to 37. During a recount, a new boundary is assigned to its enclosing one immediately, and a
+/// step ends after reading 16,384 ancestors. Moving a directory into a removed tree whose top has been freed
+/// fails with `NotFound`.
 pub const MOUNT_TOKENS: u32 = 18;
-/// S3: `Operation::SetObject`, the conditions `Implicit`, `Completing` and `Plain`, `LogBody::SetClusterKey` and the
-/// index of sorted names.
+/// S3: `Operation::SetObject`, the conditions `Implicit`, `Completing` and `Plain`, `LogBody::SetClusterKey`
+/// and the index of sorted names.
 ///
-/// Adds `Operation::SortNames`, tables 38 to 40 and the `uploads` rows of `meta`. A change of the mode, owner or extended attributes
-/// of a directory prevents it from being implicit.
+/// Adds `Operation::SortNames`, tables 38 to 40 and the `uploads` rows of `meta`. A change of the mode, owner
+/// or extended attributes of a directory prevents it from being implicit.
 pub const OBJECTS: u32 = 19;
-/// Dormant locks (`LogBody::ExpireSession`, `Operation::ReclaimLocks`), and the request with which a stopping node has the mounts
-/// commit. A queued lock request that would downgrade a lock of its owner is woken instead of granted.
+/// Dormant locks (`LogBody::ExpireSession`, `Operation::ReclaimLocks`), and the request with which a stopping
+/// node has the mounts commit. A queued lock request that would downgrade a lock of its owner is woken
+/// instead of granted.
 pub const ABSENCES: u32 = 20;
-/// Quotas limit the growth of files without a name. Adds layout 2 of `unlinked` and the `unnamed` rows of `meta`.
+/// Quotas limit the growth of files without a name. Adds layout 2 of `unlinked` and the `unnamed` rows of
+/// `meta`.
 pub const UNNAMED_QUOTAS: u32 = 21;
-/// A layout table whose planner is paused (`LayoutChange::BeginPaused`, `LayoutChange::Resume`). Every cluster gets a table.
+/// A layout table whose planner is paused (`LayoutChange::BeginPaused`, `LayoutChange::Resume`). Every
+/// cluster gets a table.
 pub const PAUSED_LAYOUT: u32 = 22;
-/// `Operation::ReplaceContent`, `Operation::SetDefersRewrites` and the row `defers_rewrites`. A new cluster allows deferred rewrites.
+/// `Operation::ReplaceContent`, `Operation::SetDefersRewrites` and the row `defers_rewrites`. A new cluster
+/// allows deferred rewrites.
 pub const REWRITES: u32 = 23;
 /// Invitations, revoked keys and the CA's key (`LogBody::ChangeIdentities`).
-/// Hard links across boundaries are tracked, and restores may create them. Reaching this level recounts the existing boundaries. Scopes
-/// outlive their tokens (`Operation::RebindScopes`, `Operation::EndScope`). During a recount, an emptied directory crosses no boundary.
-/// Adds the rows `reserving` and `dead_chunk`, `HeldChunksRequest.digests` and `OperationResult::Unfinished`. A confined session's
-/// replies about unlinked inodes may overlap.
+/// Hard links across boundaries are tracked, and restores may create them. Reaching this level recounts the
+/// existing boundaries. Scopes outlive their tokens (`Operation::RebindScopes`, `Operation::EndScope`).
+/// During a recount, an emptied directory crosses no boundary. Adds the rows `reserving` and `dead_chunk`,
+/// `HeldChunksRequest.digests` and `OperationResult::Unfinished`. A confined session's replies about unlinked
+/// inodes may overlap.
 pub const IDENTITIES: u32 = 24;
-/// Public buckets (`Operation::SetPublic` and the `public` rows of `meta`). A directory that S3 created keeps that mark when its
-/// permissions change, and is implicit whenever they add nothing to those of its parent.
+/// Public buckets (`Operation::SetPublic` and the `public` rows of `meta`). A directory that S3 created keeps
+/// that mark when its permissions change, and is implicit whenever they add nothing to those of its parent.
 pub const PUBLIC_BUCKETS: u32 = 25;
 /// Tickets depend on the key that is replaced after a theft, and no longer on the cluster key.
 pub const REPLACED_TICKETS: u32 = 26;
 /// Services that move between machines.
 /// `Condition::Tenure` and `Condition::Version`. A silent mount is evicted even if it holds no write lease.
-/// A shared lock marks dormant locks instead of deleting them (`LockOwner::Mark`, `Operation::ReclaimSharedLocks`).
-/// Mounts can be fenced (`LogBody::FenceMount`, `LogBody::CloseSession` and the `absent_mount` rows of `meta`).
+/// A shared lock marks dormant locks instead of deleting them (`LockOwner::Mark`,
+/// `Operation::ReclaimSharedLocks`). Mounts can be fenced (`LogBody::FenceMount`, `LogBody::CloseSession` and
+/// the `absent_mount` rows of `meta`).
 pub const FAILOVER: u32 = 27;
-/// The row `lineage` of `meta` records where each term began. Raft requests carry it, so that nodes notice diverged histories.
+/// The row `lineage` of `meta` records where each term began. Raft requests carry it, so that nodes notice
+/// diverged histories.
 pub const LINEAGE: u32 = 28;
 /// Backup jobs (`LogBody::ChangeBackupJob` and the `backup_job` rows of `meta`).
 pub const BACKUP_JOBS: u32 = 29;
-/// Extended attributes and inherited ACLs can be deferred (`Operation::DeferredCreation`, `Operation::DeferredAccess`).
-/// API tokens can have an owner (`LogBody::SetTokenWithOwner`). A directory that S3 has made group-writable in a team's directory stays
-/// implicit. A step of a recount reads each ancestor once.
+/// Extended attributes and inherited ACLs can be deferred (`Operation::DeferredCreation`,
+/// `Operation::DeferredAccess`). API tokens can have an owner (`LogBody::SetTokenWithOwner`). A directory
+/// that S3 has made group-writable in a team's directory stays implicit. A step of a recount reads each
+/// ancestor once.
 pub const TEAMS: u32 = 30;
-/// Certificates, thefts and the creators of credentials are recorded (`LogBody::ChangeCredentials`, `LogBody::SetProvenance`, and the
-/// rows `credentials` and `provenance` of `meta`).
-/// A public bucket's row outlives its directory, and a restore moves it (`Operation::RebindPublicBuckets` and the rows `former_public`).
-/// Every node enforces public access blocks.
+/// Certificates, thefts and the creators of credentials are recorded (`LogBody::ChangeCredentials`,
+/// `LogBody::SetProvenance`, and the rows `credentials` and `provenance` of `meta`).
+/// A public bucket's row outlives its directory, and a restore moves it (`Operation::RebindPublicBuckets` and
+/// the rows `former_public`). Every node enforces public access blocks.
 /// Administrative requests travel in the RPC `Administer`.
 pub const THEFT: u32 = 31;
-/// `Operation::ChangeSetting`, `Query::Settings` and the `setting` rows of `meta`. The setting `defer_xattrs`.
+/// `Operation::ChangeSetting`, `Query::Settings` and the `setting` rows of `meta`. The setting
+/// `defer_xattrs`.
 pub const SETTINGS: u32 = 32;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = SETTINGS;

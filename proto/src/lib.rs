@@ -1,11 +1,12 @@
 //! The domain types that QuorumFS nodes and clients exchange.
 //!
-//! The main types are [`command::Command`], which changes metadata, [`query::Query`], which reads it, and the requests and
-//! responses in [`call`] that carry them. The Raft log, the metadata tables and the messages of `quorumfs_wire` all encode them
-//! with [`codec`].
+//! The main types are [`command::Command`], which changes metadata, [`query::Query`], which reads it, and the
+//! requests and responses in [`call`] that carry them. The Raft log, the metadata tables and the messages of
+//! `quorumfs_wire` all encode them with [`codec`].
 //!
-//! Types such as [`name::Name`] validate their value in the constructor, which decoding also calls, so code behind the API layer
-//! never checks them again. The bounds of a command and its chunks are checked by [`command::Command::validate`].
+//! Types such as [`name::Name`] validate their value in the constructor, which decoding also calls, so code
+//! behind the API layer never checks them again. The bounds of a command and its chunks are checked by
+//! [`command::Command::validate`].
 //!
 //! This crate knows nothing about sockets, disks, FUSE or Raft, and never reads a clock.
 

@@ -6,8 +6,8 @@ pub const CHUNK_BYTES_MAX: u32 = 1 << 20;
 /// The size of the blocks that have their own CRC-32C. It equals a page, the smallest unit that FUSE reads.
 pub const BLOCK_BYTES: u32 = 4096;
 
-/// Maximum size of a chunk that is sent inside its command. Inline data is written twice, because it passes through the Raft log.
-/// For larger chunks, a separate transfer is cheaper.
+/// Maximum size of a chunk that is sent inside its command. Inline data is written twice, because it passes
+/// through the Raft log. For larger chunks, a separate transfer is cheaper.
 pub const INLINE_BYTES_MAX: u32 = 32 << 10;
 
 /// Maximum inline data in one command: enough to commit about thirty small files together.
@@ -34,13 +34,16 @@ pub const COMMAND_OPERATIONS_MAX: usize = 256;
 /// Maximum number of inode numbers that one operation reserves.
 pub const RESERVED_INODES_MAX: u32 = 1024;
 
-/// Maximum bytes of file data in the write-back queue of a mount. Every node reserves this much for each holder of write leases.
+/// Maximum bytes of file data in the write-back queue of a mount. Every node reserves this much for each
+/// holder of write leases.
 pub const QUEUE_BYTES_MAX: u64 = 8 << 20;
 
-/// The uncommitted data for which the leader allows when it tells a mount that space is ample: the default size of its write buffers.
+/// The uncommitted data for which the leader allows when it tells a mount that space is ample: the default
+/// size of its write buffers.
 pub const BUFFERED_BYTES_MAX: u64 = 64 << 20;
 
-/// Maximum number of entries in the write-back queue of a mount: some tens of milliseconds of work on a fast network.
+/// Maximum number of entries in the write-back queue of a mount: some tens of milliseconds of work on a fast
+/// network.
 pub const QUEUE_ENTRIES_MAX: usize = 2048;
 
 /// Maximum number of write leases of one session. They all fit into one log entry and one recall.
@@ -55,9 +58,9 @@ pub const COMMAND_EXTENTS_MAX: usize = 4096;
 /// Maximum number of new chunks in one command.
 pub const COMMAND_CHUNKS_MAX: usize = 256;
 
-/// Maximum size of an encoded command. The largest command that clients build (inline data, all extents, names and an extended
-/// attribute) is less than half of this. A replication message may add as many bytes of earlier entries, and still stays below
-/// [`MESSAGE_BYTES_MAX`].
+/// Maximum size of an encoded command. The largest command that clients build (inline data, all extents,
+/// names and an extended attribute) is less than half of this. A replication message may add as many bytes of
+/// earlier entries, and still stays below [`MESSAGE_BYTES_MAX`].
 pub const COMMAND_BYTES_MAX: usize = (CHUNK_BYTES_MAX as usize) + (64 << 10);
 
 /// Maximum length of a session's description. Longer descriptions are truncated.
@@ -66,7 +69,8 @@ pub const SESSION_DESCRIPTION_BYTES_MAX: usize = 1024;
 /// The number of lanes per session, which limits a client's concurrent mutations.
 pub const LANES_MAX: u16 = 64;
 
-/// Maximum number of held locks on one file, and also of waiting locks. Releases that split locks may double the number held.
+/// Maximum number of held locks on one file, and also of waiting locks. Releases that split locks may double
+/// the number held.
 pub const FILE_LOCKS_MAX: usize = 1024;
 /// Maximum number of files whose locks a mount reclaims after its session has expired.
 pub const RECLAIMED_FILES_MAX: usize = 4096;
@@ -97,9 +101,9 @@ pub const HELD_ASKED_MAX: usize = 1000;
 /// The period of silence after which a session ends and its unlinked files are released.
 pub const SESSION_TIMEOUT_MS: u64 = 60_000;
 
-/// The duration of a session's read leases, measured from when it sent the request that renewed them. A change waits at most this
-/// long for an unresponsive session, or twice as long if that session still sends requests. The kernel caches names and attributes
-/// for at most this long.
+/// The duration of a session's read leases, measured from when it sent the request that renewed them. A
+/// change waits at most this long for an unresponsive session, or twice as long if that session still sends
+/// requests. The kernel caches names and attributes for at most this long.
 pub const LEASE_MS: u32 = 2_000;
 
 /// Interval of a client's keep-alives.

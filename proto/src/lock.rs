@@ -1,4 +1,5 @@
-//! File locks with the semantics of fcntl(2) and flock(2): conflicts, and the splitting and merging of ranges.
+//! File locks with the semantics of fcntl(2) and flock(2): conflicts, and the splitting and merging of
+//! ranges.
 //!
 //! Nodes and mounts both keep locks in [`Locks`], so they reach the same decisions. This module does no I/O.
 
@@ -9,14 +10,15 @@ use crate::ids::SessionId;
 /// The process or open file that owns a lock. The numbers are local to its mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LockOwner {
-    /// A process, with `F_SETLK` of fcntl(2). The lock ends when the process closes any descriptor of the file.
+    /// A process, with `F_SETLK` of fcntl(2). The lock ends when the process closes any descriptor of the
+    /// file.
     Process(u64),
     /// An open file, with `F_OFD_SETLK` of fcntl(2). Conflicts with the locks of processes.
     OpenFile(u64),
     /// An open file, with flock(2). Conflicts only with locks of its kind.
     Flock(u64),
-    /// Stands for the dormant locks of a session after another session has taken a shared lock on the file. Conflicts with nothing.
-    /// Only nodes create it, and mounts never see it.
+    /// Stands for the dormant locks of a session after another session has taken a shared lock on the file.
+    /// Conflicts with nothing. Only nodes create it, and mounts never see it.
     Mark,
 }
 
@@ -66,8 +68,8 @@ impl LockRange {
         last: u64::MAX,
     };
 
-    /// Returns the inclusive range from `first` to `last`, or `None` if it is empty. A `last` of [`u64::MAX`] extends to the end of
-    /// the file, however large it grows.
+    /// Returns the inclusive range from `first` to `last`, or `None` if it is empty. A `last` of [`u64::MAX`]
+    /// extends to the end of the file, however large it grows.
     pub fn new(first: u64, last: u64) -> Option<LockRange> {
         (first <= last).then_some(LockRange { first, last })
     }
@@ -177,15 +179,16 @@ impl Locks {
         self.0.iter().filter(|held| held.conflicts_with(wanted))
     }
 
-    /// Returns the conflicting lock with the lowest offset, for `F_GETLK`. An application can enumerate all locks by repeating the
-    /// query after the end of each.
+    /// Returns the conflicting lock with the lowest offset, for `F_GETLK`. An application can enumerate all
+    /// locks by repeating the query after the end of each.
     pub fn first_conflict(&self, wanted: &Lock) -> Option<Lock> {
         self.conflicts(wanted)
             .min_by_key(|held| held.range.first)
             .copied()
     }
 
-    /// Adds a lock, replacing its owner's locks in the same range. The caller must have checked for conflicts.
+    /// Adds a lock, replacing its owner's locks in the same range. The caller must have checked for
+    /// conflicts.
     pub fn take(&mut self, lock: Lock) {
         self.release(lock.session, lock.owner, lock.range);
         let mut taken = lock;
@@ -280,7 +283,8 @@ pub enum LockAction {
     Take {
         /// The lock, which must belong to the sending session.
         lock: Lock,
-        /// Whether to queue the request on a conflict. [`crate::Query::Locks`] shows when it has been granted.
+        /// Whether to queue the request on a conflict. [`crate::Query::Locks`] shows when it has been
+        /// granted.
         waits: bool,
     },
     /// Releases an owner's locks in a range.
@@ -307,11 +311,12 @@ pub enum LockAction {
 pub enum LockResult {
     /// The lock is held.
     Taken {
-        /// All of the session's locks on the file, if no other session has any. The session then manages locks locally, without
-        /// commands, until another session requests one and it is told to report them.
+        /// All of the session's locks on the file, if no other session has any. The session then manages
+        /// locks locally, without commands, until another session requests one and it is told to report them.
         decides: Option<Locks>,
     },
-    /// The request waits for conflicting locks, or for the report of the session that manages the locks locally.
+    /// The request waits for conflicting locks, or for the report of the session that manages the locks
+    /// locally.
     Queued,
     /// The action has completed without acquiring a lock.
     Released,
@@ -320,7 +325,8 @@ pub enum LockResult {
 /// The locks on one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileLocks {
-    /// The session that manages the file's locks locally. `held` then shows its locks at the time it was given that right.
+    /// The session that manages the file's locks locally. `held` then shows its locks at the time it was
+    /// given that right.
     pub decider: Option<SessionId>,
     /// Locks that are held.
     pub held: Locks,
@@ -342,7 +348,8 @@ impl FileLocks {
 pub struct QueuedLock {
     /// The lock.
     pub lock: Lock,
-    /// Whether the request blocks on a conflict. Otherwise it leaves the queue as soon as the held locks are known.
+    /// Whether the request blocks on a conflict. Otherwise it leaves the queue as soon as the held locks are
+    /// known.
     pub waits: bool,
 }
 

@@ -6,8 +6,9 @@ use derive_more::Display;
 use hex::FromHex as _;
 use serde::{Deserialize, Serialize};
 
-/// A node's identity in Raft: its configured slot, and a random incarnation number chosen when its data directory was created. A
-/// node that loses its data gets a new incarnation, so it never votes under an identity whose earlier votes it has forgotten.
+/// A node's identity in Raft: its configured slot, and a random incarnation number chosen when its data
+/// directory was created. A node that loses its data gets a new incarnation, so it never votes under an
+/// identity whose earlier votes it has forgotten.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display,
 )]
@@ -19,7 +20,8 @@ pub struct NodeId {
     pub incarnation: u64,
 }
 
-/// The ID of a cluster: 16 bytes, derived from its initial members. Disaster recovery replaces it with a random ID.
+/// The ID of a cluster: 16 bytes, derived from its initial members. Disaster recovery replaces it with a
+/// random ID.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 

@@ -1,7 +1,9 @@
-//! The identity of a mount, which outlasts its sessions and its automatic restarts, so that a fence can name it.
+//! The identity of a mount, which outlasts its sessions and its automatic restarts, so that a fence can name
+//! it.
 //!
-//! It is the last part of each session's description. Nodes of every release store that text, so a mount that was started before its
-//! cluster was upgraded can be fenced afterwards. `apply` reads the identity, so its syntax must never change.
+//! It is the last part of each session's description. Nodes of every release store that text, so a mount that
+//! was started before its cluster was upgraded can be fenced afterwards. `apply` reads the identity, so its
+//! syntax must never change.
 
 use std::num::ParseIntError;
 use std::str::FromStr;
@@ -18,7 +20,8 @@ const LABEL: &str = ", identity ";
 pub struct MountId(pub u64);
 
 impl MountId {
-    /// Returns the description of this mount's sessions. A long `location` is shortened, so that the leader cuts nothing off.
+    /// Returns the description of this mount's sessions. A long `location` is shortened, so that the leader
+    /// cuts nothing off.
     pub fn describe(self, location: &str, version: &str, process: u32) -> String {
         let details = format!(" (version {version}, process {process}{LABEL}{self})");
         let mut text = format!("mount on {location}");

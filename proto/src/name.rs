@@ -1,4 +1,5 @@
-//! File names, symlink targets and extended attribute names. They are byte strings, not UTF-8, and are validated on construction.
+//! File names, symlink targets and extended attribute names. They are byte strings, not UTF-8, and are
+//! validated on construction.
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -24,7 +25,8 @@ impl Name {
     /// Validates `bytes`.
     ///
     /// # Errors
-    /// [`FsError::NameTooLong`] above 255 bytes, [`FsError::InvalidArgument`] for everything else that cannot be a name.
+    /// [`FsError::NameTooLong`] above 255 bytes, [`FsError::InvalidArgument`] for everything else that cannot
+    /// be a name.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Name, FsError> {
         let bytes = bytes.into();
         if bytes.len() > NAME_BYTES_MAX {
@@ -36,7 +38,8 @@ impl Name {
         Ok(Name(bytes))
     }
 
-    /// Returns the name's position in directory listings, from 3 to `i64::MAX`. The value is part of the on-disk format.
+    /// Returns the name's position in directory listings, from 3 to `i64::MAX`. The value is part of the
+    /// on-disk format.
     pub fn cookie(&self) -> u64 {
         let mut hasher = SipHasher24::new_with_key(&COOKIE_KEY);
         hasher.write(&self.0);
@@ -65,8 +68,8 @@ impl SymlinkTarget {
     /// Validates `bytes`.
     ///
     /// # Errors
-    /// [`FsError::NameTooLong`] above 4095 bytes, [`FsError::InvalidArgument`] with a NUL, [`FsError::NotFound`] when empty (as
-    /// symlink(2)).
+    /// [`FsError::NameTooLong`] above 4095 bytes, [`FsError::InvalidArgument`] with a NUL,
+    /// [`FsError::NotFound`] when empty (as symlink(2)).
     pub fn new(bytes: impl Into<Bytes>) -> Result<SymlinkTarget, FsError> {
         let bytes = bytes.into();
         if bytes.is_empty() {
@@ -82,7 +85,8 @@ impl SymlinkTarget {
     }
 }
 
-/// The extended attribute with the file capabilities (capabilities(7)), which the kernel reads before it executes a file.
+/// The extended attribute with the file capabilities (capabilities(7)), which the kernel reads before it
+/// executes a file.
 pub const CAPABILITY: &[u8] = b"security.capability";
 
 /// The name of an extended attribute with its namespace (`user.…`): 1 to 255 bytes without NUL.
@@ -101,7 +105,8 @@ impl XattrName {
     /// Validates `bytes`.
     ///
     /// # Errors
-    /// [`FsError::Range`] when empty or above 255 bytes (as setxattr(2)), `FsError::InvalidArgument` with a NUL.
+    /// [`FsError::Range`] when empty or above 255 bytes (as setxattr(2)), `FsError::InvalidArgument` with a
+    /// NUL.
     pub fn new(bytes: impl Into<Bytes>) -> Result<XattrName, FsError> {
         let bytes = bytes.into();
         if bytes.is_empty() || bytes.len() > XATTR_NAME_BYTES_MAX {
@@ -116,8 +121,8 @@ impl XattrName {
     /// Checks that the name is in a namespace that applications may use, as local Linux filesystems do.
     ///
     /// # Errors
-    /// [`FsError::NotSupported`] outside of the namespaces `user`, `trusted` and `security`, except for access control lists;
-    /// [`FsError::InvalidArgument`] if nothing follows the namespace.
+    /// [`FsError::NotSupported`] outside of the namespaces `user`, `trusted` and `security`, except for
+    /// access control lists; [`FsError::InvalidArgument`] if nothing follows the namespace.
     pub fn require_known_namespace(&self) -> Result<(), FsError> {
         if [ACCESS_ACL, DEFAULT_ACL].contains(&self.as_bytes()) {
             return Ok(());

@@ -2,12 +2,13 @@
 //!
 //! Invariants:
 //! - [`Object::summary`] alone decides an ETag.
-//! - A record describes one version of a file's data. After any change to the data, the file has no record, because even user
-//!   metadata may contain digests.
+//! - A record describes one version of a file's data. After any change to the data, the file has no record,
+//!   because even user metadata may contain digests.
 //!
 //! These types are stored in the log and in the metadata. Append variants, and do not change fields.
 //!
-//! Without a record, the ETag derives from the inode number and the content version, so every change to the data changes it.
+//! Without a record, the ETag derives from the inode number and the content version, so every change to the
+//! data changes it.
 
 use std::fmt;
 
@@ -64,7 +65,8 @@ pub struct ObjectRecord {
     pub part_count: u16,
     /// The checksum.
     pub checksum: Option<Checksum>,
-    /// The headers that a download returns, with lowercase names: the content type, user metadata and the like.
+    /// The headers that a download returns, with lowercase names: the content type, user metadata and the
+    /// like.
     pub headers: Vec<(String, Bytes)>,
     /// The ID of the multipart upload that created the object, by which a repeated completion is recognized.
     pub upload: Option<String>,
@@ -91,8 +93,8 @@ pub enum ObjectChange {
         /// The parts. They are stored apart from the record, so that listings do not read them.
         parts: Vec<Part>,
     },
-    /// Marks a directory as implicit: it exists only for the sake of the objects below it. A directory that S3 did not create,
-    /// or that has permissions of its own, only loses its folder marker.
+    /// Marks a directory as implicit: it exists only for the sake of the objects below it. A directory that
+    /// S3 did not create, or that has permissions of its own, only loses its folder marker.
     Implicit,
     /// Like `Implicit` if the same command has created the directory, and otherwise without effect.
     ImplicitIfNew,
@@ -103,7 +105,8 @@ pub enum ObjectChange {
         /// The inode in the snapshot.
         from: InodeNumber,
     },
-    /// Marks a directory as implicit although S3 did not create it, because it is the copy of an implicit one in a backup.
+    /// Marks a directory as implicit although S3 did not create it, because it is the copy of an implicit one
+    /// in a backup.
     RestoreImplicit,
 }
 
@@ -145,8 +148,8 @@ impl Object {
         self.summary().etag.to_string()
     }
 
-    /// Returns what a listing shows. If no MD5 is known, the ETag ends in `-1` like that of a multipart upload, so that clients do
-    /// not compare it with the MD5 of the data.
+    /// Returns what a listing shows. If no MD5 is known, the ETag ends in `-1` like that of a multipart
+    /// upload, so that clients do not compare it with the MD5 of the data.
     pub fn summary(&self) -> ObjectSummary {
         let (attributes, record) = (&self.attributes, self.record.as_ref());
         let is_directory = attributes.kind == FileKind::Directory;
@@ -212,7 +215,8 @@ pub struct ObjectDetail {
 /// The result of following a path as far as it exists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectLookup {
-    /// The directories that were searched, without their records: component `i` was looked up in directory `i`.
+    /// The directories that were searched, without their records: component `i` was looked up in directory
+    /// `i`.
     pub directories: Vec<Object>,
     /// The inode at the end of the path.
     pub found: Option<Object>,
@@ -224,7 +228,8 @@ pub struct ObjectLookup {
     pub parts: Vec<Part>,
     /// The first extents of `found`, if it is a file, and the offset up to which they are complete.
     pub extents: Option<(Vec<Extent>, u64)>,
-    /// Whether `found` is a directory that is public, or has a quota, a mount token or an exclusion from snapshots.
+    /// Whether `found` is a directory that is public, or has a quota, a mount token or an exclusion from
+    /// snapshots.
     pub has_settings: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Omissions: the parts of the filesystem that snapshots leave out, which are excluded directories and purged paths.
+//! Omissions: the parts of the filesystem that snapshots leave out, which are excluded directories and purged
+//! paths.
 //!
 //! All inode numbers here are those of the live filesystem, and paths are relative to its root.
 
@@ -9,7 +10,8 @@ use crate::attributes::Timestamp;
 use crate::ids::InodeNumber;
 use crate::name::Name;
 
-/// Maximum number of exclusions and purges on record. A record is kept until the snapshots up to its time have been deleted.
+/// Maximum number of exclusions and purges on record. A record is kept until the snapshots up to its time
+/// have been deleted.
 pub const OMISSIONS_MAX: usize = 4096;
 
 /// A change of the omissions. The order of the variants is part of the encoding: append, never reorder.
@@ -25,7 +27,8 @@ pub enum OmitAction {
     Purge {
         /// The path.
         path: Vec<Name>,
-        /// Whether locked snapshots are skipped. Otherwise they make the purge fail with [`crate::FsError::NotPermitted`].
+        /// Whether locked snapshots are skipped. Otherwise they make the purge fail with
+        /// [`crate::FsError::NotPermitted`].
         skips_locked: bool,
     },
 }

@@ -7,21 +7,22 @@ use crate::ids::InodeNumber;
 use crate::lock::LockResult;
 use crate::snapshot::{Snapshot, SnapshotId, UnfinishedMount};
 
-/// The result of a whole command. It has the new attributes of every inode that the command changed, so that the client
-/// needs no further round trip for them.
+/// The result of a whole command. It has the new attributes of every inode that the command changed, so that
+/// the client needs no further round trip for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
     /// One result for each operation, in order, except for `RecordWriteLeases`, which has no result.
     pub results: Vec<OperationResult>,
-    /// The resulting attributes of every inode that the command used and that still exists, including parent directories.
+    /// The resulting attributes of every inode that the command used and that still exists, including parent
+    /// directories.
     pub touched: Vec<Attributes>,
     /// The log index at which the command took effect.
     pub index: u64,
 }
 
 impl Outcome {
-    /// If the command created, deleted or purged snapshots, returns the lease keys to recall: theirs, and that of all
-    /// `.snapshots` directories.
+    /// If the command created, deleted or purged snapshots, returns the lease keys to recall: theirs, and
+    /// that of all `.snapshots` directories.
     pub fn changed_snapshots(&self) -> impl Iterator<Item = InodeNumber> + use<> {
         let changed = match &self.results[..] {
             [.., OperationResult::Snapshot(snapshot)] => vec![snapshot.id, SnapshotId::LIST],
@@ -31,8 +32,8 @@ impl Outcome {
         changed.into_iter().map(SnapshotId::leased_as)
     }
 
-    /// Whether the leader kept the command's piggybacked operation. If it did not, the first result belongs to the deferred write.
-    /// Only meaningful if [`crate::Command::has_piggyback`] is true.
+    /// Whether the leader kept the command's piggybacked operation. If it did not, the first result belongs
+    /// to the deferred write. Only meaningful if [`crate::Command::has_piggyback`] is true.
     pub fn has_piggyback(&self) -> bool {
         matches!(
             self.results.first(),
@@ -92,10 +93,11 @@ pub enum OperationResult {
     },
     /// Locks were acquired, released or queued.
     Locks(LockResult),
-    /// A range was processed. Because the work of a command is bounded, that may be only its first part: the sender repeats
-    /// the operation for the rest.
+    /// A range was processed. Because the work of a command is bounded, that may be only its first part: the
+    /// sender repeats the operation for the rest.
     Processed {
-        /// The number of bytes processed from the start of the range. For a copy, 0 means that the source ends before the range.
+        /// The number of bytes processed from the start of the range. For a copy, 0 means that the source
+        /// ends before the range.
         bytes: u64,
     },
     /// This snapshot was created or deleted.
@@ -107,7 +109,8 @@ pub enum OperationResult {
     },
     /// A path was purged from these snapshots.
     Purged(Vec<SnapshotId>),
-    /// An extra result before an administrator's new snapshot, from `level::IDENTITIES` on. The leader adds it; it is never stored.
+    /// An extra result before an administrator's new snapshot, from `level::IDENTITIES` on. The leader adds
+    /// it; it is never stored.
     Unfinished(Vec<UnfinishedMount>),
 }
 

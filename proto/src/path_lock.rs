@@ -1,7 +1,8 @@
 //! WebDAV locks on paths (RFC 4918, section 6), which coordinate users who edit the same document over HTTP.
 //!
-//! A path lock belongs to the holder of its token and not to a session, so any node can serve its owner. It applies to the path,
-//! whichever file is there, and expires automatically. Mounts ignore path locks and use file locks ([`crate::lock`]).
+//! A path lock belongs to the holder of its token and not to a session, so any node can serve its owner. It
+//! applies to the path, whichever file is there, and expires automatically. Mounts ignore path locks and use
+//! file locks ([`crate::lock`]).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,8 @@ pub struct PathLock {
 pub enum PathLockAction {
     /// Acquires a lock. Fails with [`crate::FsError::WouldBlock`] on a conflict.
     Take(PathLock),
-    /// Changes the expiry time of a lock. Fails with [`crate::FsError::NotFound`] if the lock no longer exists.
+    /// Changes the expiry time of a lock. Fails with [`crate::FsError::NotFound`] if the lock no longer
+    /// exists.
     Extend {
         /// The lock.
         token: LockToken,
@@ -55,7 +57,8 @@ pub enum PathUse {
     Changes,
     /// Creates the name. Also blocked by any lock on the parent directory.
     Adds,
-    /// Replaces the resource and its subtree. Also blocked by locks below the path, which are released on success.
+    /// Replaces the resource and its subtree. Also blocked by locks below the path, which are released on
+    /// success.
     Replaces,
     /// Removes the resource and its subtree. Like `Replaces`, but also releases the locks on the path itself.
     Removes,

@@ -85,7 +85,8 @@ pub enum Query {
         /// Inode number of the file.
         inode: InodeNumber,
     },
-    /// Requests the quotas that apply to an inode, innermost first, including a directory's own quota: [`Reply::Quotas`].
+    /// Requests the quotas that apply to an inode, innermost first, including a directory's own quota:
+    /// [`Reply::Quotas`].
     Quotas {
         /// The inode number.
         inode: InodeNumber,
@@ -103,7 +104,8 @@ pub enum Query {
     WriteBack,
     /// Requests an explanation of ENOSPC, for a log: [`Reply::SpaceAdvice`].
     SpaceAdvice,
-    /// Follows a path as far as it exists, from [`crate::level::OBJECTS`] on: [`Reply::Object`]. Symbolic links are not followed.
+    /// Follows a path as far as it exists, from [`crate::level::OBJECTS`] on: [`Reply::Object`]. Symbolic
+    /// links are not followed.
     Object {
         /// The inode where the path begins.
         from: InodeNumber,
@@ -114,15 +116,17 @@ pub enum Query {
     },
     /// Requests S3 keys in order, from [`crate::level::OBJECTS`] on: [`Reply::Keys`].
     ListKeys(Box<KeyQuery>),
-    /// Like [`Query::Attributes`], for a caller that has a file handle and no name. A deferred removal needs no write lease on its
-    /// file, so the leader first has other mounts commit their deferred changes. No lease covers the reply.
+    /// Like [`Query::Attributes`], for a caller that has a file handle and no name. A deferred removal needs
+    /// no write lease on its file, so the leader first has other mounts commit their deferred changes. No
+    /// lease covers the reply.
     Identify {
         /// The inode number.
         inode: InodeNumber,
     },
     /// Requests whether mounts may defer rewrites: [`Reply::DefersRewrites`].
     DefersRewrites,
-    /// Requests up to [`GUESSES_MAX`] things ahead of their use, from a leader that has announced this query: [`Reply::Prefetched`].
+    /// Requests up to [`GUESSES_MAX`] things ahead of their use, from a leader that has announced this query:
+    /// [`Reply::Prefetched`].
     Prefetch(Vec<Guess>),
     /// Requests all settings of the cluster: [`Reply::Settings`].
     Settings,
@@ -142,7 +146,8 @@ pub enum PastQuery {
     },
     /// Lists the deleted entries of this directory that snapshots still contain: [`Reply::Deleted`].
     Deleted(InodeNumber),
-    /// Lists the omissions of a snapshot, or with `None` the exclusions that are in force: [`Reply::Omissions`].
+    /// Lists the omissions of a snapshot, or with `None` the exclusions that are in force:
+    /// [`Reply::Omissions`].
     Omissions(Option<SnapshotId>),
     /// Previews the purge of a path: [`Reply::Purge`].
     Purge(Vec<Name>),
@@ -247,7 +252,8 @@ impl Reply {
 /// Part of the entries of a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryPage {
-    /// The entries in the order of their cookies. Entries with equal cookies are never split between two pages.
+    /// The entries in the order of their cookies. Entries with equal cookies are never split between two
+    /// pages.
     pub entries: Vec<DirectoryEntry>,
     /// Whether these entries are the last.
     pub end: bool,
@@ -300,8 +306,8 @@ macro_rules! typed {
 }
 
 impl Query {
-    /// Returns the inode whose lease covers the reply: the queried inode, or the directory of a lookup. Returns `None` if the reply
-    /// depends on many inodes or on state that leases do not cover.
+    /// Returns the inode whose lease covers the reply: the queried inode, or the directory of a lookup.
+    /// Returns `None` if the reply depends on many inodes or on state that leases do not cover.
     pub fn subject(&self) -> Option<InodeNumber> {
         match self {
             Query::Lookup { parent: inode, .. }
@@ -395,7 +401,8 @@ impl Query {
         typed!(Object, Query::Object { from, path, detail })
     }
 
-    /// Requests the entries of the directory `inode` after the cookie `after` (0 for the first), about `bytes_max` bytes of them.
+    /// Requests the entries of the directory `inode` after the cookie `after` (0 for the first), about
+    /// `bytes_max` bytes of them.
     pub fn read_directory(
         inode: InodeNumber,
         after: u64,
@@ -507,8 +514,9 @@ pub struct Space {
 /// Maximum number of guesses in one query.
 pub const GUESSES_MAX: usize = 512;
 
-/// A request for something that an application will probably need next. The leader refuses it instead of waiting for another session's
-/// deferred changes or reporting an error, and a lease covers everything that it returns.
+/// A request for something that an application will probably need next. The leader refuses it instead of
+/// waiting for another session's deferred changes or reporting an error, and a lease covers everything that
+/// it returns.
 ///
 /// The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -524,7 +532,8 @@ pub enum Guess {
     },
     /// Requests the first extents of a file: [`Guessed::Extents`].
     Extents(InodeNumber),
-    /// Requests a write lease, which comes with the response's other leases if it is granted: [`Guessed::Attributes`].
+    /// Requests a write lease, which comes with the response's other leases if it is granted:
+    /// [`Guessed::Attributes`].
     WriteLease {
         /// The file or directory.
         inode: InodeNumber,

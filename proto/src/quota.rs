@@ -31,6 +31,7 @@ pub struct Quota {
     pub limits: QuotaLimits,
     /// The current usage.
     pub used: QuotaUse,
-    /// Whether a recount is in progress because a quota was set or removed. `used` is inaccurate until it ends.
+    /// Whether a recount is in progress because a quota was set or removed. `used` is inaccurate until it
+    /// ends.
     pub is_counting: bool,
 }

@@ -1,9 +1,11 @@
 //! Scopes: the rights of a mount that presents a mount token.
 //!
-//! This module makes the decisions that need no state, so nodes and mounts share them. Only the nodes know which inodes are inside
-//! a scope. The decisions are part of the replicated state machine, so changing one needs a new feature level.
+//! This module makes the decisions that need no state, so nodes and mounts share them. Only the nodes know
+//! which inodes are inside a scope. The decisions are part of the replicated state machine, so changing one
+//! needs a new feature level.
 //!
-//! Invariant: the matches on operations and queries have no wildcard, so a new variant does not compile until it is classified.
+//! Invariant: the matches on operations and queries have no wildcard, so a new variant does not compile until
+//! it is classified.
 
 use std::str::FromStr;
 
@@ -81,7 +83,8 @@ impl Scope {
             | Operation::ReclaimSharedLocks { .. } => return Ok(()),
             Operation::Locks { action, .. } if !is_exclusive(action) => return Ok(()),
             Operation::Require(Condition::Tenure(_)) => return Ok(()),
-            // The nodes trust their own gateway to keep trees without a name free of cycles. No system call needs such a tree.
+            // The nodes trust their own gateway to keep trees without a name free of cycles. No system call
+            // needs such a tree.
             Operation::CreateDetached { inode, .. } if inode.kind != NewKind::File => {
                 return Err(FsError::NotPermitted);
             }
@@ -151,7 +154,8 @@ impl Scope {
         }
     }
 
-    /// Returns the inode that must be inside a scope for `query`, or `None` if the reply reveals nothing about files.
+    /// Returns the inode that must be inside a scope for `query`, or `None` if the reply reveals nothing
+    /// about files.
     ///
     /// # Errors
     /// [`FsError::NotPermitted`] if no scope allows the query.

@@ -1,10 +1,11 @@
 //! The settings that apply to a whole cluster.
 //!
-//! A setting is a variant of [`Setting`] with a [`Definition`]. The metadata, the grants of write leases, `/settings` and
-//! `quorumfs settings` all work from that definition, so a new setting changes only this file, [`crate::level`] and the code that obeys it.
+//! A setting is a variant of [`Setting`] with a [`Definition`]. The metadata, the grants of write leases,
+//! `/settings` and `quorumfs settings` all work from that definition, so a new setting changes only this
+//! file, [`crate::level`] and the code that obeys it.
 //!
-//! Invariant: a setting's position and default never change. The position identifies it in the log, in the metadata and on the wire,
-//! and the default stands in wherever it was never set or a peer does not know it.
+//! Invariant: a setting's position and default never change. The position identifies it in the log, in the
+//! metadata and on the wire, and the default stands in wherever it was never set or a peer does not know it.
 
 use std::fmt;
 
@@ -13,7 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::durability::{Durability, WriteBackSettings};
 use crate::level;
 
-/// Declares [`Setting`], so that no variant can be missing from [`Setting::ALL`]. The comment is the description that users see.
+/// Declares [`Setting`], so that no variant can be missing from [`Setting::ALL`]. The comment is the
+/// description that users see.
 macro_rules! settings {
     ($($(#[doc = $description:literal])+ $variant:ident { $($field:ident: $value:expr),+ $(,)? })+) => {
         /// A setting of the cluster.
@@ -92,7 +94,8 @@ pub struct Definition {
     pub description: &'static str,
     /// The valid values.
     pub values: Values,
-    /// The value in a cluster that has never stored one, which must be the behavior from before the setting existed.
+    /// The value in a cluster that has never stored one, which must be the behavior from before the setting
+    /// existed.
     pub default: u32,
     /// The feature level from which the setting can be changed.
     pub level: u32,
@@ -135,13 +138,15 @@ impl fmt::Display for Values {
     }
 }
 
-/// The values of all settings. They are encoded as a list, which is shorter from an older peer and longer from a newer one.
+/// The values of all settings. They are encoded as a list, which is shorter from an older peer and longer
+/// from a newer one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "Vec<u32>", into = "Vec<u32>")]
 pub struct ClusterSettings([u32; Setting::ALL.len()]);
 
 impl ClusterSettings {
-    /// Combines the settings that have rows and queries of their own, because they predate [`level::SETTINGS`].
+    /// Combines the settings that have rows and queries of their own, because they predate
+    /// [`level::SETTINGS`].
     pub fn from_older(
         durability: Durability,
         write_back: WriteBackSettings,

@@ -1,6 +1,7 @@
 //! Decodes configuration files in the Unicode encodings that editors produce.
 //!
-//! Legacy code pages are rejected instead of guessed, because a wrong guess could select a different data directory.
+//! Legacy code pages are rejected instead of guessed, because a wrong guess could select a different data
+//! directory.
 
 /// An unsupported encoding of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

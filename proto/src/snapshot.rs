@@ -1,10 +1,12 @@
 //! Filesystem snapshots: read-only views of the entire filesystem at one log index.
 //!
-//! An inode in a snapshot has its own inode number, so queries and caches need nothing else to distinguish it from the live inode.
-//! These snapshots are unrelated to Raft snapshots, which transfer a node's state to another node.
+//! An inode in a snapshot has its own inode number, so queries and caches need nothing else to distinguish it
+//! from the live inode. These snapshots are unrelated to Raft snapshots, which transfer a node's state to
+//! another node.
 //!
-//! Inode numbers have 40 bits, and the bits above them hold the snapshot number. One lease covers all inodes of a snapshot. No lookup
-//! on a node leads from the live tree into a snapshot: mounts request snapshot inodes by number.
+//! Inode numbers have 40 bits, and the bits above them hold the snapshot number. One lease covers all inodes
+//! of a snapshot. No lookup on a node leads from the live tree into a snapshot: mounts request snapshot
+//! inodes by number.
 
 use std::collections::BTreeMap;
 
@@ -17,18 +19,21 @@ use crate::level;
 use crate::name::Name;
 use crate::omission::OmitAction;
 
-/// The name of the virtual directory that lists a directory's snapshots. A real entry with this name hides it.
+/// The name of the virtual directory that lists a directory's snapshots. A real entry with this name hides
+/// it.
 pub const SNAPSHOTS_DIRECTORY: &str = ".snapshots";
 /// Maximum number of snapshots at a time.
 pub const SNAPSHOTS_MAX: usize = 4096;
-/// The number of manual snapshots at which a mount can create no more, unless it may delete automatic ones anyway. This leaves room
-/// for the longest schedule and for the snapshots taken before restores.
+/// The number of manual snapshots at which a mount can create no more, unless it may delete automatic ones
+/// anyway. This leaves room for the longest schedule and for the snapshots taken before restores.
 pub const MOUNT_SNAPSHOTS_MAX: usize = 1000;
 /// Maximum size of the name of a snapshot.
 pub const SNAPSHOT_NAME_BYTES_MAX: usize = 64;
-/// Maximum duration of a lock, about ten years. Nobody can undo a lock, so a mistyped year must not be accepted.
+/// Maximum duration of a lock, about ten years. Nobody can undo a lock, so a mistyped year must not be
+/// accepted.
 pub const LOCK_DAYS_MAX: u16 = 3660;
-/// The lower bits of an [`InodeNumber`], which are the same in all snapshots. The others are a [`SnapshotId`].
+/// The lower bits of an [`InodeNumber`], which are the same in all snapshots. The others are a
+/// [`SnapshotId`].
 pub const INODE_BITS: u32 = 40;
 
 /// The number of a snapshot. It counts up from 1, and is never used again.
@@ -36,12 +41,12 @@ pub const INODE_BITS: u32 = 40;
 pub struct SnapshotId(pub u32);
 
 impl SnapshotId {
-    /// The ID used in the inode numbers of `.snapshots` directories. At one snapshot per minute, real IDs reach it after 29 years.
-    /// Higher IDs are reserved for mounts.
+    /// The ID used in the inode numbers of `.snapshots` directories. At one snapshot per minute, real IDs
+    /// reach it after 29 years. Higher IDs are reserved for mounts.
     pub const LIST: SnapshotId = SnapshotId(0xEF_FFFF);
 
-    /// Returns the lease key for all inodes of this snapshot. One lease suffices, because they change only when the snapshot is
-    /// deleted or a path is purged.
+    /// Returns the lease key for all inodes of this snapshot. One lease suffices, because they change only
+    /// when the snapshot is deleted or a path is purged.
     pub fn leased_as(self) -> InodeNumber {
         InodeNumber(0).in_snapshot(self)
     }
@@ -82,8 +87,8 @@ impl InodeNumber {
     }
 }
 
-/// The link count of a directory `.snapshots` that is known to list nothing. Otherwise it is 1, which tells `find` that the
-/// subdirectories are not counted.
+/// The link count of a directory `.snapshots` that is known to list nothing. Otherwise it is 1, which tells
+/// `find` that the subdirectories are not counted.
 pub const EMPTY_LIST_LINKS: u32 = 2;
 
 impl Name {
@@ -139,7 +144,8 @@ pub struct Snapshot {
     pub next_inode: u64,
 }
 
-/// The retention of automatic snapshots. If all three counts are 0, none are created, and existing ones expire as before.
+/// The retention of automatic snapshots. If all three counts are 0, none are created, and existing ones
+/// expire as before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     /// The number of recent minutes for which the state at the start of the minute is kept.
@@ -172,7 +178,8 @@ impl Schedule {
     }
 }
 
-/// The settings that protect and limit snapshots. They are separate from [`Schedule`], whose encoding older mounts rely on.
+/// The settings that protect and limit snapshots. They are separate from [`Schedule`], whose encoding older
+/// mounts rely on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSettings {
     /// The number of days for which the schedule locks each daily snapshot; 0 for no locks.
@@ -237,8 +244,9 @@ pub enum SnapshotAction {
     SetSchedule(Schedule),
     /// Sets the schedule, unless one was set before.
     BeginSchedule(Schedule),
-    /// Locks a snapshot, or extends its lock. Fails with [`FsError::NotPermitted`] if it is locked until a later date, and with
-    /// [`FsError::Range`] if the date has passed or is more than [`LOCK_DAYS_MAX`] days away.
+    /// Locks a snapshot, or extends its lock. Fails with [`FsError::NotPermitted`] if it is locked until a
+    /// later date, and with [`FsError::Range`] if the date has passed or is more than [`LOCK_DAYS_MAX`] days
+    /// away.
     Lock {
         /// The name of the snapshot.
         name: Name,

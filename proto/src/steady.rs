@@ -1,7 +1,8 @@
 //! A clock that never runs backwards, even if its source does.
 //!
-//! The clock follows its source whenever the source is ahead. If the source falls behind, because it was set back or is now another
-//! machine, the clock runs slowly until the source catches up. Events in that period therefore still get distinct timestamps.
+//! The clock follows its source whenever the source is ahead. If the source falls behind, because it was set
+//! back or is now another machine, the clock runs slowly until the source catches up. Events in that period
+//! therefore still get distinct timestamps.
 //!
 //! This module reads no clock itself: callers pass in the source time and a monotonic time.
 
@@ -9,8 +10,8 @@ use std::time::Duration;
 
 use crate::attributes::Timestamp;
 
-/// While the source is behind, time runs at a quarter of its speed: a source that was set back by one hour has caught
-/// up after 80 minutes.
+/// While the source is behind, time runs at a quarter of its speed: a source that was set back by one hour
+/// has caught up after 80 minutes.
 const SLOWED_DIVISOR: u32 = 4;
 
 /// The state of a steady clock.
@@ -20,22 +21,26 @@ pub struct SteadyTime {
 }
 
 impl SteadyTime {
-    /// A clock that is further ahead of its source than this may be set back, because waiting would take too long.
+    /// A clock that is further ahead of its source than this may be set back, because waiting would take too
+    /// long.
     pub const LEAD_MAX: Duration = Duration::from_mins(10);
 
-    /// Starts again if the clock is more than [`SteadyTime::LEAD_MAX`] ahead of `source`. This is the only way for it to go back.
+    /// Starts again if the clock is more than [`SteadyTime::LEAD_MAX`] ahead of `source`. This is the only
+    /// way for it to go back.
     pub fn forget_lead_over(&mut self, source: Timestamp) {
         self.last.take_if(|(last, _)| *last > source.plus(Self::LEAD_MAX));
     }
 
-    /// Returns the time for the monotonic `moment`, at which the source reads `source`. Later calls never return an earlier time.
+    /// Returns the time for the monotonic `moment`, at which the source reads `source`. Later calls never
+    /// return an earlier time.
     pub fn advance(&mut self, moment: Duration, source: Timestamp) -> Timestamp {
         let now = self.at(moment, source);
         self.last = Some((now, moment));
         now
     }
 
-    /// Like [`SteadyTime::advance`], but does not record the result, so a later call may return an earlier time.
+    /// Like [`SteadyTime::advance`], but does not record the result, so a later call may return an earlier
+    /// time.
     pub fn at(&self, moment: Duration, source: Timestamp) -> Timestamp {
         match self.last {
             None => source,

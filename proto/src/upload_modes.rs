@@ -1,7 +1,8 @@
 //! The modes of the entries that HTTP and S3 create, whose clients have no umask.
 //!
-//! A *team directory* is setgid, is writable by its group, and has no default ACL. New entries in it are writable by that group too.
-//! The state machine uses this rule to recognize the directories that S3 created, so changing it needs a new feature level.
+//! A *team directory* is setgid, is writable by its group, and has no default ACL. New entries in it are
+//! writable by that group too. The state machine uses this rule to recognize the directories that S3 created,
+//! so changing it needs a new feature level.
 
 use crate::acl::Acl;
 
@@ -10,7 +11,8 @@ pub const UMASK: u16 = 0o022;
 /// The umask in a team directory.
 pub const TEAM_UMASK: u16 = 0o002;
 
-/// Whether a directory with this mode is setgid and seems writable by its group. If not, its ACLs do not affect [`umask_in`].
+/// Whether a directory with this mode is setgid and seems writable by its group. If not, its ACLs do not
+/// affect [`umask_in`].
 pub fn has_team_mode(mode: u16) -> bool {
     mode & 0o2020 == 0o2020
 }

@@ -1,4 +1,5 @@
-//! P6: a node that dies, stalls, slows down or is partitioned in the middle of a chain, or as a stand-in, costs no data and no long pause.
+//! P6: a node that dies, stalls, slows down or is partitioned in the middle of a chain, or as a stand-in,
+//! costs no data and no long pause.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -15,13 +16,14 @@ use super::lan::{Lan, MIB, link_time};
 use super::stage::{machine_of, set_cut, stage};
 
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-/// A node that still makes progress takes longer to recognize than a silent one. Waiting for its link would take 25 s.
+/// A node that still makes progress takes longer to recognize than a silent one. Waiting for its link would
+/// take 25 s.
 const SLOWDOWN_PAUSE_MAX: Duration = Duration::from_secs(5);
 const FILE_BYTES: usize = 2 * MIB;
 const WRITERS: u32 = 3;
 
-/// Keeps several writers busy, so that chunks travel along chains, and lets `strike` hit each follower in turn and `heal` undo it.
-/// That may delay a file by `delay_max`.
+/// Keeps several writers busy, so that chunks travel along chains, and lets `strike` hit each follower in
+/// turn and `heal` undo it. That may delay a file by `delay_max`.
 fn writes_outlast(
     name: &str,
     delay_max: Duration,

@@ -1,4 +1,5 @@
-//! Compaction survives the loss of leaders, is invisible to readers, leaves slow links to clients, and then comes to rest.
+//! Compaction survives the loss of leaders, is invisible to readers, leaves slow links to clients, and then
+//! comes to rest.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! P3, P7: corrupt metadata and logs on disk. No client sees a wrong result. A corrupt node is rebuilt as soon as the others can do
-//! without it, and discards nothing before then.
+//! P3, P7: corrupt metadata and logs on disk. No client sees a wrong result. A corrupt node is rebuilt as
+//! soon as the others can do without it, and discards nothing before then.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -220,8 +220,8 @@ fn damage_names(sandbox: &Sandbox, cluster: &Cluster, slot: usize) {
     flip(&file, at);
 }
 
-/// Starts all nodes, of which 1 and 3 are corrupt. Both must be rebuilt without a wrong result, and node 2 must keep its
-/// incarnation.
+/// Starts all nodes, of which 1 and 3 are corrupt. Both must be rebuilt without a wrong result, and node 2
+/// must keep its incarnation.
 fn assert_both_are_made_anew(cluster: &Cluster, mount: &Mount, before: &[Option<String>]) {
     let began = Instant::now();
     cluster.start_all();

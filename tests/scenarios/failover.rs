@@ -19,7 +19,8 @@ use quorumfs_sim::time::sleep_ms;
 /// Small writes are inlined in their command; large ones are stored as chunks first.
 const LENGTHS: [usize; 2] = [100, 40_000];
 
-/// Appends to one open file and syncs it while `fail` breaks things; returns the longest pause. Each piece must be there once, in order.
+/// Appends to one open file and syncs it while `fail` breaks things; returns the longest pause. Each piece
+/// must be there once, in order.
 fn longest_pause_while(cluster: &Cluster, lengths: &[usize], fail: impl FnOnce()) -> Duration {
     let (mount, is_over) = (Mount::new(cluster), AtomicBool::new(false));
     let pieces = AtomicUsize::new(0);
@@ -141,7 +142,8 @@ fn p6_a_restart_of_one_node_after_the_other_goes_unnoticed() {
     });
 }
 
-/// The session expires during the partition, and the cluster reports that the write in flight was never applied.
+/// The session expires during the partition, and the cluster reports that the write in flight was never
+/// applied.
 #[test]
 fn p6_a_write_waits_out_a_cut_that_is_longer_than_its_session_lives() {
     let sandbox = stage("long-cut");

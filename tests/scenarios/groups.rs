@@ -1,4 +1,5 @@
-//! P2 under a layout table: where new chunks go, when excess replicas are deleted, and what a rebalance costs.
+//! P2 under a layout table: where new chunks go, when excess replicas are deleted, and what a rebalance
+//! costs.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -56,7 +57,8 @@ fn p2_a_witness_keeps_the_second_replica_until_the_data_node_has_it() {
     assert_eq!(walks(), before, "no group has moved");
 }
 
-/// Starts a cluster whose node 4 has no groups, but holds second replicas in place of a follower that is down. Returns that follower.
+/// Starts a cluster whose node 4 has no groups, but holds second replicas in place of a follower that is
+/// down. Returns that follower.
 fn with_substitute(sandbox: &Sandbox) -> (Cluster<'_>, usize) {
     let cluster = Cluster::builder(sandbox)
         .nodes(4)

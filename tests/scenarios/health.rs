@@ -172,7 +172,8 @@ fn a_single_node_is_healthy_and_ready_however_long_it_is_idle() {
     let sandbox = stage("health-single");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     wait_for("ready", HANG, || not_ready(&cluster, 1).is_none());
-    // Wait more than twice the maximum election timeout. A leader that has heard from neither follower by then has lost its quorum.
+    // Wait more than twice the maximum election timeout. A leader that has heard from neither follower by
+    // then has lost its quorum.
     std::thread::sleep(Duration::from_secs(4));
     assert_eq!(not_ready(&cluster, 1), None);
     assert!(cluster.status(1).expect("it answers").writable);
@@ -268,7 +269,8 @@ fn a_leader_whose_clock_leaps_ahead_does_not_stamp_with_it() {
     let ahead = stamped_ahead("later");
     assert!(ahead.abs() <= 60, "stamped {ahead} s ahead");
 
-    // A corrected clock gives normal timestamps. If the clock goes backwards, timestamps continue from the latest one.
+    // A corrected clock gives normal timestamps. If the clock goes backwards, timestamps continue from the
+    // latest one.
     set_shift(0);
     wait_healthy(cluster, HANG);
     assert!(stamped_ahead("corrected").abs() <= 60);

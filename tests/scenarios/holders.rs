@@ -1,4 +1,5 @@
-//! Under a layout table, clients exchange data directly with its holders, and cope with holders and leaders that they cannot reach.
+//! Under a layout table, clients exchange data directly with its holders, and cope with holders and leaders
+//! that they cannot reach.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -66,7 +67,8 @@ fn a_mount_follows_the_groups_to_a_new_member() {
     mount.unmount();
 }
 
-/// Writes a file without whose holders the cluster keeps its leader and its quorum. Returns the file's name and its holders.
+/// Writes a file without whose holders the cluster keeps its leader and its quorum. Returns the file's name
+/// and its holders.
 fn write_to_spare_holders(cluster: &Cluster, lan: &Lan) -> (String, Vec<usize>) {
     let held = || Vec::from_iter(cluster.slots().map(|slot| held_bytes(cluster, slot)));
     let layout = ask(cluster, 1, "/layout");

@@ -1,5 +1,5 @@
-//! P7: a node with a corrupt metadata row or file rebuilds its metadata automatically, as a new incarnation that keeps its chunks.
-//! Incarnations are never confused with each other.
+//! P7: a node with a corrupt metadata row or file rebuilds its metadata automatically, as a new incarnation
+//! that keeps its chunks. Incarnations are never confused with each other.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! The last copy of a file is never deleted, and the status is healthy only if nothing is missing.
 //!
-//! Where the status gives advice, a scenario follows it until the cluster is healthy. This module has the shared steps.
+//! Where the status gives advice, a scenario follows it until the cluster is healthy. This module has the
+//! shared steps.
 
 mod bad_replicas;
 mod hardware;
@@ -85,7 +86,8 @@ fn write_files(cluster: &Cluster, directory: &str, count: usize) -> Vec<SeededFi
     files
 }
 
-/// Returns the segment and the offset of some bytes from the middle of each replica of `file` below `directory`.
+/// Returns the segment and the offset of some bytes from the middle of each replica of `file` below
+/// `directory`.
 fn find_replicas(directory: &Path, (_, seed, length): &SeededFile) -> Vec<(PathBuf, u64)> {
     let mut bytes = vec![0; 20_000];
     Content::new(*seed, *length)

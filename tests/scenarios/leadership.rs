@@ -121,7 +121,8 @@ fn the_highest_priority_leads_unless_an_administrator_or_a_slow_disk_prevents_it
     sleep(DECISION_TIME);
     assert_eq!(cluster.leader(), 2);
 
-    // The nodes share one simulated disk, so all of them see slow flushes. Node 3 forgets that when it restarts.
+    // The nodes share one simulated disk, so all of them see slow flushes. Node 3 forgets that when it
+    // restarts.
     let (mount, machine) = (Mount::new(&cluster), machine_of(&cluster, 2));
     machine.set_flush_time(Duration::from_secs(3));
     std::thread::scope(|scope| {

@@ -11,8 +11,8 @@ use super::stage::{machine_of, stage};
 
 const REPLICAS: usize = 3;
 
-/// Asserts that `work` takes at most 1.3 times `needed_time`, and that the machines send at most 1.1 times `needed_bytes` until every
-/// replica is there.
+/// Asserts that `work` takes at most 1.3 times `needed_time`, and that the machines send at most 1.1 times
+/// `needed_bytes` until every replica is there.
 #[track_caller]
 fn assert_efficient(
     lan: &Lan,

@@ -33,7 +33,8 @@ fn lock(mount: &Mount, process: u32, name: &str, access: i32, mode: LockMode) ->
 
 #[test]
 fn only_conflicts_end_locks() {
-    // The process, its lock, and whether that survives. The other mount takes a shared lock on the files in capitals.
+    // The process, its lock, and whether that survives. The other mount takes a shared lock on the files in
+    // capitals.
     let locks = [
         (1, "TEMPLATE", O_RDONLY, Shared, true),
         (1, "image", O_RDWR, Shared, true),
@@ -55,7 +56,8 @@ fn only_conflicts_end_locks() {
         mount.write(name, "old").unwrap();
     }
     mount.sync_directory("").unwrap();
-    // The cluster records this shared lock, and never learns of the exclusive one that follows under the delegation.
+    // The cluster records this shared lock, and never learns of the exclusive one that follows under the
+    // delegation.
     let first = lock(&mount, 4, "PID-FILE", O_RDONLY, Shared).unwrap();
     mount.run(mount.files.fs.release(first)).unwrap();
     let handles =

@@ -47,7 +47,8 @@ fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
     let member = cluster.incarnation(damaged);
     cluster.kill(damaged);
     let logs = log_files(&cluster, damaged);
-    // Corrupt records that later flushes are known to have followed. Pick several, in case part of the log is no longer needed.
+    // Corrupt records that later flushes are known to have followed. Pick several, in case part of the log is
+    // no longer needed.
     let mut places = Vec::new();
     for n in [200, 300, 350, 380] {
         let needle = format!("wal-marker-{n:04}");

@@ -1,9 +1,11 @@
-//! Scripted cluster tests on simulated machines. They check what randomized runs do not: the status, metrics and logs of nodes.
-//! They share the harness of the real-process tests, but waiting takes no real time and results do not depend on the host.
+//! Scripted cluster tests on simulated machines. They check what randomized runs do not: the status, metrics
+//! and logs of nodes. They share the harness of the real-process tests, but waiting takes no real time and
+//! results do not depend on the host.
 //!
-//! A scenario starts with `stage` instead of a sandbox. The nodes share one disk with the test, so the test can read and corrupt
-//! their files. Computation takes no simulated time, so two operations overlap only if one of them blocks. `QUORUMFS_TEST_LOG=debug`
-//! prints more logs to standard error, and leaves the log files on the simulated disk as they are.
+//! A scenario starts with `stage` instead of a sandbox. The nodes share one disk with the test, so the test
+//! can read and corrupt their files. Computation takes no simulated time, so two operations overlap only if
+//! one of them blocks. `QUORUMFS_TEST_LOG=debug` prints more logs to standard error, and leaves the log files
+//! on the simulated disk as they are.
 
 mod absences;
 mod audit;

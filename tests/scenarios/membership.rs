@@ -247,7 +247,8 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
         "measured: they are out {:?} after the others are back",
         start.elapsed()
     );
-    // The reported members come from the latest log entry. The removal is complete only when that entry is committed.
+    // The reported members come from the latest log entry. The removal is complete only when that entry is
+    // committed.
     wait_for("the removal is over", CHANGE_LIMIT, || {
         ask(&cluster, leader, "/membership")["removal"].is_null()
     });
@@ -338,7 +339,8 @@ fn p7_a_wiped_node_never_votes_while_the_majority_is_lost_and_says_so() {
     fs::remove_dir_all(cluster.data_directory(wiped)).expect("wipe the data folder");
     cluster.start_node(wiped);
     wait_for("it answers", HANG, || cluster.status(wiped).is_ok());
-    // The wiped node and the survivor must not form a quorum, or writes acknowledged with the third node could be lost.
+    // The wiped node and the survivor must not form a quorum, or writes acknowledged with the third node
+    // could be lost.
     let why = "it must rejoin before it votes";
     cluster.wait_log(wiped, why, Duration::from_secs(30));
     let status = |slot| cluster.status(slot).expect("a node that runs answers");

@@ -39,7 +39,8 @@ fn status_count(row: &Value, class: &str) -> u64 {
         .expect("a number")
 }
 
-/// Asserts that latencies were recorded. Checking their order is not enough, because all zeros are in order too.
+/// Asserts that latencies were recorded. Checking their order is not enough, because all zeros are in order
+/// too.
 #[track_caller]
 fn assert_measured(latency: &Value, what: &str) {
     assert!(latency["max_us"].as_u64() > Some(0), "{what}: {latency}");

@@ -1,5 +1,5 @@
-//! P7: in a five-node cluster each chunk has three replicas. This holds while nodes fail, return and leave, and all data stays
-//! readable through every node.
+//! P7: in a five-node cluster each chunk has three replicas. This holds while nodes fail, return and leave,
+//! and all data stays readable through every node.
 
 use std::time::{Duration, Instant};
 

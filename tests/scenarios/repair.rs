@@ -1,4 +1,5 @@
-//! Repair as an administrator sees it: corrupt replicas are detected, counted, reported and replaced, and never served.
+//! Repair as an administrator sees it: corrupt replicas are detected, counted, reported and replaced, and
+//! never served.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -105,7 +106,8 @@ fn p7_a_bad_copy_met_by_a_read_is_repaired_and_counted() {
     let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();
     let files = upload(&cluster, 1, "f", (0..12).map(|_| 300 << 10), &mut random);
     cluster.wait_at_rest();
-    // Corrupt the file on all nodes but one, so that some read hits a corrupt replica whichever node serves it.
+    // Corrupt the file on all nodes but one, so that some read hits a corrupt replica whichever node serves
+    // it.
     let hurt: Vec<usize> = cluster.followers();
     for slot in &hurt {
         files

@@ -252,7 +252,8 @@ fn without_a_quorum_rest_says_503_and_why_within_its_timeout() {
         },
     );
     type Request = (&'static str, fn(&Http) -> (u16, String));
-    // An abandoned request may still take effect, so none of these touches the file that is checked at the end.
+    // An abandoned request may still take effect, so none of these touches the file that is checked at the
+    // end.
     let requests: [Request; 4] = [
         ("POST", |http| http.raw("POST", b"/upload/new")),
         ("GET", |http| http.raw("GET", b"/upload/file")),

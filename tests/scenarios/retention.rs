@@ -24,7 +24,8 @@ fn name(text: &str) -> Name {
     Name::new(text.to_string()).expect("a name")
 }
 
-/// Creates automatic snapshots, each of which alone retains a file of so many MiB. The first is protected, because it is the oldest.
+/// Creates automatic snapshots, each of which alone retains a file of so many MiB. The first is protected,
+/// because it is the oldest.
 pub fn make_history(mount: &Mount, snapshots: &[(&str, usize)]) {
     for (snapshot, mib) in snapshots {
         mount.write("scratch", vec![7; (mib << 20) + 1]).expect("write");

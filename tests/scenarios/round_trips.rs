@@ -1,4 +1,5 @@
-//! The requests and round trips that shell commands need on a tree of 300 small files, from mounts that are 5 ms from the nodes.
+//! The requests and round trips that shell commands need on a tree of 300 small files, from mounts that are
+//! 5 ms from the nodes.
 //!
 //! Every figure is printed beside its bound. A scenario fails at its end, so that one run shows all of them.
 

@@ -40,7 +40,8 @@ fn start_with_bucket(sandbox: &Sandbox) -> Cluster<'_> {
     cluster
 }
 
-/// Returns the response, unless it leaves the outcome open. A slow completion reports its error with the status 200.
+/// Returns the response, unless it leaves the outcome open. A slow completion reports its error with the
+/// status 200.
 fn definite(reply: Result<Reply, String>) -> Option<Reply> {
     reply
         .ok()
@@ -59,7 +60,8 @@ fn ask(s3: &S3, method: &str, target: &str, body: &str) -> Reply {
     persist(s3, method, target, &[], body).expect(&[200, 204])
 }
 
-/// Runs `request` on a follower, and restarts the victim after the delay. Returns the result and the time that it took.
+/// Runs `request` on a follower, and restarts the victim after the delay. Returns the result and the time
+/// that it took.
 fn interrupt<T: Send>(
     cluster: &Cluster,
     fault: Option<(Victim, Duration)>,
@@ -92,7 +94,8 @@ fn interrupt<T: Send>(
     })
 }
 
-/// Runs `round` without a fault to learn the duration of its request, and then with faults spread over that duration.
+/// Runs `round` without a fault to learn the duration of its request, and then with faults spread over that
+/// duration.
 fn at_each_moment(round: impl Fn(u32, Option<(Victim, Duration)>) -> Duration) {
     let duration = round(0, None);
     for number in 1..=MOMENTS {

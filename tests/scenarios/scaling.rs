@@ -24,7 +24,8 @@ fn total(cluster: &Cluster, field: &str) -> u64 {
     cluster.running().into_iter().map(of).sum()
 }
 
-/// Asserts that mounts write at 0.85 of what the links of the nodes can carry. The time ends when all replicas are stored.
+/// Asserts that mounts write at 0.85 of what the links of the nodes can carry. The time ends when all
+/// replicas are stored.
 fn assert_fast_writes(nodes: usize, mib_per_mount: usize) {
     let sandbox = stage(&format!("scaling-{nodes}"));
     let cluster = Cluster::builder(&sandbox).nodes(nodes).start();

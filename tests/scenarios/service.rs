@@ -1,5 +1,5 @@
-//! The simulated service meets its quota, or moves to another mount while one kind of change is waiting. The checks are those of a
-//! randomized run; see `tests/sim/src/programs/service.rs`.
+//! The simulated service meets its quota, or moves to another mount while one kind of change is waiting. The
+//! checks are those of a randomized run; see `tests/sim/src/programs/service.rs`.
 
 use quorumfs_fs::Durability;
 use quorumfs_machines::{seed_of_test, simulate};

@@ -54,7 +54,8 @@ fn a_pause_of_the_leader_does_not_count_as_session_silence() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let client = WireClient::connect(&cluster.members());
     wait_for_sessions(&cluster, 2);
-    // Let the leader check its sessions before and after a pause that is longer than the session timeout of 60 s.
+    // Let the leader check its sessions before and after a pause that is longer than the session timeout of
+    // 60 s.
     std::thread::sleep(Duration::from_secs(3));
     cluster.signal(1, Signal::SIGSTOP);
     std::thread::sleep(Duration::from_secs(70));

@@ -57,7 +57,8 @@ fn log_by_machine(sandbox: &Sandbox) {
     // The files take space and time on the simulated disk, so more lines in them would change the run.
     let is_usual = filter("info,openraft=off");
     let is_wanted = filter(&std::env::var("QUORUMFS_TEST_LOG").unwrap_or_else(|_| "off".into()));
-    // The writers filter, because a layer with its own filter loses the line that follows a `tracing::enabled!`.
+    // The writers filter, because a layer with its own filter loses the line that follows a
+    // `tracing::enabled!`.
     let files = log.with_filter(is_usual.clone());
     let details = std::io::stderr.with_filter(is_wanted.clone());
     let time: fn(&mut Writer<'_>) -> std::fmt::Result =

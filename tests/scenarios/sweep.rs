@@ -1,4 +1,5 @@
-//! The sweeper in a cluster: it removes unreferenced chunks, but keeps those that a slow writer may still reference.
+//! The sweeper in a cluster: it removes unreferenced chunks, but keeps those that a slow writer may still
+//! reference.
 
 use std::time::{Duration, Instant};
 
@@ -16,8 +17,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Node 1 sweeps once an hour, and the others every second.
 const LAZY: usize = 1;
 
-/// Creates a file that references `chunk`, using the sequence numbers `sequence` and `sequence + 1`. The session declares that it
-/// will not reference any chunk below `low_water` afterwards.
+/// Creates a file that references `chunk`, using the sequence numbers `sequence` and `sequence + 1`. The
+/// session declares that it will not reference any chunk below `low_water` afterwards.
 fn name_it(client: &WireClient, chunk: &NewChunk, name: &str, sequence: u64, low_water: u64) {
     let create = create_in_root(name, NewKind::File);
     let reply = client.mutate(&client.operation(0, sequence, create));
@@ -87,7 +88,8 @@ fn uncommitted_chunks_last_until_session_ends() {
         assert!(reply.body == content, "node {slot} serves what was named late");
     }
 
-    // The live session has moved past two unreferenced chunks. Those are freed, and the chunks that it may still reference stay.
+    // The live session has moved past two unreferenced chunks. Those are freed, and the chunks that it may
+    // still reference stay.
     let disk_before = disk_bytes(&content_directory(&cluster, 2));
     name_it(&client, &chunks[3], "later", 3, 4);
     let others_hold = |count: u64| held(2) == count && held(3) == count;
@@ -102,7 +104,8 @@ fn uncommitted_chunks_last_until_session_ends() {
         std::thread::sleep(Duration::from_millis(200));
     }
 
-    // When the session ends, the sweeping nodes free its unreferenced chunks. On the lazy node they are deleted manually.
+    // When the session ends, the sweeping nodes free its unreferenced chunks. On the lazy node they are
+    // deleted manually.
     client.close();
     wait_for(
         "the others free what nobody names",

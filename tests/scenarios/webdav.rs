@@ -20,8 +20,8 @@ fn webdav_shows_and_changes_the_files_of_the_mounts() {
     mount.write("a folder/small", "few").expect("write");
     let address = cluster.http(2).address();
     let token = fs::read_to_string(cluster.data_directory(2).join("admin-token")).expect("read the token");
-    // Authenticate like a file manager, with any user name and the token as the password. The client sends them as `Authorization:
-    // Basic`.
+    // Authenticate like a file manager, with any user name and the token as the password. The client sends
+    // them as `Authorization: Basic`.
     let anna = Http::new(&format!("anna:{}@{address}", token.trim()));
     let send = |method: &str, from: &str, to: &str| {
         let destination = format!("http://{address}{to}");

@@ -1,7 +1,7 @@
 //! Headless Chromium, driven by WebDriver (<https://www.w3.org/TR/webdriver2/>).
 //!
-//! The few commands needed are sent directly. The usual crate, fantoccini, is asynchronous and lacks the Chromium-specific commands
-//! for phone emulation.
+//! The few commands needed are sent directly. The usual crate, fantoccini, is asynchronous and lacks the
+//! Chromium-specific commands for phone emulation.
 
 use std::path::Path;
 use std::process::Command;
@@ -178,7 +178,8 @@ impl Browser {
         self.command(&format!("{}/click", self.element(&path)), &json!({}));
     }
 
-    /// Replaces the text of the field with this label or name. For a file input, `text` has one path per line.
+    /// Replaces the text of the field with this label or name. For a file input, `text` has one path per
+    /// line.
     #[track_caller]
     pub fn fill(&self, field: &str, text: &str) {
         let path =
@@ -211,7 +212,8 @@ impl Browser {
         assert!(errors.is_empty(), "{errors:#?}");
     }
 
-    /// Keeps a picture of the whole page as `NAME.png` in the directory that `QUORUMFS_TEST_SCREENSHOTS` names, if it is set.
+    /// Keeps a picture of the whole page as `NAME.png` in the directory that `QUORUMFS_TEST_SCREENSHOTS`
+    /// names, if it is set.
     pub fn picture(&self, name: &str) {
         let Some(folder) = std::env::var_os("QUORUMFS_TEST_SCREENSHOTS") else {
             return;

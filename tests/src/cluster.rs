@@ -48,14 +48,15 @@ struct Node {
 /// Whether the leader may change while a test runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Leadership {
-    /// The election timeout is several seconds, so that load does not cause elections. The test must not inject node faults.
+    /// The election timeout is several seconds, so that load does not cause elections. The test must not
+    /// inject node faults.
     Steady,
     /// The default election timeout applies.
     MayFail,
 }
 
-/// A cluster. Nodes are named by their slot, from 1. All methods take `&self`: helper threads kill and start nodes
-/// while the test continues.
+/// A cluster. Nodes are named by their slot, from 1. All methods take `&self`: helper threads kill and start
+/// nodes while the test continues.
 #[derive(Debug)]
 pub struct Cluster<'a> {
     sandbox: &'a Sandbox,
@@ -318,8 +319,8 @@ impl<'a> Cluster<'a> {
         member.map(|member| member.incarnation)
     }
 
-    /// Returns the `operations` rows from `GET /metrics` of all running nodes. The leader counts the calls of mounts, and it can
-    /// change at any time.
+    /// Returns the `operations` rows from `GET /metrics` of all running nodes. The leader counts the calls of
+    /// mounts, and it can change at any time.
     #[track_caller]
     pub fn operations(&self) -> Vec<serde_json::Value> {
         let rows_of = |slot| -> Vec<serde_json::Value> {
@@ -406,7 +407,8 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Waits until each node of a new cluster has applied its feature level. Before that, locks and other features are unavailable.
+    /// Waits until each node of a new cluster has applied its feature level. Before that, locks and other
+    /// features are unavailable.
     #[track_caller]
     pub fn wait_feature_level(&self) {
         wait_for("the cluster has its feature level", READY_LIMIT, || {
@@ -424,7 +426,8 @@ impl<'a> Cluster<'a> {
         self.wait_at_rest();
     }
 
-    /// Waits until a new cluster has spread its groups over all initial members, so that no data moves during the test.
+    /// Waits until a new cluster has spread its groups over all initial members, so that no data moves during
+    /// the test.
     #[track_caller]
     fn wait_first_layout(&self) {
         wait_for("the cluster has its first layout", READY_LIMIT, || {
@@ -481,8 +484,8 @@ impl<'a> Cluster<'a> {
         command.output().expect("run quorumfs")
     }
 
-    /// Wraps `script` so that it runs in `folder`, with `quorumfs` pointing at this cluster. The script can use `fails TEXT
-    /// COMMAND…` to assert that a command fails and prints TEXT.
+    /// Wraps `script` so that it runs in `folder`, with `quorumfs` pointing at this cluster. The script can
+    /// use `fails TEXT COMMAND…` to assert that a command fails and prints TEXT.
     pub fn script_in(&self, folder: &Path, script: &str) -> String {
         let nodes: Vec<&str> = self.slots().map(|slot| self.http(slot).address()).collect();
         format!(
@@ -495,7 +498,8 @@ impl<'a> Cluster<'a> {
         )
     }
 
-    /// Waits until `quorumfs status` of one node prints this text; returns its exit code, and all that it printed.
+    /// Waits until `quorumfs status` of one node prints this text; returns its exit code, and all that it
+    /// printed.
     #[track_caller]
     pub fn wait_status(&self, slot: usize, text: &str) -> (i32, String) {
         let start = Stopwatch::start();

@@ -1,4 +1,5 @@
-//! Concurrent workloads on shared files. They operate on directories and are independent of the cluster behind them.
+//! Concurrent workloads on shared files. They operate on directories and are independent of the cluster
+//! behind them.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -65,7 +66,8 @@ pub fn change_and_look(mounts: [&Path; 2]) {
     }
 }
 
-/// Runs `other` repeatedly in `threads` threads while `calls` runs. Each invocation receives its iteration count.
+/// Runs `other` repeatedly in `threads` threads while `calls` runs. Each invocation receives its iteration
+/// count.
 pub fn meanwhile(threads: usize, other: impl Fn(usize, usize) + Sync, calls: impl FnOnce()) {
     let stopped = AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -107,9 +107,9 @@ fn read_at_full(file: &File, buffer: &mut [u8], offset: u64) -> usize {
     length
 }
 
-/// A preload library (ld.so(8)) that simulates bad sectors. At startup it reads byte ranges from the file named by
-/// `QUORUMFS_TEST_BAD_SECTORS`, and makes reads of them fail with EIO. Each line has a path, a start offset and an exclusive end
-/// offset.
+/// A preload library (ld.so(8)) that simulates bad sectors. At startup it reads byte ranges from the file
+/// named by `QUORUMFS_TEST_BAD_SECTORS`, and makes reads of them fail with EIO. Each line has a path, a start
+/// offset and an exclusive end offset.
 const BAD_SECTORS: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>

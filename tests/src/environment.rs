@@ -1,4 +1,5 @@
-//! Test settings from the environment, such as binary locations and test sizes, and functions that wait for conditions.
+//! Test settings from the environment, such as binary locations and test sizes, and functions that wait for
+//! conditions.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -33,7 +34,8 @@ pub fn workspace_directory() -> PathBuf {
     here.parent().expect("tests/ lies in the workspace").to_path_buf()
 }
 
-/// Returns the path of the workspace binary `name`. It is built once per test process, unless `QUORUMFS_BIN_DIR` is set.
+/// Returns the path of the workspace binary `name`. It is built once per test process, unless
+/// `QUORUMFS_BIN_DIR` is set.
 pub fn binary(name: &str) -> PathBuf {
     static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
     let folder = DIRECTORY.get_or_init(|| match std::env::var_os("QUORUMFS_BIN_DIR") {
@@ -43,8 +45,8 @@ pub fn binary(name: &str) -> PathBuf {
             let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
             cargo
                 .current_dir(workspace_directory())
-                // The test runner sets this variable. Passing it on would rerun the build scripts that read it, and rebuild their
-                // dependents.
+                // The test runner sets this variable. Passing it on would rerun the build scripts that read
+                // it, and rebuild their dependents.
                 .env_remove("CARGO_MANIFEST_DIR")
                 .args(["build", "--quiet", "--target-dir"])
                 .arg(target_directory());
@@ -82,26 +84,27 @@ pub fn scaled(full: u64) -> u64 {
     ((full as f64) * scale) as u64
 }
 
-/// An operation that takes this long is hung, however busy the machine is. Tests print their timings but compare them only with
-/// this limit, so that they do not depend on the machine's speed.
+/// An operation that takes this long is hung, however busy the machine is. Tests print their timings but
+/// compare them only with this limit, so that they do not depend on the machine's speed.
 pub const HANG: Duration = Duration::from_secs(60);
 
-/// Maximum pause that a failover may cause (P6): `QUORUMFS_TEST_PAUSE_MAX_MS` if set, otherwise [`HANG`]. An idle machine meets a
-/// limit of 3 s.
+/// Maximum pause that a failover may cause (P6): `QUORUMFS_TEST_PAUSE_MAX_MS` if set, otherwise [`HANG`]. An
+/// idle machine meets a limit of 3 s.
 pub fn pause_max() -> Duration {
     std::env::var("QUORUMFS_TEST_PAUSE_MAX_MS").map_or(HANG, |text| {
         Duration::from_millis(text.parse().expect("QUORUMFS_TEST_PAUSE_MAX_MS is a number"))
     })
 }
 
-/// Polls `look` until it returns a value. Panics with `what` after `limit` or [`HANG`], whichever is longer, measured by a
-/// [`Stopwatch`].
+/// Polls `look` until it returns a value. Panics with `what` after `limit` or [`HANG`], whichever is longer,
+/// measured by a [`Stopwatch`].
 #[track_caller]
 pub fn wait_until<T>(what: &str, limit: Duration, look: impl FnMut() -> Option<T>) -> T {
     wait_within(what, limit.max(HANG), look)
 }
 
-/// Like [`wait_until`], but enforces `limit` exactly. Use it when the event would also happen later for another reason.
+/// Like [`wait_until`], but enforces `limit` exactly. Use it when the event would also happen later for
+/// another reason.
 #[track_caller]
 pub fn wait_within<T>(what: &str, limit: Duration, mut look: impl FnMut() -> Option<T>) -> T {
     let start = Stopwatch::start();
@@ -120,7 +123,8 @@ pub fn wait_for(what: &str, limit: Duration, mut look: impl FnMut() -> bool) {
     wait_until(what, limit, || look().then_some(()));
 }
 
-/// Finds a tool that `scripts/test.sh` installed or that is in the PATH. Returns `None` if it is missing and not required.
+/// Finds a tool that `scripts/test.sh` installed or that is in the PATH. Returns `None` if it is missing and
+/// not required.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut folders = vec![target_directory().join("tools/bin")];
@@ -137,7 +141,8 @@ pub fn tool(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// Runs a closure when dropped, even during a panic. Use it to stop a background thread that would keep a failed test from ending.
+/// Runs a closure when dropped, even during a panic. Use it to stop a background thread that would keep a
+/// failed test from ending.
 #[derive(Debug)]
 pub struct Finally<F: FnMut()>(pub F);
 

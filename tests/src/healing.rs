@@ -1,4 +1,5 @@
-//! Support for the recovery and repair tests: status queries, and seeded files that can be verified without keeping a copy.
+//! Support for the recovery and repair tests: status queries, and seeded files that can be verified without
+//! keeping a copy.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;

@@ -74,7 +74,8 @@ impl Http {
         Http::with_client("http", address, Client::builder().tls_certs_only([]))
     }
 
-    /// Like [`Http::new`], over HTTPS with `authority` as the CA. `papers` is a file with a client certificate and its key.
+    /// Like [`Http::new`], over HTTPS with `authority` as the CA. `papers` is a file with a client
+    /// certificate and its key.
     pub fn over_tls(address: &str, authority: &Path, papers: Option<&Path>) -> Http {
         let read = |file: &Path| std::fs::read(file).expect("read a PEM file");
         let authority = Certificate::from_pem(&read(authority)).expect("a certificate");
@@ -260,7 +261,8 @@ impl Http {
         response
     }
 
-    /// Sends a request with `target` verbatim, because HTTP libraries normalize `..`. Returns the status code and the body.
+    /// Sends a request with `target` verbatim, because HTTP libraries normalize `..`. Returns the status code
+    /// and the body.
     #[track_caller]
     pub fn raw(&self, method: &str, target: &[u8]) -> (u16, String) {
         let mut stream = TcpStream::connect(&self.address).expect("connect");

@@ -1,7 +1,7 @@
 //! The harness of the whole-cluster tests: real node processes, real FUSE mounts, real disks, real faults.
 //!
-//! A test opens a [`Sandbox`] (private directory, private ports, a share of the machine), starts a [`Cluster`] in it,
-//! mounts it, does what a user would do, injects faults, and checks the result:
+//! A test opens a [`Sandbox`] (private directory, private ports, a share of the machine), starts a
+//! [`Cluster`] in it, mounts it, does what a user would do, injects faults, and checks the result:
 //!
 //! ```no_run
 //! use quorumfs_tests::{Cluster, Sandbox};
@@ -13,9 +13,9 @@
 //! assert!(mount.path("directory").is_dir());
 //! ```
 //!
-//! Nothing is left behind, whichever way a test ends: dropping ends processes by their ids, and a guard process
-//! (see [`sandbox`]) does the same when the test process itself is killed. When a test fails, the logs of all its
-//! processes are printed and kept in `target/test-logs/NAME`.
+//! Nothing is left behind, whichever way a test ends: dropping ends processes by their ids, and a guard
+//! process (see [`sandbox`]) does the same when the test process itself is killed. When a test fails, the
+//! logs of all its processes are printed and kept in `target/test-logs/NAME`.
 //!
 //! The scenarios of `tests/sim` use the same harness on [`simulated`] machines.
 //!

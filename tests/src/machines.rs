@@ -1,7 +1,7 @@
 //! Test hosts that reach each other by name. Each has its own network stack, processes and directories.
 //!
-//! A host is a set of namespaces (network_namespaces(7), mount_namespaces(7), pid_namespaces(7)) owned by one process. That process
-//! ends with the test, which removes the host's processes, network and mounts.
+//! A host is a set of namespaces (network_namespaces(7), mount_namespaces(7), pid_namespaces(7)) owned by one
+//! process. That process ends with the test, which removes the host's processes, network and mounts.
 
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd as _;
@@ -51,7 +51,8 @@ pub fn machines<const N: usize>(sandbox: &Sandbox, programs: &Path, names: [&str
     let path = std::env::var("PATH").unwrap_or_default();
     let path = format!("{}:{path}", programs.display());
     let machines = names.map(|name| Machine::begin(sandbox, name, path.clone()));
-    // The first machine hosts the bridge. Each veth pair spans two machines' namespaces, so it is created with their process IDs.
+    // The first machine hosts the bridge. Each veth pair spans two machines' namespaces, so it is created
+    // with their process IDs.
     let switch = machines.first().expect("there is a machine at least");
     switch.run_checked(
         "ip link add switch type bridge; ip link set switch up; ip address add 10.99.0.1/24 dev switch",

@@ -23,8 +23,8 @@ const UNMOUNT_LIMIT: Duration = Duration::from_secs(60);
 pub struct MountOptions {
     /// The argument of `-o`.
     pub options: Option<String>,
-    /// If false, the mount has `durability=close` unless `options` override it, because most tests check what a call has made
-    /// durable.
+    /// If false, the mount has `durability=close` unless `options` override it, because most tests check what
+    /// a call has made durable.
     pub has_default_durability: bool,
     /// The subdirectory of the cluster to mount, such as `/below`.
     pub subdirectory: Option<String>,
@@ -62,7 +62,8 @@ impl MountOptions {
     }
 }
 
-/// A mounted cluster. Dropping it kills the process and unmounts lazily; [`Mount::unmount`] shuts it down cleanly.
+/// A mounted cluster. Dropping it kills the process and unmounts lazily; [`Mount::unmount`] shuts it down
+/// cleanly.
 #[derive(Debug)]
 pub struct Mount {
     directory: PathBuf,
@@ -99,7 +100,8 @@ impl Mount {
         let log = sandbox.log_path(&format!("mount-{number}"));
         let mut process = ManagedProcess::start(&format!("mount {number}"), command, &log);
         let start = Instant::now();
-        // A dead mount may be removed after the first check, in which case `metadata` sees the underlying directory.
+        // A dead mount may be removed after the first check, in which case `metadata` sees the underlying
+        // directory.
         while !(is_mounted(&directory) && std::fs::metadata(&directory).is_ok() && is_mounted(&directory)) {
             if let Some(status) = process.ended() {
                 panic!("the mount ended ({status}): {}", read_log(&log));
@@ -185,7 +187,8 @@ impl Mount {
 
 impl Drop for Mount {
     fn drop(&mut self) {
-        // Unmount first, because an application blocked in the mount can keep the killed process from exiting.
+        // Unmount first, because an application blocked in the mount can keep the killed process from
+        // exiting.
         unmount_lazily(&self.directory);
         self.process.kill();
     }

@@ -42,7 +42,8 @@ impl MountToken {
         }
     }
 
-    /// Mounts with nothing but the token and these further `options`, and with the cluster's default durability.
+    /// Mounts with nothing but the token and these further `options`, and with the cluster's default
+    /// durability.
     #[track_caller]
     pub fn mount(&self, sandbox: &Sandbox, options: &str) -> Mount {
         let options = MountOptions {

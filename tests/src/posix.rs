@@ -87,8 +87,8 @@ pub fn remove_xattr(path: &Path, name: &str) -> io::Result<()> {
     checked(unsafe { libc::lremovexattr(path.as_ptr(), name.as_ptr()) } as libc::ssize_t).map(drop)
 }
 
-/// Takes or releases a lock on `bytes` bytes of a file from `first` on (0: all to the end), with `F_SETLK` or another such
-/// command of fcntl(2). `kind` is `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
+/// Takes or releases a lock on `bytes` bytes of a file from `first` on (0: all to the end), with `F_SETLK` or
+/// another such command of fcntl(2). `kind` is `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
 pub fn lock_range(
     file: &File,
     command: libc::c_int,
@@ -138,7 +138,8 @@ pub fn close(file: File) -> io::Result<()> {
     checked(unsafe { libc::close(file.into_raw_fd()) } as libc::ssize_t).map(drop)
 }
 
-/// Makes the kernel forget the clean pages of a file, so that the next read asks the filesystem. Other tests keep theirs.
+/// Makes the kernel forget the clean pages of a file, so that the next read asks the filesystem. Other tests
+/// keep theirs.
 pub fn drop_pages(file: &File) {
     posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).expect("posix_fadvise");
 }

@@ -1,4 +1,5 @@
-//! Measures how long calls block, as a user would notice it. Time during which the whole machine is suspended is excluded.
+//! Measures how long calls block, as a user would notice it. Time during which the whole machine is suspended
+//! is excluded.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use std::time::Duration;
 
 use crate::stopwatch::Stopwatch;
 
-/// The interval between calls. It is short compared with the pauses of interest, but long enough to add no real load.
+/// The interval between calls. It is short compared with the pauses of interest, but long enough to add no
+/// real load.
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// Calls `mkdir` and `rmdir` in a directory, over and over, until told to stop.

@@ -1,8 +1,8 @@
 //! Child processes that never outlive the tests.
 //!
-//! Every child asks the kernel to be killed when its parent *thread* ends (PR_SET_PDEATHSIG counts threads), so all
-//! children are started by one thread that lives as long as the test process: a node started again by a helper
-//! thread must not die with that thread.
+//! Every child asks the kernel to be killed when its parent *thread* ends (PR_SET_PDEATHSIG counts threads),
+//! so all children are started by one thread that lives as long as the test process: a node started again by
+//! a helper thread must not die with that thread.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
@@ -86,7 +86,8 @@ impl Process for Child {
         let id = Process::id(self);
         kill(Pid::from_raw(id), signal).expect("send a signal");
         if signal == Signal::SIGSTOP {
-            // One thread handles the signal and stops the others, which keep running until that thread is scheduled.
+            // One thread handles the signal and stops the others, which keep running until that thread is
+            // scheduled.
             wait_for("all its threads have stopped", HANG, || is_stopped(id));
         }
     }
@@ -249,7 +250,8 @@ pub fn resident_peak_bytes(id: i32) -> u64 {
 pub struct Spent {
     /// CPU time of all its threads.
     pub cpu: Duration,
-    /// Voluntary context switches: waits for another thread, a message or a disk. Involuntary ones depend on the machine's load.
+    /// Voluntary context switches: waits for another thread, a message or a disk. Involuntary ones depend on
+    /// the machine's load.
     pub waits: u64,
 }
 
@@ -299,8 +301,9 @@ fn started_ticks(id: u32) -> Option<u64> {
     stat_field(Path::new(&format!("/proc/{id}")), 22)?.parse().ok()
 }
 
-/// Returns the processes whose arguments mention `folder` or a path in it. Processes older than this one are skipped, because
-/// reading the arguments of a process that is stuck in a debugger or a broken mount blocks the reader too.
+/// Returns the processes whose arguments mention `folder` or a path in it. Processes older than this one are
+/// skipped, because reading the arguments of a process that is stuck in a debugger or a broken mount blocks
+/// the reader too.
 pub fn processes_under(folder: &Path) -> Vec<i32> {
     let mut needle = folder.as_os_str().as_encoded_bytes().to_vec();
     needle.push(b'/');

@@ -9,7 +9,8 @@ use std::io::{self, Read};
 pub struct Random(u64);
 
 impl Random {
-    /// Uses the seed in `QUORUMFS_TEST_SEED`, or a random one, and prints it so that a failure can be reproduced.
+    /// Uses the seed in `QUORUMFS_TEST_SEED`, or a random one, and prints it so that a failure can be
+    /// reproduced.
     pub fn announced() -> Random {
         let seed = match std::env::var("QUORUMFS_TEST_SEED") {
             Ok(text) => text.parse().expect("QUORUMFS_TEST_SEED is a number"),
@@ -50,7 +51,8 @@ impl Random {
     }
 }
 
-/// Incompressible data that is generated as it is read, so that writing and verifying gigabytes needs no second copy.
+/// Incompressible data that is generated as it is read, so that writing and verifying gigabytes needs no
+/// second copy.
 #[derive(Clone, Debug)]
 pub struct Content {
     random: Random,

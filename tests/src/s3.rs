@@ -1,7 +1,7 @@
 //! A blocking S3 client that signs with signature version 4.
 //!
-//! It shares no code with the gateway, so that a mistake in one is not repeated in the other. It never retries. A *target* is a
-//! percent-encoded path with an optional query, such as `/bucket/key?uploads`.
+//! It shares no code with the gateway, so that a mistake in one is not repeated in the other. It never
+//! retries. A *target* is a percent-encoded path with an optional query, such as `/bucket/key?uploads`.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +65,8 @@ impl S3 {
         &self.http
     }
 
-    /// Returns all headers of a signed request. A `host`, `x-amz-date` or `x-amz-content-sha256` in `headers` replaces the default.
+    /// Returns all headers of a signed request. A `host`, `x-amz-date` or `x-amz-content-sha256` in `headers`
+    /// replaces the default.
     pub fn sign(
         &self,
         method: &str,
@@ -116,7 +117,8 @@ impl S3 {
         BTreeMap::from([("host".into(), self.http.address().into())])
     }
 
-    /// Returns the fields of a form that may upload within the next ten minutes under `conditions`. The key is not among them.
+    /// Returns the fields of a form that may upload within the next ten minutes under `conditions`. The key
+    /// is not among them.
     pub fn presign_form(&self, conditions: serde_json::Value) -> Vec<(&'static str, String)> {
         let time = now();
         let mut fields = vec![

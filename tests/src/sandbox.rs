@@ -1,13 +1,14 @@
-//! Isolates a test with a private directory, private ports and a share of the machine, and cleans up after it.
+//! Isolates a test with a private directory, private ports and a share of the machine, and cleans up after
+//! it.
 //!
-//! - Ports are allocated in blocks below the ephemeral range, each guarded by a lock file. Binding to port 0 would yield ports that
-//!   another test's outgoing connection could take a moment later.
-//! - At most five light tests run on a machine at a time, across all test runners. A heavy test counts as two, and a test that
-//!   measures pauses runs alone.
-//! - A guard process kills, unmounts and removes everything under the directory when the sandbox is dropped or the test process is
-//!   killed. It waits for end-of-file on a pipe that only the test process holds open.
-//! - A watchdog kills the test's child processes if the test takes too long. A call that is blocked in a mount then fails, so the
-//!   test fails and prints its logs.
+//! - Ports are allocated in blocks below the ephemeral range, each guarded by a lock file. Binding to port 0
+//!   would yield ports that another test's outgoing connection could take a moment later.
+//! - At most five light tests run on a machine at a time, across all test runners. A heavy test counts as
+//!   two, and a test that measures pauses runs alone.
+//! - A guard process kills, unmounts and removes everything under the directory when the sandbox is dropped
+//!   or the test process is killed. It waits for end-of-file on a pipe that only the test process holds open.
+//! - A watchdog kills the test's child processes if the test takes too long. A call that is blocked in a
+//!   mount then fails, so the test fails and prints its logs.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -76,8 +77,8 @@ for attempt in 1 2 3 4 5; do
 done
 "#;
 
-/// The private resources of one test. Declare it first, so that it outlives everything that runs in it. A test must have only one:
-/// each holds a share of the machine, so waiting for a second could deadlock.
+/// The private resources of one test. Declare it first, so that it outlives everything that runs in it. A
+/// test must have only one: each holds a share of the machine, so waiting for a second could deadlock.
 #[derive(Debug)]
 pub struct Sandbox {
     name: String,
@@ -180,8 +181,9 @@ impl Sandbox {
 
     /// Returns the number of worker threads for this test's nodes, unless they keep their default.
     ///
-    /// On a small machine the default is one, which hides races. A quarter of the tests therefore use four. The name decides, so that
-    /// a failure can be repeated. Setting `TOKIO_WORKER_THREADS` overrides the choice.
+    /// On a small machine the default is one, which hides races. A quarter of the tests therefore use four.
+    /// The name decides, so that a failure can be repeated. Setting `TOKIO_WORKER_THREADS` overrides the
+    /// choice.
     pub(crate) fn worker_threads(&self) -> Option<&'static str> {
         let is_chosen = self
             .name
@@ -343,7 +345,8 @@ fn try_lock(name: &str) -> Option<Flock<File>> {
     Flock::lock(file, FlockArg::LockExclusiveNonblock).ok()
 }
 
-/// Takes `count` shares. Tests acquire shares one test at a time, so that a test that needs many is not starved.
+/// Takes `count` shares. Tests acquire shares one test at a time, so that a test that needs many is not
+/// starved.
 fn take_shares(count: usize) -> Vec<Flock<File>> {
     let _turn = loop {
         match try_lock("turn") {

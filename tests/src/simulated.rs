@@ -1,4 +1,5 @@
-//! The interface between the harness and a simulator. This crate must not link the simulator, which replaces libc functions.
+//! The interface between the harness and a simulator. This crate must not link the simulator, which replaces
+//! libc functions.
 
 use std::fmt::Debug;
 use std::net::Ipv4Addr;

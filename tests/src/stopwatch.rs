@@ -1,5 +1,5 @@
-//! A clock that advances only while the machine runs. A hypervisor can suspend the machine for seconds, and that time must not
-//! count against a test's limits.
+//! A clock that advances only while the machine runs. A hypervisor can suspend the machine for seconds, and
+//! that time must not count against a test's limits.
 
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -3,8 +3,9 @@
 //! strace writes one file for each thread (`-ff`), so that no call is split between two lines:
 //! `1700000000.123456 fdatasync(7</path>) = 0 <0.000140>`.
 //!
-//! The log of a node is written by asynchronous direct writes, which are on stable storage when io_getevents(2) reports
-//! their end: `io_getevents(0x7f…, 0, 1, [{data=0, obj=0x7f…, res=4096, res2=0}], {…}) = 1 <0.000005>`.
+//! The log of a node is written by asynchronous direct writes, which are on stable storage when
+//! io_getevents(2) reports their end:
+//! `io_getevents(0x7f…, 0, 1, [{data=0, obj=0x7f…, res=4096, res2=0}], {…}) = 1 <0.000005>`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -19,7 +20,8 @@ use crate::process::spawn;
 
 /// The calls that bring data to stable storage.
 const FLUSHES: &str = "trace=fsync,fdatasync,sync_file_range,syncfs,msync,io_getevents";
-/// A placeholder for the file of an asynchronous write, which strace does not show. Only the log is written this way.
+/// A placeholder for the file of an asynchronous write, which strace does not show. Only the log is written
+/// this way.
 pub const DIRECT: &str = "(written directly)";
 
 /// A running strace of one process.
@@ -29,7 +31,8 @@ pub struct Trace {
     prefix: PathBuf,
 }
 
-/// strace may wait forever for a process that forks or ends at the moment when it is told to stop. Its lines are written already.
+/// strace may wait forever for a process that forks or ends at the moment when it is told to stop. Its lines
+/// are written already.
 const DETACHING_MAX: Duration = Duration::from_secs(5);
 
 /// One successful flush.

@@ -41,8 +41,9 @@ impl TreeSize {
     }
 }
 
-/// Creates a tree of at least `size` in `folder`, from sources in Cargo's registry if there are enough and from generated files
-/// otherwise, and adds the special cases. Returns the number of regular files and their total size.
+/// Creates a tree of at least `size` in `folder`, from sources in Cargo's registry if there are enough and
+/// from generated files otherwise, and adds the special cases. Returns the number of regular files and their
+/// total size.
 pub fn make(folder: &Path, size: TreeSize, random: &mut Random) -> (u64, u64) {
     fs::create_dir(folder).expect("make the folder of the tree");
     match chosen_crates(size) {
@@ -80,8 +81,8 @@ fn measure(folder: &Path) -> (u64, u64) {
     (files, bytes)
 }
 
-/// Chooses directories from Cargo's registry that add up to `size`. It prefers the largest one that fits the remainder, so that few
-/// are needed and a small tree stays small.
+/// Chooses directories from Cargo's registry that add up to `size`. It prefers the largest one that fits the
+/// remainder, so that few are needed and a small tree stays small.
 fn chosen_crates(size: TreeSize) -> Option<Vec<PathBuf>> {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")))?;
@@ -117,7 +118,8 @@ fn make_up(folder: &Path, size: TreeSize, random: &mut Random) {
     }
 }
 
-/// Hard links, symbolic links, odd modes and times, special files, holes, names that are not UTF-8, extended attributes.
+/// Hard links, symbolic links, odd modes and times, special files, holes, names that are not UTF-8, extended
+/// attributes.
 fn add_oddities(folder: &Path, random: &mut Random) {
     fs::create_dir(folder).expect("make the folder of oddities");
     let at = |name: &str| folder.join(name);
@@ -192,7 +194,8 @@ fn add_oddities(folder: &Path, random: &mut Random) {
         posix::set_xattr(&at("length-4"), name, value, 0).expect("set an extended attribute");
     }
     posix::set_xattr(&at("empty"), "user.directory", b"too", 0).expect("set an extended attribute");
-    // Set the times last, because creating entries changes the directory. Every Linux filesystem can store these values.
+    // Set the times last, because creating entries changes the directory. Every Linux filesystem can store
+    // these values.
     for (name, seconds, nanoseconds) in [
         ("length-0", 0, 1),
         ("length-1", 86_400, 999_999_999),
@@ -285,8 +288,8 @@ pub fn entries(root: &Path) -> BTreeMap<PathBuf, Entry> {
     found
 }
 
-/// Asserts that `copy` equals `original` in names, data, modes, owners, times, links and extended attributes. The trees are
-/// compared directly, with `diff -r` and with `rsync -anci`.
+/// Asserts that `copy` equals `original` in names, data, modes, owners, times, links and extended attributes.
+/// The trees are compared directly, with `diff -r` and with `rsync -anci`.
 #[track_caller]
 pub fn assert_equal(original: &Path, copy: &Path) {
     let (left, right) = (entries(original), entries(copy));

@@ -1,4 +1,5 @@
-//! A raw wire protocol client. It bypasses the client crate, so that a test controls retries, target nodes and request IDs.
+//! A raw wire protocol client. It bypasses the client crate, so that a test controls retries, target nodes
+//! and request IDs.
 
 use std::time::Duration;
 
@@ -112,7 +113,8 @@ impl WireClient {
         }
     }
 
-    /// Returns the status with which the node at `address` responds to a read of the first byte of the file `name` in the root.
+    /// Returns the status with which the node at `address` responds to a read of the first byte of the file
+    /// `name` in the root.
     #[track_caller]
     pub fn read_status(&self, address: &str, name: &str) -> wire::ChunkStatus {
         let name = Name::new(name.as_bytes().to_vec()).expect("a valid name");
@@ -231,7 +233,8 @@ impl WireClient {
             let mut client = FileSystemClient::connect(format!("http://{address}"))
                 .await
                 .map_err(|e| e.to_string())?;
-            // Keep the sender until the reply arrives, because closing the request stream may close the reply stream too.
+            // Keep the sender until the reply arrives, because closing the request stream may close the reply
+            // stream too.
             let (sender, requests) = mpsc::channel(1);
             let request = wire::CallRequest {
                 call_id: 1,

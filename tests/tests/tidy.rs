@@ -84,6 +84,26 @@ fn nothing_is_left_undone() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
+/// rustfmt leaves comments alone. A row of a table cannot be wrapped.
+#[test]
+fn comments_fit_line_width() {
+    let settings = include_str!("../../.rustfmt.toml");
+    let width = settings
+        .lines()
+        .find_map(|line| line.strip_prefix("max_width = "));
+    let width: usize = width.expect("a width").parse().expect("a number");
+    let mut wrong = Vec::new();
+    for (path, text) in all_sources() {
+        for (number, line) in text.lines().enumerate() {
+            let is_prose = line.trim_start().starts_with("//") && !line.ends_with('|');
+            if is_prose && line.chars().count() > width {
+                wrong.push(format!("{}:{}", path.display(), number + 1));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "wrap these at {width} columns: {wrong:#?}");
+}
+
 #[test]
 fn every_file_has_a_header() {
     let silent = |text: &str| !text.trim_start().starts_with("//!");

@@ -1,11 +1,13 @@
-//! Chooses the ids of bulk chunks so that their replicas load each node in proportion to its share of the data.
+//! Chooses the ids of bulk chunks so that their replicas load each node in proportion to its share of the
+//! data.
 //!
-//! The holders of a chunk follow from a hash of its id. The load is even in the long run, but among the few dozen chunks in
-//! flight one node often has 50 % more than another, and the busiest link sets the pace. A session may skip counters, so it
-//! compares the next few chunk IDs and picks the ID whose holders are furthest behind their shares. Nodes need not know
-//! about the choice.
+//! The holders of a chunk follow from a hash of its id. The load is even in the long run, but among the few
+//! dozen chunks in flight one node often has 50 % more than another, and the busiest link sets the pace. A
+//! session may skip counters, so it compares the next few chunk IDs and picks the ID whose holders are
+//! furthest behind their shares. Nodes need not know about the choice.
 //!
-//! Invariant: in the long run, each node gets the share that the layout assigns to it, so small disks do not fill first.
+//! Invariant: in the long run, each node gets the share that the layout assigns to it, so small disks do not
+//! fill first.
 //!
 //! This module does no I/O and reads no clock.
 
@@ -14,7 +16,8 @@ use std::collections::BTreeMap;
 use quorumfs_proto::layout::{GROUP_COUNT, Layout};
 use quorumfs_proto::{ChunkId, NodeId};
 
-/// The number of counters that are compared. With three replicas, five nodes offer 30 combinations of holders and first holder.
+/// The number of counters that are compared. With three replicas, five nodes offer 30 combinations of holders
+/// and first holder.
 const CANDIDATES: u64 = 48;
 
 /// The bytes that one session has sent to the nodes of the current layout.
@@ -30,12 +33,14 @@ struct Load {
     share: f64,
     /// The bytes that this node has received beyond its share.
     excess_bytes: i64,
-    /// The bytes for which this node was the first holder, which receives them from the client and forwards them.
+    /// The bytes for which this node was the first holder, which receives them from the client and forwards
+    /// them.
     first_bytes: u64,
 }
 
 impl Balance {
-    /// Chooses the ID counter for a chunk of size `bytes`, and records the load. The result is at least `next.counter`.
+    /// Chooses the ID counter for a chunk of size `bytes`, and records the load. The result is at least
+    /// `next.counter`.
     pub(crate) fn choose(&mut self, layout: &Layout, next: ChunkId, bytes: u64) -> u64 {
         if self.layout.as_ref() != Some(layout) {
             let load = |node| Load {

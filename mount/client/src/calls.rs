@@ -1,10 +1,12 @@
 //! The stream of metadata calls: [`ClientRequest`] in `CallRequest`, [`ClientResponse`] in `CallResponse`.
 //!
-//! This module knows the encoding, and which refusals the stream handles itself. It does not know lanes or sessions. Callers
-//! decode replies, so that a long listing does not delay the task that reads the stream; that task only decodes refusals.
+//! This module knows the encoding, and which refusals the stream handles itself. It does not know lanes or
+//! sessions. Callers decode replies, so that a long listing does not delay the task that reads the stream;
+//! that task only decodes refusals.
 //!
-//! When the stream is lost, the mount immediately invalidates its own and the kernel's caches, and commits its write-back queue. A
-//! new leader therefore waits the full lease time only if a mount failed together with the old leader.
+//! When the stream is lost, the mount immediately invalidates its own and the kernel's caches, and commits
+//! its write-back queue. A new leader therefore waits the full lease time only if a mount failed together
+//! with the old leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,8 +33,8 @@ use crate::node_addresses::NodeAddresses;
 use crate::older_nodes;
 use crate::trust::Trust;
 
-/// Maximum number of concurrent queries of one client; further ones wait. This many are enough to saturate a connection, even with
-/// small responses.
+/// Maximum number of concurrent queries of one client; further ones wait. This many are enough to saturate a
+/// connection, even with small responses.
 pub(crate) const QUERIES_MAX: usize = 256;
 /// Maximum number of concurrent calls that open, keep alive and close sessions, plus the reserved query.
 const SESSION_CALLS_MAX: usize = 5;
@@ -138,9 +140,10 @@ impl Protocol for Calls {
         cluster.lease().granted(sent_at, response.lease.as_ref()?)
     }
 
-    /// The next stream may lead to a new leader, which does not know the existing read leases and makes all clients wait until they
-    /// have expired. To shorten that wait, everything cached under them is dropped immediately. The write leases stay in force at
-    /// the leader until this client has committed its deferred changes and returned the leases.
+    /// The next stream may lead to a new leader, which does not know the existing read leases and makes all
+    /// clients wait until they have expired. To shorten that wait, everything cached under them is dropped
+    /// immediately. The write leases stay in force at the leader until this client has committed its deferred
+    /// changes and returned the leases.
     fn ended(cluster: &Arc<Cluster>) {
         cluster.nodes(NodeAddresses::forbid_stand_ins);
         cluster.checks_allocations.store(false, Ordering::Relaxed);
@@ -175,7 +178,8 @@ pub(crate) fn inode_numbers(numbers: &[u64]) -> Vec<InodeNumber> {
     numbers.iter().copied().map(InodeNumber).collect()
 }
 
-/// Decodes a reply. A malformed reply becomes a refusal to the caller, because sending the call again would not help.
+/// Decodes a reply. A malformed reply becomes a refusal to the caller, because sending the call again would
+/// not help.
 fn decode(reply: &[u8]) -> ClientResponse {
     codec::decode(reply).unwrap_or_else(|error| {
         ClientResponse::Refused(Refusal::Invalid {
@@ -237,8 +241,8 @@ pub(crate) fn describe_reply(reply: &ClientResponse) -> String {
 }
 
 impl LeaderLink<Calls> {
-    /// Sends an encoded call until the leader decides, so the reply is never `NotLeader` or `Unavailable`. Returns `None` if
-    /// the client is closing.
+    /// Sends an encoded call until the leader decides, so the reply is never `NotLeader` or `Unavailable`.
+    /// Returns `None` if the client is closing.
     pub(crate) async fn execute_leased(&self, call: Bytes) -> Option<Decision> {
         let request = CallRequest {
             call: call.clone(),
@@ -337,8 +341,8 @@ impl LeaderLink<Calls> {
         }
     }
 
-    /// Like [`LeaderLink::execute`], for a call that keeps the session alive. It carries `statistics`; a query about unlinked
-    /// inodes may come with the reply.
+    /// Like [`LeaderLink::execute`], for a call that keeps the session alive. It carries `statistics`; a
+    /// query about unlinked inodes may come with the reply.
     pub(crate) async fn keep_alive(
         &self,
         call: &ClientRequest,

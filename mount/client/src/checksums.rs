@@ -1,9 +1,9 @@
 //! Computes the checksums of bulk chunks in batches, on a thread outside the runtime.
 //!
-//! On a CPU without SHA-256 instructions, hashing a chunk takes several milliseconds. That exceeds all other work on the chunk, and
-//! would delay every transfer and call on the same thread. Such a CPU hashes a batch in little more time than one chunk. So a chunk
-//! is hashed as late as possible, just before it is sent, together with the chunks created meanwhile. No chunk waits for others to
-//! be created.
+//! On a CPU without SHA-256 instructions, hashing a chunk takes several milliseconds. That exceeds all other
+//! work on the chunk, and would delay every transfer and call on the same thread. Such a CPU hashes a batch
+//! in little more time than one chunk. So a chunk is hashed as late as possible, just before it is sent,
+//! together with the chunks created meanwhile. No chunk waits for others to be created.
 //!
 //! Only speed depends on this module: a chunk whose checksums are missing computes them when they are needed.
 

@@ -1,7 +1,8 @@
 //! The chunks of a session and its low-water mark.
 //!
-//! Invariant: [`SessionChunks::low_water`] is never above a chunk that is still claimed by a [`FreshChunk`] or by a pending
-//! mutation that references it. The cluster may delete chunks below the mark that no file references.
+//! Invariant: [`SessionChunks::low_water`] is never above a chunk that is still claimed by a [`FreshChunk`]
+//! or by a pending mutation that references it. The cluster may delete chunks below the mark that no file
+//! references.
 //!
 //! This module does not know connections.
 
@@ -55,13 +56,15 @@ impl SessionChunks {
         })
     }
 
-    /// Returns the low-water mark: chunks of this session with a smaller counter that no file references are dead.
+    /// Returns the low-water mark: chunks of this session with a smaller counter that no file references are
+    /// dead.
     pub(crate) fn low_water(&self) -> u64 {
         let state = self.state.lock();
         state.held.keys().next().copied().unwrap_or(state.next)
     }
 
-    /// Records that a command with `low_water` was applied, and that it made files reference the chunks `referenced`.
+    /// Records that a command with `low_water` was applied, and that it made files reference the chunks
+    /// `referenced`.
     pub(crate) fn note_applied(&self, low_water: u64, referenced: &[Claim]) {
         let undecided = &mut self.state.lock().undecided;
         undecided.retain(|counter| *counter >= low_water);
@@ -119,7 +122,8 @@ impl Drop for Claim {
 
 /// Data with a chunk id that no file references yet. Cheap to clone.
 ///
-/// Keep it until the mutation that references it has returned: while it or a clone exists, the cluster does not delete the chunk.
+/// Keep it until the mutation that references it has returned: while it or a clone exists, the cluster does
+/// not delete the chunk.
 #[derive(Clone, Debug)]
 pub struct FreshChunk {
     fresh: Arc<Fresh>,
@@ -147,7 +151,8 @@ impl WeakChunk {
 }
 
 impl FreshChunk {
-    /// Assigns a chunk id to `payload`, which will be at `place`. With a `layout`, the id is chosen to balance the load of its nodes.
+    /// Assigns a chunk id to `payload`, which will be at `place`. With a `layout`, the id is chosen to
+    /// balance the load of its nodes.
     pub(crate) fn new(
         chunks: &Arc<SessionChunks>,
         payload: Bytes,

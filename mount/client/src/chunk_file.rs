@@ -1,12 +1,13 @@
-//! Reads chunks from the files of a node on this machine: this takes one memory copy instead of six, and no request once the
-//! location of a chunk is known.
+//! Reads chunks from the files of a node on this machine: this takes one memory copy instead of six, and no
+//! request once the location of a chunk is known.
 //!
-//! A node reports the location to any client that accepts locations. The client then tries to open the file, whose name has a
-//! random part and so exists on no other machine. Ordinary file permissions apply.
+//! A node reports the location to any client that accepts locations. The client then tries to open the file,
+//! whose name has a random part and so exists on no other machine. Ordinary file permissions apply.
 //!
 //! Invariants:
 //! - Every returned byte was verified against the CRC-32C that came with the location (P3).
-//! - A file is open only during one read, because an open file would keep the space of a segment that the node removed.
+//! - A file is open only during one read, because an open file would keep the space of a segment that the
+//!   node removed.
 //! - Only files with the name of a segment are opened: a node cannot make this process read others.
 //!
 //! This module does not know nodes or connections.
@@ -58,7 +59,8 @@ impl ChunkFiles {
         read.ok()
     }
 
-    /// Reads the missing bytes of those `parts` whose locations are cached and still valid. Returns how many parts it has read.
+    /// Reads the missing bytes of those `parts` whose locations are cached and still valid. Returns how many
+    /// parts it has read.
     pub(crate) async fn read_parts(&self, parts: &mut [(ChunkPart, Option<Bytes>)]) -> usize {
         let mut reads = Vec::new();
         for (at, (part, _)) in parts.iter().enumerate().filter(|(_, (_, bytes))| bytes.is_none()) {
@@ -123,7 +125,8 @@ impl PartRead {
     }
 }
 
-/// Tries each pending read. Adjacent reads from one file open it once, because opening costs more than reading a block.
+/// Tries each pending read. Adjacent reads from one file open it once, because opening costs more than
+/// reading a block.
 fn read_pending(reads: &mut [PartRead], may_wait: MayWait) {
     for of_file in reads.chunk_by_mut(|a, b| a.place.path.as_os_str() == b.place.path.as_os_str()) {
         let mut file = None;
@@ -173,8 +176,8 @@ impl ChunkFile {
         })
     }
 
-    /// Reads and verifies the blocks that contain the range. Data in the page cache is read on the current thread, which is
-    /// cheaper than switching threads.
+    /// Reads and verifies the blocks that contain the range. Data in the page cache is read on the current
+    /// thread, which is cheaper than switching threads.
     async fn read(&self, part: ChunkPart) -> io::Result<Bytes> {
         let (position, bytes) = self.blocks(part)?;
         let file = self.open()?;
@@ -191,7 +194,8 @@ impl ChunkFile {
         self.verified(payload, part)
     }
 
-    /// Reads `part` from `file`, which is the file at this location. A read that may not wait leaves the disk working on it.
+    /// Reads `part` from `file`, which is the file at this location. A read that may not wait leaves the disk
+    /// working on it.
     fn read_from(&self, file: &File, part: ChunkPart, may_wait: MayWait) -> io::Result<Bytes> {
         let (position, bytes) = self.blocks(part)?;
         let mut payload = Vec::with_capacity(bytes);
@@ -244,7 +248,8 @@ impl ChunkFile {
 /// Reads from `position` until `bytes` is `length` bytes long. The caller must have reserved that capacity.
 ///
 /// # Errors
-/// [`io::ErrorKind::WouldBlock`] if the rest is not in memory and the read may not wait; `bytes` has what was read.
+/// [`io::ErrorKind::WouldBlock`] if the rest is not in memory and the read may not wait; `bytes` has what was
+/// read.
 fn fill(file: &File, bytes: &mut Vec<u8>, length: usize, position: u64, may_wait: MayWait) -> io::Result<()> {
     let flags = match may_wait {
         MayWait::None => libc::RWF_NOWAIT,
@@ -258,7 +263,8 @@ fn fill(file: &File, bytes: &mut Vec<u8>, length: usize, position: u64, may_wait
             iov_base: spare.as_mut_ptr().cast(),
             iov_len: spare.len(),
         };
-        // SAFETY: the kernel writes at most `iov_len` bytes to the spare capacity, which is borrowed for the call.
+        // SAFETY: the kernel writes at most `iov_len` bytes to the spare capacity, which is borrowed for the
+        // call.
         let read = unsafe { libc::preadv2(file.as_raw_fd(), &part, 1, at as libc::off_t, flags) };
         match usize::try_from(read) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -301,7 +307,8 @@ mod tests {
         (0..length).map(|at| (at / 5) as u8).collect()
     }
 
-    /// Creates a file with 100 unrelated bytes followed by `payload`, and the response that gives the payload's location.
+    /// Creates a file with 100 unrelated bytes followed by `payload`, and the response that gives the
+    /// payload's location.
     fn placed(folder: &Path, name: &str, payload: &[u8]) -> GetChunkResponse {
         let path = folder.join(name);
         std::fs::write(&path, [&[9; 100], payload].concat()).unwrap();

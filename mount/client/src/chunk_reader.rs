@@ -1,19 +1,22 @@
 //! Reads ranges of chunks from the holder that is expected to respond fastest.
 //!
-//! A read tries the files of a node on this machine ([`ChunkFiles`]), then the [`DiskCache`], then the network.
+//! A read tries the files of a node on this machine ([`ChunkFiles`]), then the [`DiskCache`], then the
+//! network.
 //!
-//! Returns exactly the requested bytes, each block verified against its CRC-32C (P3). If a node fails, does not respond, lacks
-//! the chunk or has a corrupt replica, the next node is tried; all replicas of a chunk are equal.
+//! Returns exactly the requested bytes, each block verified against its CRC-32C (P3). If a node fails, does
+//! not respond, lacks the chunk or has a corrupt replica, the next node is tried; all replicas of a chunk are
+//! equal.
 //!
-//! Invariants: one stream for each node, opened with the first request; the bytes in flight are bounded by a window. An attempt
-//! ends if its stream breaks, or if nothing arrives from the node for [`ATTEMPT_SILENCE_MS_MAX`].
+//! Invariants: one stream for each node, opened with the first request; the bytes in flight are bounded by a
+//! window. An attempt ends if its stream breaks, or if nothing arrives from the node for
+//! [`ATTEMPT_SILENCE_MS_MAX`].
 //!
 //! A reader abandons a holder that is eight times slower than another.
 //!
-//! A batch tries the same sources as a single read. Each node is asked for the ranges that the nodes before it did not deliver.
-//! With placement groups, a node may hold few of the ranges, so the batch is split among their holders, which are asked concurrently.
-//! A batch never fails. Any range that it does not deliver, for example because a node is too old for batches, is read individually
-//! with [`ChunkReader::get`].
+//! A batch tries the same sources as a single read. Each node is asked for the ranges that the nodes before
+//! it did not deliver. With placement groups, a node may hold few of the ranges, so the batch is split among
+//! their holders, which are asked concurrently. A batch never fails. Any range that it does not deliver, for
+//! example because a node is too old for batches, is read individually with [`ChunkReader::get`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -39,24 +42,25 @@ use crate::disk_cache::{DiskCache, entry_for};
 use crate::interface::ChunkPart;
 use crate::sources::Health;
 
-/// Maximum time without data from a node before the next node is tried. With one of three nodes stopped, one read is delayed by this
-/// time.
+/// Maximum time without data from a node before the next node is tried. With one of three nodes stopped, one
+/// read is delayed by this time.
 const ATTEMPT_SILENCE_MS_MAX: u64 = 2_000;
 /// Maximum time for a response while the node keeps responding to later requests.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(10);
-/// Time for which replicas that are missing or corrupt are tolerated while other nodes cannot be reached: enough for a restart,
-/// and for a repair from another replica.
+/// Time for which replicas that are missing or corrupt are tolerated while other nodes cannot be reached:
+/// enough for a restart, and for a repair from another replica.
 const RETRY_MS_MAX: u64 = 5_000;
 /// Delay before the client tries again to read a node's files directly, after that has failed.
 const FILES_RETRY_MS: u64 = 10_000;
-/// A read of up to this size from the start of a chunk is usually a small file that is read once, so it requests the data rather
-/// than its location.
+/// A read of up to this size from the start of a chunk is usually a small file that is read once, so it
+/// requests the data rather than its location.
 const SMALL_BYTES_MAX: u32 = 64 << 10;
 /// Interval at which a read that takes long looks for a faster node.
 const PACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The smallest window: a chunk for each of three replicas, and one that waits.
 const WINDOW_BYTES_MIN: usize = 4 << 20;
-/// A read whose stream ended is sent to the next node immediately; [`crate::sources`] decides when the failed node is used again.
+/// A read whose stream ended is sent to the next node immediately; [`crate::sources`] decides when the failed
+/// node is used again.
 const LIMITS: NodeLimits = NodeLimits {
     queue_max: Window::TRANSFERS_MAX,
     streams_max: 1,
@@ -104,8 +108,8 @@ impl Round {
     /// Returns the error for the caller, or `None` if another round makes sense after `elapsed`.
     fn error(&self, elapsed: Duration) -> Option<FsError> {
         let timed_out = elapsed >= Duration::from_millis(RETRY_MS_MAX);
-        // A chunk that f + 1 nodes hold cannot be missing on a majority. With placement groups, each of these nodes has
-        // also found that no file references the chunk, or that no member has it.
+        // A chunk that f + 1 nodes hold cannot be missing on a majority. With placement groups, each of these
+        // nodes has also found that no file references the chunk, or that no member has it.
         if self.not_found > self.nodes / 2 || (timed_out && self.not_found > 0 && self.corrupt == 0) {
             Some(FsError::Stale)
         } else if timed_out && (self.corrupt > 0 || self.unreachable.is_some()) {
@@ -139,8 +143,8 @@ impl ChunkReader {
     /// Returns the bytes of `part`; waits until a node can serve them.
     ///
     /// # Errors
-    /// [`FsError::InvalidArgument`] if the range is out of bounds, [`FsError::Stale`] if the nodes do not have the chunk,
-    /// [`FsError::Io`] if all replicas are corrupt or on nodes that are down.
+    /// [`FsError::InvalidArgument`] if the range is out of bounds, [`FsError::Stale`] if the nodes do not
+    /// have the chunk, [`FsError::Io`] if all replicas are corrupt or on nodes that are down.
     pub(crate) async fn get(&self, part: ChunkPart) -> Result<Bytes, FsError> {
         let ChunkPart { offset, length, .. } = part;
         if offset.checked_add(length).is_none_or(|end| end > CHUNK_BYTES_MAX) {
@@ -229,8 +233,8 @@ impl ChunkReader {
         }
     }
 
-    /// Returns the nodes to try for chunk `id`, best first. With placement groups, these are its holders and a few other nodes, each
-    /// of which searches the whole cluster; `extra` raises their number.
+    /// Returns the nodes to try for chunk `id`, best first. With placement groups, these are its holders and
+    /// a few other nodes, each of which searches the whole cluster; `extra` raises their number.
     fn readers_in_order(&self, id: ChunkId, extra: usize) -> Vec<Arc<NodeReader>> {
         let mut readers = self.readers_by_health();
         let holders = self.cluster.nodes(|nodes| {
@@ -243,7 +247,8 @@ impl ChunkReader {
                         !nodes.stores_data(&reader.address),
                     )
                 });
-                // The other nodes are a majority, so that they can report a deleted chunk while its holders are down.
+                // The other nodes are a majority, so that they can report a deleted chunk while its holders
+                // are down.
                 readers.truncate(2 * holders.len() + 1 + extra);
             }
             holders
@@ -278,8 +283,8 @@ impl ChunkReader {
         drop(known);
         let former_leaders = self.cluster.take_former_leaders();
         for reader in &readers {
-            // A former leader may be down. A read that has already waited for the election should not also wait for that node to
-            // time out.
+            // A former leader may be down. A read that has already waited for the election should not also
+            // wait for that node to time out.
             if former_leaders.contains(&reader.address) {
                 reader.health.lock().failed(now);
             }
@@ -391,7 +396,8 @@ impl ChunkReader {
         }
     }
 
-    /// Reads the missing ranges of `batch` from one node, unless it has failed or one of `others` is much faster.
+    /// Reads the missing ranges of `batch` from one node, unless it has failed or one of `others` is much
+    /// faster.
     async fn read_from(&self, reader: &NodeReader, others: &[Arc<NodeReader>], batch: &mut [Wanted]) {
         if reader.has_failed() {
             return;
@@ -408,7 +414,8 @@ impl ChunkReader {
         }
     }
 
-    /// Requests the missing ranges of `batch` from one node. Returns the number of locations that it sent instead of data.
+    /// Requests the missing ranges of `batch` from one node. Returns the number of locations that it sent
+    /// instead of data.
     async fn request_missing(
         &self,
         reader: &NodeReader,
@@ -462,7 +469,8 @@ impl ChunkReader {
                 .iter()
                 .map(|(part, _)| wire_part(*part, self.cluster.ticket(*part), accepts_places)),
         );
-        // An older node ignores `parts`. Requesting one valid byte as well keeps it from counting the request as failed.
+        // An older node ignores `parts`. Requesting one valid byte as well keeps it from counting the request
+        // as failed.
         let first_byte = quorumfs_wire::ChunkPart {
             length: 1,
             ..parts[0]
@@ -494,7 +502,8 @@ impl NodeReader {
         let connector = cluster.connector();
         let (at, connect) = (address.to_string(), connector.clone());
         let arrivals = cluster.read_progress.part();
-        // A read soon gives up on a slow node. The next one continues its handshake, which might otherwise never end.
+        // A read soon gives up on a slow node. The next one continues its handshake, which might otherwise
+        // never end.
         let unfinished = Arc::new(Mutex::new(None::<(_, Instant)>));
         let calls = NodeCalls::new(LIMITS, arrivals.clone(), move |requests| {
             let (now, unfinished) = (Instant::now(), unfinished.clone());
@@ -526,7 +535,8 @@ impl NodeReader {
         })
     }
 
-    /// Makes one attempt to read from this node. If the data came over the network, also returns its blocks for the disk cache.
+    /// Makes one attempt to read from this node. If the data came over the network, also returns its blocks
+    /// for the disk cache.
     async fn fetch(
         &self,
         session: u64,
@@ -609,13 +619,15 @@ impl NodeReader {
         check_every(PACE_CHECK_INTERVAL, || self.is_outpaced(others)).await;
     }
 
-    /// Returns when the request `number` seems stuck on the node, and not merely queued behind earlier responses on a slow link.
+    /// Returns when the request `number` seems stuck on the node, and not merely queued behind earlier
+    /// responses on a slow link.
     async fn overtaken(&self, number: u64) {
         let interval = ATTEMPT_TIME_MAX / 10;
         let is_passed = |number| self.answered.load(Ordering::Relaxed) > number;
         check_every(interval, || is_passed(number)).await;
-        // The node serves concurrent requests in any order, and a response may take longer than the limit on a slow link. So also
-        // wait for the response to a request sent after this point, which cannot be queued ahead of this one.
+        // The node serves concurrent requests in any order, and a response may take longer than the limit on
+        // a slow link. So also wait for the response to a request sent after this point, which cannot be
+        // queued ahead of this one.
         let (latest, since) = (self.asked.load(Ordering::Relaxed), Instant::now());
         check_every(interval, || {
             is_passed(latest) && since.elapsed() >= ATTEMPT_TIME_MAX
@@ -641,7 +653,8 @@ impl NodeReader {
     }
 }
 
-/// Returns the request for `part`. It accepts a location only if `accepts_place` is set and the chunk is worth locating.
+/// Returns the request for `part`. It accepts a location only if `accepts_place` is set and the chunk is
+/// worth locating.
 fn wire_part(part: ChunkPart, ticket: Option<Ticket>, accepts_place: bool) -> quorumfs_wire::ChunkPart {
     quorumfs_wire::ChunkPart {
         chunk: Some(part.chunk.into()),

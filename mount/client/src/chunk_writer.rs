@@ -1,7 +1,9 @@
-//! Stores chunks on f + 1 members (P2): through the leader, or through a stand-in whose result the leader verifies.
+//! Stores chunks on f + 1 members (P2): through the leader, or through a stand-in whose result the leader
+//! verifies.
 //!
-//! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id identifies the data. A put
-//! succeeds only on a response from the leader. If a stand-in fails in any way, the chunk is put through the leader instead.
+//! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id
+//! identifies the data. A put succeeds only on a response from the leader. If a stand-in fails in any way,
+//! the chunk is put through the leader instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,16 +22,18 @@ use crate::connector::{NodeClient, Purpose};
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::stand_ins::StandIns;
 
-/// Maximum number of retries of a chunk that arrives corrupt. After that, the data in this process is assumed to be corrupt.
+/// Maximum number of retries of a chunk that arrives corrupt. After that, the data in this process is assumed
+/// to be corrupt.
 const CORRUPT_MAX: u32 = 4;
-/// The smallest window: enough to keep this link busy while earlier chunks travel the next two hops of their replication chains,
-/// even if several chains meet on one link.
+/// The smallest window: enough to keep this link busy while earlier chunks travel the next two hops of their
+/// replication chains, even if several chains meet on one link.
 const WINDOW_BYTES_MIN: usize = 11 << 20;
-/// Interval at which the leader is told of a put that is still on its way to a stand-in. The leader evicts a client that makes no
-/// progress, and would otherwise not see this.
+/// Interval at which the leader is told of a put that is still on its way to a stand-in. The leader evicts a
+/// client that makes no progress, and would otherwise not see this.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The protocol of chunk puts. Small chunks and reports about stand-ins have a connection on which they do not wait behind bulk data.
+/// The protocol of chunk puts. Small chunks and reports about stand-ins have a connection on which they do
+/// not wait behind bulk data.
 #[derive(Clone)]
 pub(crate) struct Puts<const IS_BULK: bool>;
 
@@ -99,8 +103,9 @@ impl ChunkWriter {
     /// Returns when f + 1 members hold `chunk`, however long that takes.
     ///
     /// # Errors
-    /// [`FsError::NoSpace`], [`FsError::InvalidArgument`] if the leader refuses the chunk, or [`FsError::Io`] if the client is
-    /// being closed or the chunk is corrupt. With a mount token, [`FsError::ChunkDead`] if the chunk's session has ended.
+    /// [`FsError::NoSpace`], [`FsError::InvalidArgument`] if the leader refuses the chunk, or [`FsError::Io`]
+    /// if the client is being closed or the chunk is corrupt. With a mount token, [`FsError::ChunkDead`] if
+    /// the chunk's session has ended.
     pub(crate) async fn put(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         let room = self.window.admit(chunk.payload().len()).await;
         self.checksums.compute(chunk).await;

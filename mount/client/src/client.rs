@@ -44,16 +44,19 @@ use crate::trust::Trust;
 const NOTICE_AFTER_MS: u64 = 2_000;
 /// Delay before probing whether the nodes require TLS. A working cluster responds sooner.
 const ASK_FOR_TLS_AFTER_MS: u64 = 250;
-/// Time for which [`Client::close`] waits for the cluster. If it does not respond, the session expires by itself.
+/// Time for which [`Client::close`] waits for the cluster. If it does not respond, the session expires by
+/// itself.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same while the session has write leases, for which other mounts would wait until its eviction. It covers a reboot of the nodes.
+/// The same while the session has write leases, for which other mounts would wait until its eviction. It
+/// covers a reboot of the nodes.
 const LEASED_CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most that remains of either time once the process must exit soon.
 const HURRIED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A client of a cluster: one session, its calls and its chunks. Clones share it. It ends with [`Client::close`], or
-/// when the last clone is dropped; the session then expires in the cluster. Once it is fenced, its certificate or mount token is
-/// revoked, or that token has expired, all calls fail with [`FsError::AccessDenied`].
+/// A client of a cluster: one session, its calls and its chunks. Clones share it. It ends with
+/// [`Client::close`], or when the last clone is dropped; the session then expires in the cluster. Once it is
+/// fenced, its certificate or mount token is revoked, or that token has expired, all calls fail with
+/// [`FsError::AccessDenied`].
 #[derive(Clone, quorumfs_macros::ThreadSafe)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -86,7 +89,8 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// Finds the leader and opens a session. Must be called in a tokio runtime, which runs the client's tasks.
+    /// Finds the leader and opens a session. Must be called in a tokio runtime, which runs the client's
+    /// tasks.
     ///
     /// # Errors
     /// A [`ConnectError`].
@@ -209,8 +213,8 @@ impl Client {
         self.epoch().session
     }
 
-    /// Returns the number of sessions of this client so far, starting at 1. When it changes, the cluster has released what the
-    /// earlier session held: chunks that no file references, and unlinked inodes.
+    /// Returns the number of sessions of this client so far, starting at 1. When it changes, the cluster has
+    /// released what the earlier session held: chunks that no file references, and unlinked inodes.
     pub fn generation(&self) -> u64 {
         self.epoch().generation
     }
@@ -238,8 +242,8 @@ impl Client {
         &self.inner.cluster.read_progress
     }
 
-    /// Sets the source of this client's statistics, which are sent with every keep-alive for the metrics of the
-    /// cluster. It must not block. Only the first call has an effect.
+    /// Sets the source of this client's statistics, which are sent with every keep-alive for the metrics of
+    /// the cluster. It must not block. Only the first call has an effect.
     pub fn set_statistics_source(&self, source: impl Fn() -> ClientStatistics + Send + Sync + 'static) {
         self.inner.keep_alive.set_statistics_source(Box::new(source));
     }
@@ -251,7 +255,8 @@ impl Client {
         (epoch.session, epoch.secret)
     }
 
-    /// Ends the session of a process that is known to have ended, so that what the session held is released immediately.
+    /// Ends the session of a process that is known to have ended, so that what the session held is released
+    /// immediately.
     pub async fn end_predecessor(&self, (session, secret): (SessionId, SessionSecret)) {
         let call = ClientRequest::CloseSessionWithKey { session, secret };
         match self.inner.mutator.calls.execute(&call).await {
@@ -267,7 +272,8 @@ impl Client {
         }
     }
 
-    /// Ends the session, so that what it held is released immediately. Pending and later calls fail with [`FsError::Io`].
+    /// Ends the session, so that what it held is released immediately. Pending and later calls fail with
+    /// [`FsError::Io`].
     pub async fn close(&self) {
         self.close_before_exit(&CancellationToken::new()).await;
     }
@@ -340,24 +346,25 @@ impl Client {
     }
 }
 
-/// The futures are boxed. Each is several kilobytes in size, and would otherwise be copied for every kernel request, even for a
-/// cache hit.
+/// The futures are boxed. Each is several kilobytes in size, and would otherwise be copied for every kernel
+/// request, even for a cache hit.
 impl crate::interface::Cluster for Client {
     type Chunk = FreshChunk;
 
-    /// Applies `command` once, however often it is sent. `stored` are the chunks that it references as already stored; they are
-    /// put again if a new leader requests them. Waits for a lane, and for a leader.
+    /// Applies `command` once, however often it is sent. `stored` are the chunks that it references as
+    /// already stored; they are put again if a new leader requests them. Waits for a lane, and for a leader.
     ///
     /// Dropping the future has the same effect as a timeout.
     ///
     /// # Errors
     /// The error returned by the cluster, or one of these:
-    /// - [`FsError::TimedOut`]: the outcome is unknown. The mutation is voided in the background before a later one of this
-    ///   client is sent.
-    /// - [`FsError::Io`]: the client is closed, or the cluster no longer knows the session, so the outcome is unknown. (The
-    ///   cluster remembers an ended session for a day: it reports what the session decided, and what it did not decide is sent
-    ///   again under the next session.)
-    /// - [`FsError::ChunkDead`]: nothing was changed, because the chunks belong to an earlier session; create them again.
+    /// - [`FsError::TimedOut`]: the outcome is unknown. The mutation is voided in the background before a
+    ///   later one of this client is sent.
+    /// - [`FsError::Io`]: the client is closed, or the cluster no longer knows the session, so the outcome is
+    ///   unknown. (The cluster remembers an ended session for a day: it reports what the session decided, and
+    ///   what it did not decide is sent again under the next session.)
+    /// - [`FsError::ChunkDead`]: nothing was changed, because the chunks belong to an earlier session; create
+    ///   them again.
     async fn mutate_covered(
         &self,
         command: Command,
@@ -408,9 +415,9 @@ impl crate::interface::Cluster for Client {
         covered(answered.await)
     }
 
-    /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its checksums are computed
-    /// when it is first needed. `place` is the file and offset of the data, if known; a full disk still accepts data for a range
-    /// that `fallocate` has reserved.
+    /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its
+    /// checksums are computed when it is first needed. `place` is the file and offset of the data, if known;
+    /// a full disk still accepts data for a range that `fallocate` has reserved.
     ///
     /// # Panics
     /// If `payload` is empty or longer than [`quorumfs_proto::limits::CHUNK_BYTES_MAX`].
@@ -425,8 +432,8 @@ impl crate::interface::Cluster for Client {
     /// Stores `chunk` in the cluster; returns when f + 1 members have it on disk.
     ///
     /// # Errors
-    /// [`FsError::NoSpace`] if they have no space and can free none, [`FsError::ChunkDead`] if the session of the chunk has ended,
-    /// [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
+    /// [`FsError::NoSpace`] if they have no space and can free none, [`FsError::ChunkDead`] if the session of
+    /// the chunk has ended, [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
     async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         let sessions = &self.inner.mutator.sessions;
         let epoch = sessions.current();
@@ -481,8 +488,9 @@ impl crate::interface::Cluster for Client {
     /// Returns `length` bytes of a chunk at `offset`, verified.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again. [`FsError::Io`] if all
-    /// replicas are corrupt. [`FsError::InvalidArgument`] if the range is out of bounds. [`FsError::TimedOut`].
+    /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again.
+    /// [`FsError::Io`] if all replicas are corrupt. [`FsError::InvalidArgument`] if the range is out of
+    /// bounds. [`FsError::TimedOut`].
     async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
         self.count_request(|requests| &mut requests.reads);
         Box::pin(self.bounded_by_silence(
@@ -568,9 +576,9 @@ impl crate::interface::Cluster for Client {
         self.inner.mutator.has_abandoned()
     }
 
-    /// Sets the handler for the leader's queries about unlinked inodes. The handler returns those inodes that this client does
-    /// not have open, and must prevent them from being opened from a cache afterwards. It must not block. Without a handler,
-    /// unlinked inodes are released when the session ends.
+    /// Sets the handler for the leader's queries about unlinked inodes. The handler returns those inodes that
+    /// this client does not have open, and must prevent them from being opened from a cache afterwards. It
+    /// must not block. Without a handler, unlinked inodes are released when the session ends.
     fn set_unlinked_handler(&self, handler: UnlinkedHandler) {
         self.inner.keep_alive.set_unlinked_handler(handler);
     }

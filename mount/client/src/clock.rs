@@ -1,12 +1,14 @@
 //! An estimate of the leader's clock, so that the file system has one clock.
 //!
-//! A response carries the leader's time, which the leader read between the sending of the request and the arrival of the
-//! response. The offset of its clock from this machine's uptime is therefore between two bounds. The estimate is the lower bound
-//! of the first response; a later response moves it to the nearest value within the bounds of that response.
+//! A response carries the leader's time, which the leader read between the sending of the request and the
+//! arrival of the response. The offset of its clock from this machine's uptime is therefore between two
+//! bounds. The estimate is the lower bound of the first response; a later response moves it to the nearest
+//! value within the bounds of that response.
 //!
-//! Invariants: after a response has arrived, the time is not before the time that the response carried, and thus not before the
-//! timestamp of any acknowledged change; the time never decreases ([`SteadyTime`]), unless the cluster returns from a wrong date;
-//! the wall clock of this machine is not used after the leader has sent its time.
+//! Invariants: after a response has arrived, the time is not before the time that the response carried, and
+//! thus not before the timestamp of any acknowledged change; the time never decreases ([`SteadyTime`]),
+//! unless the cluster returns from a wrong date; the wall clock of this machine is not used after the leader
+//! has sent its time.
 
 use std::time::{Duration, SystemTime};
 
@@ -51,7 +53,8 @@ impl LeaderClock {
     /// Updates the estimate from the response to a request sent at `sent_at`. A `clock_ns` of 0 is ignored.
     pub(crate) fn update(&self, sent_at: BootTime, clock_ns: i64) {
         if clock_ns != 0 {
-            // The clock is read under the lock, so that responses are processed in the order of these readings.
+            // The clock is read under the lock, so that responses are processed in the order of these
+            // readings.
             let mut state = self.state.lock();
             state.update(sent_at, boot_time(), clock_ns);
         }

@@ -1,11 +1,11 @@
 //! Tracks the current leader, based on failure reports from the streams that use it.
 //!
-//! This module provides the addresses of the leader and of all nodes, and logs each change of leader with the length of the
-//! pause.
+//! This module provides the addresses of the leader and of all nodes, and logs each change of leader with the
+//! length of the pause.
 //!
-//! Invariants: every view of the leader has a version; a report names the version that it is about, and a report about an older
-//! version is ignored, so that many users of one failed leader start one search. A search ends only when a leader is found (P6),
-//! and pauses between rounds according to [`Backoff`].
+//! Invariants: every view of the leader has a version; a report names the version that it is about, and a
+//! report about an older version is ignored, so that many users of one failed leader start one search. A
+//! search ends only when a leader is found (P6), and pauses between rounds according to [`Backoff`].
 //!
 //! This module does not know calls, sessions or chunks.
 
@@ -38,13 +38,15 @@ use crate::time_limit::with_notice;
 
 /// Time that a round waits for the next response. A slower node counts in a later round.
 const ROUND_PATIENCE_MS: u64 = 1_000;
-/// Time for the remaining nodes after a majority has responded, so that a stopped node does not delay every round.
+/// Time for the remaining nodes after a majority has responded, so that a stopped node does not delay every
+/// round.
 const ROUND_GRACE_MS: u64 = 150;
 /// Time after which a search without result is logged for the first time.
 const SEARCH_NOTICE_AFTER: Duration = Duration::from_secs(5);
 /// Time after a search for which its connections stay open. Each of them costs a ping per second.
 const SEARCH_CONNECTIONS_IDLE_MAX: Duration = Duration::from_secs(5);
-/// Time for which a running client retries with a revoked certificate. Its files are reread every two seconds, and may have a new key.
+/// Time for which a running client retries with a revoked certificate. Its files are reread every two
+/// seconds, and may have a new key.
 const NEW_CERTIFICATE_WAIT: Duration = Duration::from_secs(5);
 
 /// The leader as currently known.
@@ -67,7 +69,8 @@ pub(crate) struct Cluster {
     lease: Lease,
     /// The session of this client.
     hello: Mutex<Option<SessionHello>>,
-    /// Triggers an early keep-alive, because the leader requested one or may not know that this client is alive.
+    /// Triggers an early keep-alive, because the leader requested one or may not know that this client is
+    /// alive.
     keep_alive_wanted: Notify,
     clock: LeaderClock,
     /// The link meters: one for all puts, and one for all reads over the network.
@@ -96,7 +99,8 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 struct State {
     nodes: NodeAddresses,
-    /// `None` while there is a leader, and no problem was reported. Calls still wait for a leader that is only suspected.
+    /// `None` while there is a leader, and no problem was reported. Calls still wait for a leader that is
+    /// only suspected.
     search: Option<Search>,
     /// The leader according to the node that caused the search.
     hint: Option<String>,
@@ -174,8 +178,8 @@ impl Cluster {
         self.denial.get().map(String::as_str)
     }
 
-    /// Describes the `status` with which `address` refused a request, and ends the client if the refusal is final. Only its own cluster
-    /// can end it, because any address may belong to another cluster by now.
+    /// Describes the `status` with which `address` refused a request, and ends the client if the refusal is
+    /// final. Only its own cluster can end it, because any address may belong to another cluster by now.
     pub(crate) fn note_refusal(&self, address: &str, status: &Status) -> String {
         let is_own = match Refuser::of(status) {
             Some(refuser) => self.nodes(|nodes| nodes.is_own(&refuser)),
@@ -190,7 +194,8 @@ impl Cluster {
         describe(status)
     }
 
-    /// Notes a final refusal, and returns whether the client retries nevertheless, because it may yet get a valid certificate.
+    /// Notes a final refusal, and returns whether the client retries nevertheless, because it may yet get a
+    /// valid certificate.
     fn awaits_certificate(&self) -> bool {
         if self.connector.has_token() || self.hello().is_none() {
             return false;
@@ -297,8 +302,8 @@ impl Cluster {
         });
     }
 
-    /// Reports that the leader of `version` no longer leads, or that its connection broke, and starts a search. `since` is when
-    /// calls began to wait. `hint` is the leader's address according to another node.
+    /// Reports that the leader of `version` no longer leads, or that its connection broke, and starts a
+    /// search. `since` is when calls began to wait. `hint` is the leader's address according to another node.
     pub(crate) fn report_lost(&self, version: u64, hint: Option<String>, since: Instant) {
         let Some(mut state) = self.state_at(version) else {
             return;
@@ -312,8 +317,8 @@ impl Cluster {
         self.search_wanted.notify_one();
     }
 
-    /// Reports that the leader of `version` has decided nothing since `since`, because of `reason`. The other nodes
-    /// are queried for another leader.
+    /// Reports that the leader of `version` has decided nothing since `since`, because of `reason`. The other
+    /// nodes are queried for another leader.
     pub(crate) fn report_unresponsive(&self, version: u64, since: Instant, reason: &str) {
         let Some(mut state) = self.state_at(version) else {
             return;
@@ -327,8 +332,8 @@ impl Cluster {
         }
     }
 
-    /// Reports that the leader of `version` makes progress, or that no call waits for it any more. The reason for the suspicion is
-    /// kept until the leader responds to a call.
+    /// Reports that the leader of `version` makes progress, or that no call waits for it any more. The reason
+    /// for the suspicion is kept until the leader responds to a call.
     pub(crate) fn clear_suspicion(&self, version: u64) {
         if let Some(mut state) = self.state_at(version)
             && state.search == Some(Search::OtherLeader)
@@ -388,8 +393,8 @@ impl Cluster {
                 notice_due = search_began + SEARCH_NOTICE_AFTER;
                 continue;
             };
-            // Only one hint is followed, so that two nodes that name each other cannot keep the client switching
-            // between them.
+            // Only one hint is followed, so that two nodes that name each other cannot keep the client
+            // switching between them.
             if let Some(address) = hint
                 && failures <= 1
                 && self.adopt_hint(&address)
@@ -434,8 +439,8 @@ impl Cluster {
             return;
         }
         state.search = None;
-        // A leader that was found again stays suspected until it responds, so that errors of calls that time out meanwhile
-        // contain the reason.
+        // A leader that was found again stays suspected until it responds, so that errors of calls that time
+        // out meanwhile contain the reason.
         if state.suspect.address.as_ref() != Some(&address) {
             state.suspicion = None;
             let former = state.suspect.address.take();
@@ -461,7 +466,8 @@ impl Cluster {
         };
         questions.ask(&self.connector, addresses);
         let mut grace = Duration::from_millis(ROUND_PATIENCE_MS);
-        // Without a token, the first response decides which filesystem is mounted. Doubtful ones therefore come last.
+        // Without a token, the first response decides which filesystem is mounted. Doubtful ones therefore
+        // come last.
         let mut doubtful = Vec::new();
         loop {
             let (address, answer) = match questions.next(grace).await {

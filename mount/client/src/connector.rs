@@ -1,8 +1,8 @@
 //! Connections to nodes, the backoff between attempts, and the checks of pending transfers.
 //!
-//! Invariant: a channel is never shared between purposes (a connection has one flow-control window and one driver task: a
-//! gigabyte of chunks must not delay a call). A channel that breaks is dropped, and the next user of the node requests a new one,
-//! so that no request waits on a connection whose peer has stopped.
+//! Invariant: a channel is never shared between purposes (a connection has one flow-control window and one
+//! driver task: a gigabyte of chunks must not delay a call). A channel that breaks is dropped, and the next
+//! user of the node requests a new one, so that no request waits on a connection whose peer has stopped.
 //!
 //! This module does not know the messages on a connection.
 
@@ -31,17 +31,17 @@ use tonic::{Request, Status};
 use crate::retired::RetiredSockets;
 use crate::trust::Trust;
 
-/// The interval of pings on an idle connection, and the silence after which a connection is closed. TCP does not notice a stopped
-/// node or a cut cable.
+/// The interval of pings on an idle connection, and the silence after which a connection is closed. TCP does
+/// not notice a stopped node or a cut cable.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// The longest round trip with which pings keep a connection open.
 const ROUND_TRIP_MAX: Duration = SILENCE_MAX.saturating_sub(PING_INTERVAL);
-/// Maximum number of remembered local addresses. The newest alone is not enough, because an abandoned connection attempt may
-/// complete after the attempt that replaced it.
+/// Maximum number of remembered local addresses. The newest alone is not enough, because an abandoned
+/// connection attempt may complete after the attempt that replaced it.
 const LOCAL_ADDRESSES_MAX: usize = 8;
-/// First and longest delay between attempts, before jitter. Jitter adds up to the same time again, so that no delay
-/// exceeds 500 ms and clients that lost the same leader do not retry in step.
+/// First and longest delay between attempts, before jitter. Jitter adds up to the same time again, so that no
+/// delay exceeds 500 ms and clients that lost the same leader do not retry in step.
 const BACKOFF_MS_MIN: u64 = 10;
 const BACKOFF_MS_MAX: u64 = 250;
 
@@ -104,7 +104,8 @@ impl Connector {
         self.tls.as_ref().map(|tls| tls.certificates.ends_unix_s())
     }
 
-    /// Returns the first of `addresses` found to require TLS. Never returns if none does, or if this client uses TLS.
+    /// Returns the first of `addresses` found to require TLS. Never returns if none does, or if this client
+    /// uses TLS.
     pub(crate) async fn first_that_demands_tls(&self, addresses: Vec<String>) -> String {
         if self.tls.is_none() {
             let asked = addresses
@@ -123,8 +124,8 @@ impl Connector {
         self.local.lock().iter().map(SocketAddr::to_string).collect()
     }
 
-    /// Returns a client of the node at `address` (`host:port`), over a separate connection that is established with
-    /// the first request.
+    /// Returns a client of the node at `address` (`host:port`), over a separate connection that is
+    /// established with the first request.
     ///
     /// # Errors
     /// `address` is not a valid authority of a URI.
@@ -217,8 +218,8 @@ impl Backoff {
     }
 }
 
-/// Returns when `holds`, which is checked after each `interval`. This is for verdicts on a transfer, which change with the mere passing
-/// of time, and so have no event.
+/// Returns when `holds`, which is checked after each `interval`. This is for verdicts on a transfer, which
+/// change with the mere passing of time, and so have no event.
 pub(crate) async fn check_every(interval: Duration, holds: impl Fn() -> bool) {
     loop {
         tokio::time::sleep(interval).await;

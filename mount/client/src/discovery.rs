@@ -1,8 +1,8 @@
 //! Determines the leader from the responses of the nodes.
 //!
-//! A node may be wrong about the leader (it has not noticed that the leader failed, or it is partitioned and still believes that
-//! it leads), so responses are votes, counted by node and not by address. A wrong result only costs time: a node that does not
-//! lead refuses calls and is reported.
+//! A node may be wrong about the leader (it has not noticed that the leader failed, or it is partitioned and
+//! still believes that it leads), so responses are votes, counted by node and not by address. A wrong result
+//! only costs time: a node that does not lead refuses calls and is reported.
 //!
 //! This module does no I/O and reads no clock.
 
@@ -90,9 +90,9 @@ impl Replies {
         }
     }
 
-    /// Returns the node with the most votes; on a tie, one that is not suspected, then one that names itself. In a
-    /// search for any leader, a suspected node that does not name itself comes last, because followers name a failed
-    /// leader until they elect another.
+    /// Returns the node with the most votes; on a tie, one that is not suspected, then one that names itself.
+    /// In a search for any leader, a suspected node that does not name itself comes last, because followers
+    /// name a failed leader until they elect another.
     fn most_named(&self) -> Option<(Member, usize)> {
         let mut counts: BTreeMap<NodeId, (Member, usize)> = BTreeMap::new();
         for leader in self.votes.values().flatten() {

@@ -1,12 +1,12 @@
 //! A persistent cache of chunks on a local disk.
 //!
-//! Chunks are immutable, so entries never become stale. Each chunk has one sparse file: a header with the CRC-32C of each block,
-//! followed by the blocks that were read, at their offsets. If a mount token does not permit the whole blocks of a range, that range is
-//! stored as if it were a chunk of its own.
+//! Chunks are immutable, so entries never become stale. Each chunk has one sparse file: a header with the
+//! CRC-32C of each block, followed by the blocks that were read, at their offsets. If a mount token does not
+//! permit the whole blocks of a range, that range is stored as if it were a chunk of its own.
 //!
 //! Invariants:
-//! - Each block is verified when it is read (P3), and a mismatch is a cache miss. So nothing needs flushing, and a file may be
-//!   truncated, corrupted or lost at any time.
+//! - Each block is verified when it is read (P3), and a mismatch is a cache miss. So nothing needs flushing,
+//!   and a file may be truncated, corrupted or lost at any time.
 //! - The total size is bounded; the least used files are evicted.
 //! - Only one process uses a directory at a time.
 
@@ -32,8 +32,8 @@ use crate::tickets::covers;
 
 /// First bytes of a file.
 const MAGIC: [u8; 8] = *b"QFSCACH1";
-/// Size of the header: magic, session, counter, chunk length (0 if unknown), then the CRCs. It is padded to one block, so that
-/// the data is aligned.
+/// Size of the header: magic, session, counter, chunk length (0 if unknown), then the CRCs. It is padded to
+/// one block, so that the data is aligned.
 const HEADER_BYTES: u64 = BLOCK_BYTES as u64;
 const CRCS_AT: usize = 64;
 const BLOCKS_MAX: usize = (CHUNK_BYTES_MAX / BLOCK_BYTES) as usize;
@@ -74,7 +74,8 @@ impl Lifecycle<ChunkId, u64> for Removal {
 }
 
 impl DiskCache {
-    /// Opens or creates a cache of at most `bytes_max` bytes in `folder`, and indexes the existing files. Blocks.
+    /// Opens or creates a cache of at most `bytes_max` bytes in `folder`, and indexes the existing files.
+    /// Blocks.
     ///
     /// # Errors
     /// [`ErrorKind::WouldBlock`] if another process uses the directory, or any I/O error.
@@ -140,7 +141,8 @@ impl DiskCache {
         let cache = Arc::clone(self);
         drop(quorumfs_runtime::blocking(move || {
             let _permit = permit;
-            // Dropped before the permit, so that holding all permits proves that no write still uses the cache.
+            // Dropped before the permit, so that holding all permits proves that no write still uses the
+            // cache.
             let cache = cache;
             for (id, range) in ranges {
                 match write(&path_of(&cache.folder, id), id, range) {
@@ -160,7 +162,8 @@ impl DiskCache {
     }
 }
 
-/// Returns what to keep of the `blocks` that a node sent for `part`. Beyond `ticket`, they have zeros instead of the chunk's data.
+/// Returns what to keep of the `blocks` that a node sent for `part`. Beyond `ticket`, they have zeros instead
+/// of the chunk's data.
 pub(crate) fn entry_for(
     part: ChunkPart,
     blocks: ChunkRange,
@@ -282,7 +285,8 @@ impl Header {
 }
 
 /// # Errors
-/// [`ErrorKind::NotFound`] if some of the blocks were never cached; [`ErrorKind::InvalidData`] if one is corrupt.
+/// [`ErrorKind::NotFound`] if some of the blocks were never cached; [`ErrorKind::InvalidData`] if one is
+/// corrupt.
 fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes> {
     let file = File::open(path)?;
     let header = Header::read(&file, id)?;
@@ -292,7 +296,8 @@ fn read(path: &Path, id: ChunkId, offset: u32, length: u32) -> io::Result<Bytes>
         .clone()
         .map(|block| header.number(CRCS_AT + 4 * block))
         .collect();
-    // A checksum of 0 marks a missing block. One block in four billion really has that checksum, and is always a cache miss.
+    // A checksum of 0 marks a missing block. One block in four billion really has that checksum, and is
+    // always a cache miss.
     if end > header.length() || crcs.contains(&0) {
         return Err(ErrorKind::NotFound.into());
     }

@@ -1,7 +1,7 @@
 //! Redeems an invitation.
 //!
-//! Invariant: the secret goes only over a connection that was verified with the one CA whose fingerprint the invitation has. Nothing
-//! that an unverified server says keeps the other addresses from being tried.
+//! Invariant: the secret goes only over a connection that was verified with the one CA whose fingerprint the
+//! invitation has. Nothing that an unverified server says keeps the other addresses from being tried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +32,8 @@ pub fn label_of(invitation: &Invitation) -> String {
     Sha256::of(&invitation.secret).to_string()[..8].to_owned()
 }
 
-/// Binds `invitation` to `key`, and returns the credentials. The caller must have saved the key's secret durably, because after an
-/// interruption no other key works.
+/// Binds `invitation` to `key`, and returns the credentials. The caller must have saved the key's secret
+/// durably, because after an interruption no other key works.
 pub async fn redeem(invitation: &Invitation, key: Key) -> anyhow::Result<RedeemReply> {
     let retry = Retry::every(ROUND_PAUSE).within(PATIENCE);
     loop {

@@ -1,13 +1,14 @@
 //! The rights of this client's mount token, as the nodes report them.
 //!
-//! The nodes enforce these rights. The client knows them only so that it does not acknowledge a change that they would reject.
+//! The nodes enforce these rights. The client knows them only so that it does not acknowledge a change that
+//! they would reject.
 
 use quorumfs_proto::scope::{Owner, Scope};
 use quorumfs_proto::{InodeNumber, Timestamp};
 use quorumfs_wire::MountGrant;
 
-/// Nothing is deferred during this many seconds before the token expires, so that the write-back queue is empty by then, even after
-/// a leader change.
+/// Nothing is deferred during this many seconds before the token expires, so that the write-back queue is
+/// empty by then, even after a leader change.
 const LAST_SECONDS: i64 = 60;
 
 /// The rights of a mount token. They never change.

@@ -1,5 +1,5 @@
-//! The operations of a cluster that the filesystem uses, as a trait, so that the filesystem can be tested with an in-memory
-//! cluster. [`crate::Client`] implements it for a real cluster.
+//! The operations of a cluster that the filesystem uses, as a trait, so that the filesystem can be tested
+//! with an in-memory cluster. [`crate::Client`] implements it for a real cluster.
 
 use std::time::{Duration, SystemTime};
 
@@ -50,11 +50,12 @@ pub struct Report<'a> {
 
 /// A cache of state that is covered by read leases. Its methods must not block.
 pub trait LeaseHolder: Send + Sync + 'static {
-    /// Immediately invalidates the state that the change at `index` has made stale. The future resolves once the kernel has
-    /// dropped that state too, and returns the inodes for which no other name is cached.
+    /// Immediately invalidates the state that the change at `index` has made stale. The future resolves once
+    /// the kernel has dropped that state too, and returns the inodes for which no other name is cached.
     fn recall(&self, index: u64, inodes: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>>;
 
-    /// Like [`LeaseHolder::recall`], but the `updated` attributes of recalled directories may take the place of the stale ones.
+    /// Like [`LeaseHolder::recall`], but the `updated` attributes of recalled directories may take the place
+    /// of the stale ones.
     fn recall_updating(
         &self,
         index: u64,
@@ -72,12 +73,12 @@ pub trait LeaseHolder: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Immediately invalidates everything. The future resolves to true once the kernel has done so too, or to false if that is
-    /// not possible before the leases expire.
+    /// Immediately invalidates everything. The future resolves to true once the kernel has done so too, or to
+    /// false if that is not possible before the leases expire.
     fn forget_all(&self) -> BoxFuture<'static, bool>;
 
-    /// Commits everything that applications have written, so that a snapshot includes it. Failures are reported to those
-    /// applications.
+    /// Commits everything that applications have written, so that a snapshot includes it. Failures are
+    /// reported to those applications.
     fn commit_all(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -85,8 +86,8 @@ pub trait LeaseHolder: Send + Sync + 'static {
     /// Receives a report before its response is passed on. Older nodes send none.
     fn take_report(&self, _report: Report<'_>) {}
 
-    /// Returns those of `files` whose removal by another mount could lose data or a lock. Until that removal is decided, the others
-    /// must not be opened without a query of their attributes.
+    /// Returns those of `files` whose removal by another mount could lose data or a lock. Until that removal
+    /// is decided, the others must not be opened without a query of their attributes.
     fn in_use(&self, _files: &[InodeNumber]) -> Vec<InodeNumber> {
         Vec::new()
     }
@@ -96,18 +97,18 @@ pub trait LeaseHolder: Send + Sync + 'static {
 pub trait WriteBackHolder: Send + Sync + 'static {
     /// Whether the queue defers all kinds of changes, not only file creation.
     fn holds_all_changes(&self) -> bool;
-    /// Commits all deferred changes after write leases were given up. The future resolves when the commit completes, without a
-    /// timeout. Dropping the future does not cancel the commit.
+    /// Commits all deferred changes after write leases were given up. The future resolves when the commit
+    /// completes, without a timeout. Dropping the future does not cancel the commit.
     fn commit(&self) -> BoxFuture<'static, ()>;
-    /// Like [`WriteBackHolder::commit`], for the case that only the leases on `idle` were given up. Changes to new inodes elsewhere
-    /// can still be deferred afterwards.
+    /// Like [`WriteBackHolder::commit`], for the case that only the leases on `idle` were given up. Changes
+    /// to new inodes elsewhere can still be deferred afterwards.
     fn commit_for_idle(&self, idle: &[InodeNumber]) -> BoxFuture<'static, ()>;
     /// Defers nothing for a few seconds, because the quorum may be about to end.
     fn stop_deferring(&self);
 }
 
-/// Receives the files whose locks have changed: another session wants a lock, or a lock that this client waits for was granted or
-/// refused. Must not block.
+/// Receives the files whose locks have changed: another session wants a lock, or a lock that this client
+/// waits for was granted or refused. Must not block.
 pub type LockHandler = Box<dyn Fn(&[InodeNumber]) + Send + Sync>;
 
 /// Locks that are reclaimed together or not at all.
@@ -115,15 +116,18 @@ pub type LockHandler = Box<dyn Fn(&[InodeNumber]) + Send + Sync>;
 pub struct LockClaim {
     /// Files that nobody else may have locked or written. No other claim has them.
     pub files: Vec<InodeNumber>,
-    /// Files on which others may have taken shared locks, each with all of this client's locks. Other claims may have them too.
+    /// Files on which others may have taken shared locks, each with all of this client's locks. Other claims
+    /// may have them too.
     pub shared: Vec<(InodeNumber, Vec<Lock>)>,
 }
 
-/// The file locks of a client, which its next session reclaims unless there was a conflict. Its methods must not block.
+/// The file locks of a client, which its next session reclaims unless there was a conflict. Its methods must
+/// not block.
 pub trait LockHolder: Send + Sync + 'static {
     /// Returns the locks of `session` on which applications rely.
     fn claims(&self, session: SessionId) -> Vec<LockClaim>;
-    /// Records that the session `to` has taken over the locks of `from` on `files`. It is not the current session yet.
+    /// Records that the session `to` has taken over the locks of `from` on `files`. It is not the current
+    /// session yet.
     fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId);
 }
 
@@ -134,8 +138,8 @@ pub struct Covered<T> {
     pub value: T,
     /// The log index of the state.
     pub as_of: u64,
-    /// The value may be cached while the lease with this number is held and not recalled. `None` means that it must not be
-    /// cached.
+    /// The value may be cached while the lease with this number is held and not recalled. `None` means that
+    /// it must not be cached.
     pub lease: Option<u64>,
 }
 
@@ -174,11 +178,12 @@ pub trait Cluster: Send + Sync + 'static {
     /// Data that no file references yet.
     type Chunk: FreshContent;
 
-    /// Applies `command` once and returns its outcome; waits while no leader can decide. `stored` are the chunks that it
-    /// references as already stored.
+    /// Applies `command` once and returns its outcome; waits while no leader can decide. `stored` are the
+    /// chunks that it references as already stored.
     ///
     /// # Errors
-    /// The error returned by the cluster; [`FsError::ChunkDead`] if the chunks belong to an earlier session: create them again.
+    /// The error returned by the cluster; [`FsError::ChunkDead`] if the chunks belong to an earlier session:
+    /// create them again.
     fn mutate(
         &self,
         command: Command,
@@ -212,7 +217,8 @@ pub trait Cluster: Send + Sync + 'static {
         async move { take_reply(take, answer.await?) }
     }
 
-    /// Assigns a chunk id to `payload`. Chunks that exist before an earlier one is put may be hashed together with it, which is faster.
+    /// Assigns a chunk id to `payload`. Chunks that exist before an earlier one is put may be hashed together
+    /// with it, which is faster.
     fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> Self::Chunk;
 
     /// Stores the data; returns when it is durable on f + 1 voters.
@@ -226,7 +232,8 @@ pub trait Cluster: Send + Sync + 'static {
         Activity::default()
     }
 
-    /// Whether the leader checks that an allocation fits on the disks, and waits for space that is being freed.
+    /// Whether the leader checks that an allocation fits on the disks, and waits for space that is being
+    /// freed.
     fn checks_allocations(&self) -> bool {
         false
     }
@@ -254,7 +261,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Returns exactly `length` bytes of a chunk at `offset`, verified.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if no node has the chunk (any more), or its ticket is missing: query the extents again.
+    /// [`FsError::Stale`] if no node has the chunk (any more), or its ticket is missing: query the extents
+    /// again.
     fn get_chunk(
         &self,
         id: ChunkId,
@@ -275,14 +283,14 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
 
-    /// Whether `part` is known to be readable as one range. With a mount token, the bytes of a chunk that lie between or before
-    /// the extents of a file may not be.
+    /// Whether `part` is known to be readable as one range. With a mount token, the bytes of a chunk that lie
+    /// between or before the extents of a file may not be.
     fn may_read(&self, _part: ChunkPart) -> bool {
         true
     }
 
-    /// Returns the remaining time and the number of this session's lease, if it holds one. [`Covered`] values with that number
-    /// are valid until they are recalled.
+    /// Returns the remaining time and the number of this session's lease, if it holds one. [`Covered`] values
+    /// with that number are valid until they are recalled.
     fn lease(&self) -> Option<(Duration, u64)> {
         None
     }
@@ -293,8 +301,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// Enables write leases, under which `holder` defers changes. Only the first call has an effect.
     fn take_writes(&self, _holder: Box<dyn WriteBackHolder>) {}
 
-    /// Returns this session's write lease on `inode`, and marks it as in use. Unless this session is evicted, no other client can
-    /// see or change the inode before the deferred changes are committed.
+    /// Returns this session's write lease on `inode`, and marks it as in use. Unless this session is evicted,
+    /// no other client can see or change the inode before the deferred changes are committed.
     fn write_lease(&self, _inode: InodeNumber) -> Option<WriteLease> {
         None
     }
@@ -307,24 +315,27 @@ pub trait Cluster: Send + Sync + 'static {
     /// Sets the handler for lock changes. Notifications may be lost. Only the first call has an effect.
     fn on_changed_locks(&self, _handler: LockHandler) {}
 
-    /// Lets each new session reclaim the locks of `holder`, before it sends anything else. Only the first call has an effect.
+    /// Lets each new session reclaim the locks of `holder`, before it sends anything else. Only the first
+    /// call has an effect.
     fn keep_locks(&self, _holder: Box<dyn LockHolder>) {}
 
     /// Returns the id of the current session.
     fn session(&self) -> SessionId;
 
-    /// Whether the current session is known to be lost. [`Cluster::lease`] may already be that of the next one.
+    /// Whether the current session is known to be lost. [`Cluster::lease`] may already be that of the next
+    /// one.
     fn is_between_sessions(&self) -> bool {
         false
     }
 
-    /// Returns the time of the cluster's clock. It never decreases, and is never before the timestamp of an acknowledged change,
-    /// except after the cluster has corrected a date in the future.
+    /// Returns the time of the cluster's clock. It never decreases, and is never before the timestamp of an
+    /// acknowledged change, except after the cluster has corrected a date in the future.
     fn now(&self) -> Timestamp {
         Timestamp::from(SystemTime::now())
     }
 
-    /// Whether an abandoned mutation may still take effect. No later mutation is sent until its outcome is known.
+    /// Whether an abandoned mutation may still take effect. No later mutation is sent until its outcome is
+    /// known.
     fn has_unsettled_changes(&self) -> bool {
         false
     }

@@ -1,5 +1,6 @@
-//! Keeps the session alive: sends keep-alives with statistics, opens a new session when it was lost and reclaims its locks,
-//! and releases unlinked inodes that this client does not have open, and chunks that it has given up.
+//! Keeps the session alive: sends keep-alives with statistics, opens a new session when it was lost and
+//! reclaims its locks, and releases unlinked inodes that this client does not have open, and chunks that it
+//! has given up.
 
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
@@ -77,7 +78,8 @@ impl KeepAlive {
                     ticks.reset();
                 }
             }
-            // Only commands carry the low-water mark, so an idle client would keep the chunks of a refused write alive.
+            // Only commands carry the low-water mark, so an idle client would keep the chunks of a refused
+            // write alive.
             if release.as_ref().is_none_or(JoinHandle::is_finished)
                 && self.mutator.sessions.current().chunks.has_unreported_garbage()
             {
@@ -166,7 +168,8 @@ impl KeepAlive {
                         None => Vec::new(),
                     };
                     self.mutator.sessions.begin(next);
-                    // Lock commands that were in flight may or may not have taken effect, so the locks are reported again.
+                    // Lock commands that were in flight may or may not have taken effect, so the locks are
+                    // reported again.
                     self.cluster().lease().locks_changed(&reclaimed);
                     return true;
                 }

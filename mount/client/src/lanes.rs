@@ -1,12 +1,12 @@
-//! The lanes of a session. Like an NFSv4.1 session slot, a lane carries one mutation at a time, each with the next sequence
-//! number (P4).
+//! The lanes of a session. Like an NFSv4.1 session slot, a lane carries one mutation at a time, each with the
+//! next sequence number (P4).
 //!
-//! Invariant: after [`Lanes::take`], a lane stays in use until [`TakenLane::decided`] (the cluster has a result for its sequence
-//! number) or [`TakenLane::unused`] (the number was never sent). A lane that is dropped without either call is never used again,
-//! because its mutation may still be applied.
+//! Invariant: after [`Lanes::take`], a lane stays in use until [`TakenLane::decided`] (the cluster has a
+//! result for its sequence number) or [`TakenLane::unused`] (the number was never sent). A lane that is
+//! dropped without either call is never used again, because its mutation may still be applied.
 //!
-//! Lanes are taken last in, first out, so that a client with one call at a time uses one lane. One lane is kept free for the
-//! answers to recalls ([`crate::reserve`]).
+//! Lanes are taken last in, first out, so that a client with one call at a time uses one lane. One lane is
+//! kept free for the answers to recalls ([`crate::reserve`]).
 
 use std::sync::Arc;
 
@@ -56,7 +56,8 @@ impl Lanes {
             false => Some(self.unreserved.acquire().await.ok()?),
         };
         let permit = self.permits.acquire().await.ok()?;
-        // The permits are added back when the lane is freed, which never happens if its mutation has no result.
+        // The permits are added back when the lane is freed, which never happens if its mutation has no
+        // result.
         unreserved
             .into_iter()
             .chain([permit])

@@ -1,12 +1,14 @@
-//! One long-lived stream to the current leader for one kind of request: a multiplexer of calls that follows the leader.
+//! One long-lived stream to the current leader for one kind of request: a multiplexer of calls that follows
+//! the leader.
 //!
-//! Every submitted request is sent until it gets a response. When the stream breaks, the leader changes or the leader does not
-//! respond, all outstanding requests are sent again in the order of submission; if only one response is lost, its request is sent
-//! again on the same stream. The leader's progress reports postpone both, so a slow link repeats nothing. Requests must be
-//! idempotent (a mutation carries its request id, a chunk its id).
+//! Every submitted request is sent until it gets a response. When the stream breaks, the leader changes or
+//! the leader does not respond, all outstanding requests are sent again in the order of submission; if only
+//! one response is lost, its request is sent again on the same stream. The leader's progress reports postpone
+//! both, so a slow link repeats nothing. Requests must be idempotent (a mutation carries its request id, a
+//! chunk its id).
 //!
-//! The callers bound the number of outstanding requests (lanes, permits). The queue to the stream has space for twice this
-//! number; what does not fit is sent by the resend timer.
+//! The callers bound the number of outstanding requests (lanes, permits). The queue to the stream has space
+//! for twice this number; what does not fit is sent by the resend timer.
 //!
 //! This module does not know the meaning of requests.
 
@@ -27,8 +29,9 @@ use crate::lease::{BootTime, boot_time};
 
 /// Interval at which outstanding requests are checked: a quarter of [`SILENCE_MS_MAX`].
 const CHECK_INTERVAL_MS: u64 = 150;
-/// Silence after which the other nodes are queried for the leader; less than the time of an election. This costs little,
-/// and the client only switches when another leader is named by at least as many nodes as the current one.
+/// Silence after which the other nodes are queried for the leader; less than the time of an election. This
+/// costs little, and the client only switches when another leader is named by at least as many nodes as the
+/// current one.
 const SILENCE_MS_MAX: u64 = 600;
 /// Silence after which a new stream is opened even if no node names another leader.
 const SILENCE_BREAK_MS: u64 = 10_000;
@@ -56,23 +59,24 @@ pub(crate) trait Protocol: Clone + Send + Sync + 'static {
         cluster: &Cluster,
     ) -> impl Future<Output = Result<Response<Streaming<Self::Response>>, Status>> + Send;
 
-    /// Completes `request` just before it is sent. `_greeted` is the session that the stream knows, 0 for none; it is
-    /// updated if `request` announces another.
+    /// Completes `request` just before it is sent. `_greeted` is the session that the stream knows, 0 for
+    /// none; it is updated if `request` announces another.
     fn prepare(_request: &mut Self::Request, _cluster: &Cluster, _greeted: &mut u64) {}
 
-    /// Handles an unsolicited notice from the leader. Returns false if `response` belongs to a call instead. Must not block.
+    /// Handles an unsolicited notice from the leader. Returns false if `response` belongs to a call instead.
+    /// Must not block.
     fn take_notice(_response: &Self::Response, _link: &LeaderLink<Self>) -> bool {
         false
     }
 
-    /// Updates the leases and the clock estimate from the response to a request that was sent at `sent_at`. Returns the number
-    /// of the lease under which the response may be cached.
+    /// Updates the leases and the clock estimate from the response to a request that was sent at `sent_at`.
+    /// Returns the number of the lease under which the response may be cached.
     fn learn(_response: &Self::Response, _cluster: &Cluster, _sent_at: BootTime) -> Option<u64> {
         None
     }
 
-    /// Called for each response with a decision, and for each progress report about outstanding requests from a leader that has
-    /// refused nothing since its last decision.
+    /// Called for each response with a decision, and for each progress report about outstanding requests from
+    /// a leader that has refused nothing since its last decision.
     fn progressed(_cluster: &Cluster) {}
 
     /// Called for each progress report.
@@ -102,7 +106,8 @@ pub(crate) enum LinkOutcome {
     },
 }
 
-/// The calls of one protocol. Each holds the time at which it was first sent on the current stream, for the lease.
+/// The calls of one protocol. Each holds the time at which it was first sent on the current stream, for the
+/// lease.
 type Calls<P> = Multiplexer<<P as Protocol>::Request, Reply<P>, BootTime, Preparer<P>>;
 
 /// A response, and the number of its lease.
@@ -168,9 +173,9 @@ impl<P: Protocol> LeaderLink<P> {
         }
     }
 
-    /// Submits `request` until the leader decides; returns the response, the number of its lease, and the number of times
-    /// the request was sent. `None` if the client is being closed. Dropping the future withdraws the request if it has not been
-    /// sent yet.
+    /// Submits `request` until the leader decides; returns the response, the number of its lease, and the
+    /// number of times the request was sent. `None` if the client is being closed. Dropping the future
+    /// withdraws the request if it has not been sent yet.
     pub(crate) async fn call(&self, request: P::Request) -> Option<(P::Response, Option<u64>, u32)> {
         let mut backoff = Backoff::new();
         let mut sends = 0;
@@ -239,8 +244,8 @@ impl<P: Protocol> LeaderLink<P> {
             P::ended(&self.cluster);
             // Even an idle client must show the next leader that it is alive.
             self.cluster.request_keep_alive();
-            // Without this condition, a node that serves one call and refuses the next would be called without a
-            // delay.
+            // Without this condition, a node that serves one call and refuses the next would be called
+            // without a delay.
             if answered && began.elapsed() >= Duration::from_millis(STREAM_LIFETIME_MS_MIN) {
                 failed_streams = 0;
                 backoff = Backoff::new();
@@ -277,7 +282,8 @@ struct Stream<'a, P: Protocol> {
     version: u64,
     /// Whether [`Cluster::confirm`] was called for this view.
     confirmed: bool,
-    /// Whether this stream currently suspects the leader, and has reported that ([`Cluster::report_unresponsive`]).
+    /// Whether this stream currently suspects the leader, and has reported that
+    /// ([`Cluster::report_unresponsive`]).
     is_suspected: bool,
     /// Whether the latest response was that the leader cannot decide.
     is_refusing: bool,
@@ -358,8 +364,8 @@ impl<P: Protocol> Stream<'_, P> {
         if let Some(pending_from) = answer.pending_from() {
             calls.note_progress(pending_from);
             P::take_report(&answer, cluster);
-            // A report counts only while calls are outstanding, because the pings of an idle connection occasionally trigger one
-            // too.
+            // A report counts only while calls are outstanding, because the pings of an idle connection
+            // occasionally trigger one too.
             if !self.is_refusing && calls.silent_since().is_some() {
                 P::progressed(cluster);
             }

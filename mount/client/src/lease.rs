@@ -1,6 +1,8 @@
-//! The leases of this client's session: how long it may serve from its caches, and which leases the leader has recalled.
+//! The leases of this client's session: how long it may serve from its caches, and which leases the leader
+//! has recalled.
 //!
-//! [`quorumfs_leases::holder`] has the logic; this module adds the lock, and a clock that also advances while the machine sleeps.
+//! [`quorumfs_leases::holder`] has the logic; this module adds the lock, and a clock that also advances while
+//! the machine sleeps.
 
 use std::collections::HashSet;
 use std::sync::OnceLock;
@@ -19,8 +21,8 @@ use tokio::sync::Notify;
 
 use crate::interface::{LeaseHolder, LockHandler, WriteBackHolder};
 
-/// A reading of `CLOCK_BOOTTIME`: the time since boot, including suspend. `std::time::Instant` stops during suspend, so a lease
-/// measured with it would last longer here than on the leader.
+/// A reading of `CLOCK_BOOTTIME`: the time since boot, including suspend. `std::time::Instant` stops during
+/// suspend, so a lease measured with it would last longer here than on the leader.
 pub(crate) type BootTime = Duration;
 
 pub(crate) fn boot_time() -> BootTime {
@@ -47,7 +49,8 @@ struct State {
     session: u64,
     lease: SessionLease,
     writes: WriteLeases,
-    /// Whether the leader has granted write leases that it has not recalled. They outlast the connection, unlike `writes`.
+    /// Whether the leader has granted write leases that it has not recalled. They outlast the connection,
+    /// unlike `writes`.
     owes_writes: bool,
     /// The numbers of the recalls that this client has yet to acknowledge.
     answering: HashSet<u64>,
@@ -101,8 +104,8 @@ impl Lease {
         state.writes.use_for(number, inode, now)
     }
 
-    /// Records the arrival of recall `number`. Returns false if it is already being handled; the leader repeats a recall until
-    /// the commit completes.
+    /// Records the arrival of recall `number`. Returns false if it is already being handled; the leader
+    /// repeats a recall until the commit completes.
     pub(crate) fn begin_reply(&self, number: u64) -> bool {
         self.state.lock().answering.insert(number)
     }
@@ -127,7 +130,8 @@ impl Lease {
         state.owes_writes = !state.writes.is_empty();
     }
 
-    /// Gives up those write leases on `inodes` that are not in use, in response to recall `number`, and returns them.
+    /// Gives up those write leases on `inodes` that are not in use, in response to recall `number`, and
+    /// returns them.
     pub(crate) fn give_up_idle_writes(
         &self,
         number: u64,
@@ -142,8 +146,8 @@ impl Lease {
         idle
     }
 
-    /// Records the grant in the response to a request sent at `sent_at`. Returns the number of the lease under which the response
-    /// may be cached, if any.
+    /// Records the grant in the response to a request sent at `sent_at`. Returns the number of the lease
+    /// under which the response may be cached, if any.
     pub(crate) fn granted(&self, sent_at: BootTime, grant: &LeaseGrant) -> Option<u64> {
         let length = Duration::from_millis(grant.lease_ms.into());
         // Read the clock under the lock, so that grants are recorded in time order.
@@ -182,7 +186,8 @@ impl Lease {
         self.state.lock().session
     }
 
-    /// Records in `request` when this client's read leases expire, which is how long a new leader must wait for it.
+    /// Records in `request` when this client's read leases expire, which is how long a new leader must wait
+    /// for it.
     pub(crate) fn describe(&self, request: &mut CallRequest) {
         let in_ms = |left: Duration| u32::try_from(left.as_millis() + 1).unwrap_or(u32::MAX);
         let (state, now) = (self.state.lock(), boot_time());
@@ -197,7 +202,8 @@ impl Lease {
         self.state.lock().lease.expires_in(boot_time())
     }
 
-    /// Gives up all leases, including any that responses to earlier requests still grant. Returns the current time.
+    /// Gives up all leases, including any that responses to earlier requests still grant. Returns the current
+    /// time.
     pub(crate) fn give_up(&self) -> BootTime {
         let mut state = self.state.lock();
         let now = boot_time();
@@ -206,8 +212,8 @@ impl Lease {
         now
     }
 
-    /// Waits until the state cached before `given_up` is out of use: either `forgotten` confirms its invalidation, or the leases
-    /// expire.
+    /// Waits until the state cached before `given_up` is out of use: either `forgotten` confirms its
+    /// invalidation, or the leases expire.
     pub(crate) async fn forget(&self, given_up: BootTime, forgotten: BoxFuture<'static, bool>) {
         if forgotten.await {
             self.state.lock().lease.forgotten(given_up)
@@ -236,8 +242,8 @@ impl Lease {
         self.is_used.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns the remaining time of the lease and its number, or `None` if it is not held. Marks it as used, so that it is
-    /// renewed.
+    /// Returns the remaining time of the lease and its number, or `None` if it is not held. Marks it as used,
+    /// so that it is renewed.
     pub(crate) fn held(&self) -> Option<(Duration, u64)> {
         if !self.is_used.swap(true, Ordering::Relaxed) {
             self.first_use.notify_one();

@@ -1,36 +1,39 @@
-//! A client of a QuorumFS cluster: a session, exactly-once calls and chunk transfer. It is used by the mount and by the REST
-//! interface of the nodes.
+//! A client of a QuorumFS cluster: a session, exactly-once calls and chunk transfer. It is used by the mount
+//! and by the REST interface of the nodes.
 //!
 //! A write:
 //!
-//! 1. [`Cluster::new_chunk`] assigns the data a chunk ID of this session. From then on the low-water mark of the session's
-//!    mutations stays at or below the chunk.
-//! 2. [`Cluster::put_chunk`] sends the chunk to the leader or a stand-in, and waits until the leader knows that f + 1 members hold
-//!    it (P2).
-//! 3. [`Cluster::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over the stream of calls
-//!    to the current leader. It retries with the same ID until there is a result (P4, P6). A new leader that does not know
-//!    whether the chunks are durable first has the client put them again. If the caller stops waiting, the mutation is voided in
-//!    the background: a no-op is sent under the same ID. No other mutation is sent until one of the two is applied, so the
-//!    abandoned mutation cannot take effect after a later change.
+//! 1. [`Cluster::new_chunk`] assigns the data a chunk ID of this session. From then on the low-water mark of
+//!    the session's mutations stays at or below the chunk.
+//! 2. [`Cluster::put_chunk`] sends the chunk to the leader or a stand-in, and waits until the leader knows
+//!    that f + 1 members hold it (P2).
+//! 3. [`Cluster::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over
+//!    the stream of calls to the current leader. It retries with the same ID until there is a result (P4,
+//!    P6). A new leader that does not know whether the chunks are durable first has the client put them
+//!    again. If the caller stops waiting, the mutation is voided in the background: a no-op is sent under the
+//!    same ID. No other mutation is sent until one of the two is applied, so the abandoned mutation cannot
+//!    take effect after a later change.
 //!
-//! A read: [`Cluster::query`] queries the leader for extents. [`Cluster::get_chunk`] reads the bytes from the holder with the lowest
-//! expected latency, or from the next one if that fails, and verifies them (P3).
+//! A read: [`Cluster::query`] queries the leader for extents. [`Cluster::get_chunk`] reads the bytes from the
+//! holder with the lowest expected latency, or from the next one if that fails, and verifies them (P3).
 //!
 //! The main modules, from the top down:
 //!
 //! - `client`: implements the `Cluster` trait of `interface` for a real cluster, with timeouts.
-//! - `time_limit`: exempts work from the timeouts. `reserve`: gives the answers to recalls a lane and a query of their own.
-//! - `keep_alive`: keep-alives, replacement of a lost session, release of unlinked inodes. `reclaim` recovers the locks.
+//! - `time_limit`: exempts work from the timeouts. `reserve`: gives the answers to recalls a lane and a query
+//!   of their own.
+//! - `keep_alive`: keep-alives, replacement of a lost session, release of unlinked inodes. `reclaim` recovers
+//!   the locks.
 //! - `mutation`: runs one mutation exactly once.
 //! - `session`, `lanes`, `chunk`: the state of one session.
-//! - `calls`, `chunk_writer`, `chunk_reader`: the three streams. `sources` ranks the nodes to read from. `chunk_file` reads from
-//!   the files of a node on this machine. `stand_ins` sends chunks to their holders.
+//! - `calls`, `chunk_writer`, `chunk_reader`: the three streams. `sources` ranks the nodes to read from.
+//!   `chunk_file` reads from the files of a node on this machine. `stand_ins` sends chunks to their holders.
 //! - `leader_link`: a stream that follows the leader and resends unanswered requests, over the multiplexer of
 //!   `quorumfs_wire::calls`.
-//! - `cluster`: the leader and the addresses of all nodes. `discovery` evaluates the responses of the nodes, `node_addresses`
-//!   keeps their addresses.
-//! - `renewal`: renews the leases. `lease`: how long this client may serve from its caches. `clock`: an estimate of the leader's
-//!   clock.
+//! - `cluster`: the leader and the addresses of all nodes. `discovery` evaluates the responses of the nodes,
+//!   `node_addresses` keeps their addresses.
+//! - `renewal`: renews the leases. `lease`: how long this client may serve from its caches. `clock`: an
+//!   estimate of the leader's clock.
 //! - `grant`, `tickets`: the rights of a mount token, and the proofs with which it reads chunks.
 //! - `older_nodes`: recognizes the calls that the nodes are too old for.
 //! - `connector`: connections and backoff.

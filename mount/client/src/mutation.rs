@@ -1,14 +1,14 @@
 //! Runs one mutation exactly once (P4).
 //!
-//! If the caller stops waiting, the mutation is *abandoned*. It is then *voided* in the background: a no-op is sent under the
-//! same request ID, the cluster applies whichever of the two arrives first, and the response shows which one that was. Until then
-//! the lane stays taken and no other mutation is sent. So a mutation that was reported as failed never takes effect after a later
-//! acknowledged one (P1).
+//! If the caller stops waiting, the mutation is *abandoned*. It is then *voided* in the background: a no-op
+//! is sent under the same request ID, the cluster applies whichever of the two arrives first, and the
+//! response shows which one that was. Until then the lane stays taken and no other mutation is sent. So a
+//! mutation that was reported as failed never takes effect after a later acknowledged one (P1).
 //!
 //! Invariants:
 //! - Every retry has the same request ID and the same bytes. An ID is reused only to void its mutation.
-//! - A mutation with an unknown outcome is never sent under another session. One that the cluster reports as never decided may
-//!   be, because its session has ended in the log and any delayed duplicate is rejected.
+//! - A mutation with an unknown outcome is never sent under another session. One that the cluster reports as
+//!   never decided may be, because its session has ended in the log and any delayed duplicate is rejected.
 
 use std::sync::Arc;
 
@@ -43,8 +43,8 @@ pub(crate) struct Mutator {
     pub(crate) runtime: Handle,
     /// The number of abandoned mutations without a result: at most one for each lane.
     pub(crate) abandoned: watch::Sender<usize>,
-    /// Held while responding to a query about unlinked inodes. A response that reports an inode as held must be committed before
-    /// the release of that inode, or the release would have no effect.
+    /// Held while responding to a query about unlinked inodes. A response that reports an inode as held must
+    /// be committed before the release of that inode, or the release would have no effect.
     pub(crate) unlinked_reply: tokio::sync::Mutex<()>,
 }
 
@@ -52,8 +52,8 @@ pub(crate) struct Mutator {
 enum Settled {
     /// The cluster's result, or the reason why the command was voided before it took effect.
     Decided(Covered<Result<Outcome, FsError>>),
-    /// Its session has ended, and the mutation did not and will not take effect: the lanes of the session prove it, or
-    /// it was sent once and the cluster did not know the session at that time.
+    /// Its session has ended, and the mutation did not and will not take effect: the lanes of the session
+    /// prove it, or it was sent once and the cluster did not know the session at that time.
     NotApplied,
     /// It may or may not have taken effect.
     Unknown,
@@ -118,8 +118,8 @@ impl Mutator {
         }
     }
 
-    /// Applies `command`, which has no chunks, in a session that is not the current one yet. Returns whether it is known to have
-    /// taken effect.
+    /// Applies `command`, which has no chunks, in a session that is not the current one yet. Returns whether
+    /// it is known to have taken effect.
     pub(crate) async fn mutate_first(self: &Arc<Self>, epoch: &Arc<Epoch>, command: Command) -> bool {
         let Some(lane) = epoch.lanes.take().await else {
             return false;
@@ -150,7 +150,8 @@ impl Mutator {
         });
     }
 
-    /// Runs until there is a result or the outcome can no longer be known; voids the command after `abandoned` is cancelled.
+    /// Runs until there is a result or the outcome can no longer be known; voids the command after
+    /// `abandoned` is cancelled.
     async fn settle(
         self: Arc<Self>,
         epoch: Arc<Epoch>,
@@ -159,7 +160,8 @@ impl Mutator {
         stored: Vec<FreshChunk>,
         abandoned: CancellationToken,
     ) -> Settled {
-        // All chunks of the command are claimed, inline ones too: the low-water mark must not pass them before the result.
+        // All chunks of the command are claimed, inline ones too: the low-water mark must not pass them
+        // before the result.
         let claims = Vec::from_iter(
             command
                 .chunks
@@ -204,8 +206,8 @@ impl Mutator {
                 lease,
             } = decision.reply;
             let reason = match (reply, given_up) {
-                // The leader may have rejected the command for lack of space before logging it. The lane then has no recorded
-                // result, so the mutation must be voided.
+                // The leader may have rejected the command for lack of space before logging it. The lane then
+                // has no recorded result, so the mutation must be voided.
                 (ClientResponse::Outcome(Err(FsError::NoSpace)), None) => FsError::NoSpace,
                 (ClientResponse::Outcome(verdict), given_up) => {
                     debug!(target: "requests", sends, refusal = verdict.as_ref().err().map(display), "answered");

@@ -1,7 +1,7 @@
 //! The addresses of the nodes of the cluster, and which of them hold a chunk.
 //!
-//! Invariants: contains the configured addresses and the latest members that a node reported, at most [`ADDRESSES_MAX`]; one
-//! address for each node; responses from nodes of another cluster are ignored.
+//! Invariants: contains the configured addresses and the latest members that a node reported, at most
+//! [`ADDRESSES_MAX`]; one address for each node; responses from nodes of another cluster are ignored.
 //!
 //! This module does no I/O and reads no clock.
 
@@ -26,13 +26,15 @@ pub(crate) struct NodeAddresses {
     members: Vec<Member>,
     /// The ID of the filesystem that has accepted the token of this client or of an earlier one.
     pub(crate) filesystem: Option<String>,
-    /// The cluster and the filesystem of the first response. Without a token, a client stays with that filesystem.
+    /// The cluster and the filesystem of the first response. Without a token, a client stays with that
+    /// filesystem.
     first_heard: Option<(ClusterId, String)>,
     /// The members that an earlier client or a follower knew. They count until the cluster is chosen.
     earlier_members: Vec<String>,
     /// Whether the ID and the members are stored for a later client.
     pub(crate) is_remembered: bool,
-    /// The address at which each node has responded, preferably a configured one. It may differ from the address in the membership.
+    /// The address at which each node has responded, preferably a configured one. It may differ from the
+    /// address in the membership.
     reached: HashMap<NodeId, String>,
     /// The placement that a leader last reported. It is a hint: any node serves any chunk.
     layout: Option<Layout>,
@@ -83,7 +85,8 @@ impl NodeAddresses {
         }
     }
 
-    /// Whether a cluster with this many `members` lacks most of the known nodes, like a machine that was set up again.
+    /// Whether a cluster with this many `members` lacks most of the known nodes, like a machine that was set
+    /// up again.
     pub(crate) fn is_too_small(&self, members: usize) -> bool {
         members * 2 <= self.count()
     }
@@ -157,8 +160,8 @@ impl NodeAddresses {
         known.is_some_and(|(layout, member)| layout.nodes().contains(&member.id))
     }
 
-    /// Returns the addresses of the nodes that should hold `chunk`, its first holder first. Empty if every node holds it, or if the
-    /// placement is unknown.
+    /// Returns the addresses of the nodes that should hold `chunk`, its first holder first. Empty if every
+    /// node holds it, or if the placement is unknown.
     pub(crate) fn holders_of(&self, chunk: ChunkId) -> Vec<String> {
         let Some(layout) = self
             .layout
@@ -172,7 +175,8 @@ impl NodeAddresses {
         members.map(|member| self.address_of(member)).collect()
     }
 
-    /// Returns the addresses of the holders to which the leader lets `chunk` go directly, beginning with the client's `own` node.
+    /// Returns the addresses of the holders to which the leader lets `chunk` go directly, beginning with the
+    /// client's `own` node.
     pub(crate) fn stand_ins_for(&self, chunk: ChunkId, own: Option<NodeId>) -> Vec<String> {
         let own = self
             .members
@@ -251,7 +255,8 @@ impl NodeAddresses {
         self.reached.retain(|_, at| at != address);
     }
 
-    /// Updates the addresses from the response of the node at `address`. Returns the node and the leader that it reports.
+    /// Updates the addresses from the response of the node at `address`. Returns the node and the leader that
+    /// it reports.
     ///
     /// # Errors
     /// Why the response is not used.
@@ -277,13 +282,14 @@ impl NodeAddresses {
         self.check_cluster(cluster, answer.filesystem, answer.grant.as_ref())?;
         // The address may have belonged to another node before.
         self.reached.retain(|id, at| at != address || *id == node.id);
-        // One address for each node, a configured one if possible, so that the client does not switch between two
-        // addresses of a node.
+        // One address for each node, a configured one if possible, so that the client does not switch between
+        // two addresses of a node.
         let better = self.configured.iter().any(|configured| configured == address);
         if better || !self.reached.contains_key(&node.id) {
             self.reached.insert(node.id, address.to_string());
         }
-        // Only a leader chooses the cluster. The nodes that a recovery has left behind name their last leader forever.
+        // Only a leader chooses the cluster. The nodes that a recovery has left behind name their last leader
+        // forever.
         if self.cluster.is_none() && leader.as_ref().is_none_or(|leader| leader.id != node.id) {
             for address in members.into_iter().map(|member| member.addresses.grpc) {
                 if !self.earlier_members.contains(&address) && self.earlier_members.len() < ADDRESSES_MAX {
@@ -301,7 +307,8 @@ impl NodeAddresses {
         Ok((node.id, leader))
     }
 
-    /// Records the filesystem that a node of `cluster` has `reported` or granted, and fails if this client must not use that cluster.
+    /// Records the filesystem that a node of `cluster` has `reported` or granted, and fails if this client
+    /// must not use that cluster.
     fn check_cluster(
         &mut self,
         cluster: ClusterId,

@@ -1,12 +1,14 @@
 //! Decides whether a node has refused a call because it runs an older version.
 //!
-//! A node that cannot decode a call refuses it as invalid, like one that is out of bounds. The feature level that comes with the
-//! refusal tells the two apart.
+//! A node that cannot decode a call refuses it as invalid, like one that is out of bounds. The feature level
+//! that comes with the refusal tells the two apart.
 //!
 //! Invariants:
 //! - The level is never cached, so neither a change of leader nor a rise of the level can outdate it.
-//! - No call is withheld because of a level. The leader decides whether an unsupported command fails or waits for the upgrade.
-//! - A missing level says nothing about the node's features. Only then does the wording of a refusal matter, and only here.
+//! - No call is withheld because of a level. The leader decides whether an unsupported command fails or waits
+//!   for the upgrade.
+//! - A missing level says nothing about the node's features. Only then does the wording of a refusal matter,
+//!   and only here.
 
 use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, codec, level};
 

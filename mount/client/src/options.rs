@@ -12,11 +12,11 @@ use tokio::sync::mpsc;
 use crate::disk_cache::DiskCache;
 use crate::token_file::TokenFile;
 
-/// Time for which [`crate::Client::connect`] looks for a leader if no `call_timeout` is set: long enough for a cluster that
-/// is starting, short enough to report a mistyped address.
+/// Time for which [`crate::Client::connect`] looks for a leader if no `call_timeout` is set: long enough for
+/// a cluster that is starting, short enough to report a mistyped address.
 const CONNECT_TIMEOUT_MS: u64 = 30_000;
-/// Default maximum of the window of bytes in flight, separate for puts and gets: enough to fill a fast connection, and an upper bound
-/// of memory use.
+/// Default maximum of the window of bytes in flight, separate for puts and gets: enough to fill a fast
+/// connection, and an upper bound of memory use.
 const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 
 /// The cause and remedy that a fenced mount reports.
@@ -28,7 +28,8 @@ pub(crate) const FENCED: &str = "an administrator has fenced this mount, so its 
 pub struct ClientOptions {
     /// `host:port` of some nodes, nearest first; the client learns the others from them.
     pub addresses: Vec<String>,
-    /// The file that keeps the members and their IP addresses for later clients with the same `token`. A process has at most one.
+    /// The file that keeps the members and their IP addresses for later clients with the same `token`. A
+    /// process has at most one.
     pub address_file: Option<PathBuf>,
     /// The only cluster to accept. Without it, the responses of the nodes decide.
     pub cluster: Option<quorumfs_proto::ClusterId>,
@@ -36,8 +37,8 @@ pub struct ClientOptions {
     pub own_node: Option<quorumfs_proto::NodeId>,
     /// Description for administrators: host, process, mount point.
     pub description: String,
-    /// Maximum time of a call, after which it fails with [`quorumfs_proto::FsError::TimedOut`]; `None` means no limit (P6). For the transfer of a
-    /// chunk it is the maximum time without progress.
+    /// Maximum time of a call, after which it fails with [`quorumfs_proto::FsError::TimedOut`]; `None` means
+    /// no limit (P6). For the transfer of a chunk it is the maximum time without progress.
     pub call_timeout: Option<Duration>,
     /// Maximum time for [`crate::Client::connect`] to find the leader.
     pub connect_timeout: Duration,
@@ -45,12 +46,13 @@ pub struct ClientOptions {
     pub waits: Option<mpsc::UnboundedSender<String>>,
     /// The TLS certificates; `None` means plain text.
     pub tls: Option<Arc<Certificates>>,
-    /// The file from which `tls` has its CAs. The client then follows the CAs of the cluster, and saves them there.
+    /// The file from which `tls` has its CAs. The client then follows the CAs of the cluster, and saves them
+    /// there.
     pub authority_file: Option<TokenFile>,
     /// The mount token, which confines the client to a directory.
     pub token: Option<MountToken>,
-    /// Maximum total size of chunks in flight in each direction, clamped to 32 KiB to 256 MiB; less than one chunk (1 MiB) is
-    /// slow.
+    /// Maximum total size of chunks in flight in each direction, clamped to 32 KiB to 256 MiB; less than one
+    /// chunk (1 MiB) is slow.
     pub bytes_in_flight_max: usize,
     /// Caches chunks that were read on a local disk.
     pub disk_cache: Option<Arc<DiskCache>>,

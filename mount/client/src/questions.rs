@@ -1,7 +1,7 @@
 //! Asks nodes who leads.
 //!
-//! Invariants: each node has at most one open question. A question outlasts its round and ends only with its connection, so a slow
-//! lookup, handshake or node delays the answer, but cannot prevent it.
+//! Invariants: each node has at most one open question. A question outlasts its round and ends only with its
+//! connection, so a slow lookup, handshake or node delays the answer, but cannot prevent it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -62,7 +62,8 @@ impl Questions {
         &self.unanswered
     }
 
-    /// Withdraws the open questions, whose answers would be outdated in the next search. The connections stay.
+    /// Withdraws the open questions, whose answers would be outdated in the next search. The connections
+    /// stay.
     pub(crate) fn withdraw(&mut self) {
         self.unanswered.clear();
         self.answers.clear();

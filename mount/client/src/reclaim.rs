@@ -1,6 +1,7 @@
 //! Moves the dormant locks of a lost session to the next one, before that becomes the current session.
 //!
-//! Invariant: each [`LockClaim`] is reclaimed in one command, so completely or not at all. This module does not know processes.
+//! Invariant: each [`LockClaim`] is reclaimed in one command, so completely or not at all. This module does
+//! not know processes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

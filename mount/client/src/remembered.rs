@@ -1,4 +1,5 @@
-//! Keeps the filesystem's ID and the members for the next mount, which may start while the configured nodes are off.
+//! Keeps the filesystem's ID and the members for the next mount, which may start while the configured nodes
+//! are off.
 //!
 //! The members are hints. The ID tells whose refusal of the mount token is final.
 

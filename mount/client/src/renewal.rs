@@ -1,4 +1,5 @@
-//! Renews a session's leases while they are in use. This is needed because cache hits send no request that would renew them.
+//! Renews a session's leases while they are in use. This is needed because cache hits send no request that
+//! would renew them.
 
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use crate::leader_link::LeaderLink;
 
 /// Interval at which leases in use are renewed: several renewals may be lost or late before they expire.
 const INTERVAL: Duration = Duration::from_millis(LEASE_MS as u64 / 4);
-/// Leases are renewed until they have not been used for this many intervals, so that an application that pauses for a few seconds
-/// finds the caches as it left them.
+/// Leases are renewed until they have not been used for this many intervals, so that an application that
+/// pauses for a few seconds finds the caches as it left them.
 const IDLE_INTERVALS_MAX: u32 = 40;
 
 /// Renews the leases of the session of `calls`. Never returns.

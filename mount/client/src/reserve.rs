@@ -1,7 +1,8 @@
 //! Marks the work that answers recalls, for which a lane and a query are reserved.
 //!
-//! All other calls of a mount may be waiting for another mount's write leases. If that mount is in the same state, only the commit of
-//! a write-back queue can end the wait, so it must not need anything that those calls hold.
+//! All other calls of a mount may be waiting for another mount's write leases. If that mount is in the same
+//! state, only the commit of a write-back queue can end the wait, so it must not need anything that those
+//! calls hold.
 
 tokio::task_local! {
     static RESERVED: ();

@@ -1,7 +1,8 @@
 //! The session of this client, and its replacement after the cluster has ended it.
 //!
-//! Invariants: lanes, sequence numbers and chunk counters belong to one [`Epoch`] and end with it; nothing of it is sent under
-//! another session. There is one current epoch; the next begins when `keep_alive` has opened its session.
+//! Invariants: lanes, sequence numbers and chunk counters belong to one [`Epoch`] and end with it; nothing of
+//! it is sent under another session. There is one current epoch; the next begins when `keep_alive` has opened
+//! its session.
 //!
 //! This module uses the call stream, but does not know mutations.
 
@@ -79,7 +80,8 @@ impl Sessions {
         self.is_closing.store(true, Ordering::Release);
     }
 
-    /// Marks `epoch` as lost, because the cluster does not know its session or one of its mutations ended without a result.
+    /// Marks `epoch` as lost, because the cluster does not know its session or one of its mutations ended
+    /// without a result.
     pub(crate) fn mark_lost(&self, epoch: &Epoch, reason: &str) {
         if epoch.lost.set(()).is_ok() {
             if !self.is_closing.load(Ordering::Acquire) {
@@ -89,7 +91,8 @@ impl Sessions {
         }
     }
 
-    /// Waits until the current session is lost. Returns immediately if it is already lost and has not been replaced yet.
+    /// Waits until the current session is lost. Returns immediately if it is already lost and has not been
+    /// replaced yet.
     pub(crate) async fn wait_for_loss(&self) {
         self.current().lost.wait().await;
     }

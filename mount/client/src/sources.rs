@@ -1,7 +1,8 @@
 //! Ranks the nodes to read from by their recent latency and failures.
 //!
-//! The base order is that of the configured addresses. A node without a measurement precedes slower nodes, requests in flight increase a
-//! node's expected latency, and a failed node comes last until a probe or a read succeeds.
+//! The base order is that of the configured addresses. A node without a measurement precedes slower nodes,
+//! requests in flight increase a node's expected latency, and a failed node comes last until a probe or a
+//! read succeeds.
 //!
 //! This module does no I/O: the time is an argument.
 
@@ -59,7 +60,8 @@ impl Health {
         self.probe_after = None;
     }
 
-    /// Returns whether the caller must probe the failed node now. No other probe starts until [`Health::probed`] is called.
+    /// Returns whether the caller must probe the failed node now. No other probe starts until
+    /// [`Health::probed`] is called.
     pub(crate) fn start_probe_if_due(&mut self, now: Instant) -> bool {
         let due = !self.probing && self.probe_after.is_some_and(|until| until <= now);
         self.probing |= due;

@@ -1,14 +1,15 @@
 //! Sends bulk chunks to one of their holders, the *stand-in*, which replicates them in place of the leader.
 //!
-//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. If a stand-in fails, stalls or is
-//! much slower than the others, the client abandons all puts to it and avoids it for [`AVOID_TIME`].
+//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. If a stand-in
+//! fails, stalls or is much slower than the others, the client abandons all puts to it and avoids it for
+//! [`AVOID_TIME`].
 //!
-//! A node's own client prefers that node, also in a smaller cluster. Otherwise the node's link would carry each uploaded byte twice:
-//! from the HTTP client, and again as a replica.
+//! A node's own client prefers that node, also in a smaller cluster. Otherwise the node's link would carry
+//! each uploaded byte twice: from the HTTP client, and again as a replica.
 //!
-//! The leader still admits each chunk and queries the holders itself. Small chunks, retries and puts of older mounts go through the
-//! leader, as do all puts while space is short or the voters are changing. So does a chunk whose first holder is slow, or would need
-//! lagging nodes to reach a quorum.
+//! The leader still admits each chunk and queries the holders itself. Small chunks, retries and puts of older
+//! mounts go through the leader, as do all puts while space is short or the voters are changing. So does a
+//! chunk whose first holder is slow, or would need lagging nodes to reach a quorum.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,11 +26,11 @@ use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
 use crate::connector::{Purpose, check_every};
 
-/// The silence after which a stand-in on a fast link is considered stalled. A healthy stand-in needs up to a second to bypass a
-/// stalled peer.
+/// The silence after which a stand-in on a fast link is considered stalled. A healthy stand-in needs up to a
+/// second to bypass a stalled peer.
 const STALL_TIME: Duration = Duration::from_millis(1_200);
-/// A stand-in is abandoned once its silence exceeds this multiple of the time that a later put took on another stand-in, and also
-/// exceeds `STALL_TIME`.
+/// A stand-in is abandoned once its silence exceeds this multiple of the time that a later put took on
+/// another stand-in, and also exceeds `STALL_TIME`.
 const OVERTAKEN_FACTOR: u32 = 4;
 /// Interval at which a pending put checks whether its stand-in has stalled or is slow.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
@@ -102,8 +103,8 @@ impl StandIns {
         };
         let (transfer, began) = (node.meter.begin(chunk.payload().len()), Instant::now());
         let lag = async {
-            // While all links are saturated, one chain can look much slower than another for a moment. Giving up a put that early would
-            // send its chunk twice, and through the leader.
+            // While all links are saturated, one chain can look much slower than another for a moment. Giving
+            // up a put that early would send its chunk twice, and through the leader.
             let is_slow = || began.elapsed() > STALL_TIME && node.is_outpaced(&self.nodes.lock());
             let lags = || node.has_failed() || self.is_overtaken(node, began) || is_slow();
             let check = || {
@@ -134,9 +135,9 @@ impl StandIns {
         None
     }
 
-    /// Whether the put that was sent to `node` at `began` should have completed long ago, judging by a later put. The meters take
-    /// longer to show this, because the time that they measure includes the whole chain. Every stand-in counts, because
-    /// those whose chains pass through the slow node are delayed too.
+    /// Whether the put that was sent to `node` at `began` should have completed long ago, judging by a later
+    /// put. The meters take longer to show this, because the time that they measure includes the whole chain.
+    /// Every stand-in counts, because those whose chains pass through the slow node are delayed too.
     fn is_overtaken(&self, node: &StandIn, began: Instant) -> bool {
         let waits_since = node
             .latest_put

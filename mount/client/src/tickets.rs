@@ -1,7 +1,9 @@
-//! The tickets with which a client that has a mount token reads chunks. They arrive with the extents of a file.
+//! The tickets with which a client that has a mount token reads chunks. They arrive with the extents of a
+//! file.
 //!
-//! Invariants: memory is bounded, and a ticket is kept until at least [`GENERATION_TICKETS`] others have arrived or a node refuses
-//! one. A missing ticket costs only time, because the read then fails as stale, and the reader queries the extents again.
+//! Invariants: memory is bounded, and a ticket is kept until at least [`GENERATION_TICKETS`] others have
+//! arrived or a node refuses one. A missing ticket costs only time, because the read then fails as stale, and
+//! the reader queries the extents again.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +13,12 @@ use quorumfs_wire::Ticket;
 
 use crate::interface::ChunkPart;
 
-/// The size of each of the two generations. Together they have as many tickets as a mount caches extents, in about 20 MiB.
+/// The size of each of the two generations. Together they have as many tickets as a mount caches extents, in
+/// about 20 MiB.
 const GENERATION_TICKETS: usize = 128 << 10;
 
-/// Tickets by chunk and offset. No ticket lies within another, so of those that start before a range, the last reaches furthest.
+/// Tickets by chunk and offset. No ticket lies within another, so of those that start before a range, the
+/// last reaches furthest.
 #[derive(Default)]
 struct Generation(BTreeMap<(ChunkId, u32), Ticket>);
 
@@ -53,8 +57,9 @@ impl Tickets {
         }
     }
 
-    /// Records that a node has refused `ticket` for `part`. The signing key has then been replaced, which ends all tickets, and
-    /// they would hide their successors. Other reads with old tickets come later, and must not drop the new ones.
+    /// Records that a node has refused `ticket` for `part`. The signing key has then been replaced, which
+    /// ends all tickets, and they would hide their successors. Other reads with old tickets come later, and
+    /// must not drop the new ones.
     pub(crate) fn refused(&self, part: ChunkPart, ticket: Ticket) {
         if self.find(part) == Some(ticket) {
             *self.0.lock() = Default::default();

@@ -1,7 +1,7 @@
 //! Exempts work from [`crate::ClientOptions::call_timeout`], and reports work that takes long.
 //!
-//! A caller may time out, but changes that were already acknowledged to it must still be committed, so they run without the
-//! timeout.
+//! A caller may time out, but changes that were already acknowledged to it must still be committed, so they
+//! run without the timeout.
 
 tokio::task_local! {
     static UNLIMITED: ();

@@ -1,7 +1,9 @@
-//! The file with a mount's credentials. It holds a mount string, or an invitation that becomes one when it is first used.
+//! The file with a mount's credentials. It holds a mount string, or an invitation that becomes one when it is
+//! first used.
 //!
-//! Invariants: the token's secret is in the file, after the invitation and a colon, before the cluster learns of it. Several mounts
-//! may share the file, so each change is made under its lock, atomically and durably, and keeps its owner and mode.
+//! Invariants: the token's secret is in the file, after the invitation and a colon, before the cluster learns
+//! of it. Several mounts may share the file, so each change is made under its lock, atomically and durably,
+//! and keeps its owner and mode.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -55,8 +57,8 @@ impl TokenFile {
         string.token.ends_with(&label_of(invitation))
     }
 
-    /// Returns the mount string, for which it redeems an invitation if necessary: at `addresses`, or without any at its own. This
-    /// blocks on the local disk.
+    /// Returns the mount string, for which it redeems an invitation if necessary: at `addresses`, or without
+    /// any at its own. This blocks on the local disk.
     pub async fn complete(&mut self, addresses: &[String]) -> anyhow::Result<MountString> {
         if self.path.is_some() && matches!(self.contents, Contents::Invited { .. }) {
             self.contents = self.update(Ok).context(
@@ -131,7 +133,8 @@ impl TokenFile {
         let updated = || {
             let (_lock, old) = loop {
                 let file = File::open(path)?;
-                // NFS refuses this lock on a file that is open only for reading, which must not prevent the change.
+                // NFS refuses this lock on a file that is open only for reading, which must not prevent the
+                // change.
                 let _ = file.lock();
                 // The previous holder of the lock may have replaced the file.
                 let old = file.metadata()?;
@@ -169,7 +172,8 @@ impl Contents {
             invitation.host.is_none(),
             "this invitation is for a node; get another from `quorumfs invite NAME --mount`"
         );
-        // After 96 random bits comes the label, by which a repeated `quorumfs join` recognizes the token without a record of its own.
+        // After 96 random bits comes the label, by which a repeated `quorumfs join` recognizes the token
+        // without a record of its own.
         let secret = if saved.len() == 32 && saved.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             saved.to_owned()
         } else {

@@ -1,7 +1,8 @@
-//! The CAs that a client trusts. If they came from a token file, they follow those of the leader, and are saved in that file.
+//! The CAs that a client trusts. If they came from a token file, they follow those of the leader, and are
+//! saved in that file.
 //!
-//! Invariants: only saved CAs are reported. The leader sends its own for as long as the report differs, which also repeats a save that
-//! has failed. No call waits for the disk.
+//! Invariants: only saved CAs are reported. The leader sends its own for as long as the report differs, which
+//! also repeats a save that has failed. No call waits for the disk.
 
 use std::io;
 use std::sync::Arc;
@@ -60,7 +61,8 @@ impl Trust {
         }
     }
 
-    /// If a handshake has failed because of an unknown CA, adds the remedy to its `error`, and looks whether that was applied.
+    /// If a handshake has failed because of an unknown CA, adds the remedy to its `error`, and looks whether
+    /// that was applied.
     pub(crate) fn explain(&self, error: io::Error) -> io::Error {
         if !unverified::is_unknown_authority(&error) {
             return error;
@@ -110,7 +112,8 @@ impl Trust {
             file.save_authority(&pem)?;
             *self.saved.lock() = fingerprints_in(&pem);
         } else if let Some(pem) = file.reread().and_then(|string| string.authority) {
-            // The file may be meant for another cluster, so its CAs are only added. An unchanged file must not bring a retired CA back.
+            // The file may be meant for another cluster, so its CAs are only added. An unchanged file must
+            // not bring a retired CA back.
             let in_use = self.certificates.authority_pem();
             let known = [fingerprints_in(&in_use), self.saved.lock().clone()].concat();
             if fingerprints_in(&pem).iter().any(|ca| !known.contains(ca)) {

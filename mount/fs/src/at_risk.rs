@@ -1,7 +1,8 @@
 //! Tells another process whether a crash of this one would lose something that applications rely on.
 //!
-//! Invariant: a component sets its [`Mark`] before the call that creates the risk returns. If a risk moves from one component to
-//! another, as when dirty data becomes a recorded loss, the second mark is set before the first is cleared.
+//! Invariant: a component sets its [`Mark`] before the call that creates the risk returns. If a risk moves
+//! from one component to another, as when dirty data becomes a recorded loss, the second mark is set before
+//! the first is cleared.
 
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
@@ -16,7 +17,8 @@ pub(crate) enum Risk {
     UnreportedLoss,
     /// No `fsync` has reported a rejected change.
     UnreportedRejection,
-    /// A file is open for reading and writing. FUSE does not tell whether it is mapped, so the kernel may have dirty pages.
+    /// A file is open for reading and writing. FUSE does not tell whether it is mapped, so the kernel may
+    /// have dirty pages.
     MappableFiles,
     /// An application holds a lock, and would go on to open other files as if it still did.
     Locks,

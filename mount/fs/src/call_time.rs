@@ -1,8 +1,9 @@
 //! The mount option `timeout=`: how long a call waits for work that continues without it.
 //!
-//! A slow link must not be mistaken for a lost quorum, so the timeout restarts whenever a put makes progress. An unrelated upload
-//! must not keep a blocked call waiting, so progress counts only while a put that the call depends on is unfinished. During that
-//! time the progress of any put counts, because all puts of a mount queue for the same links.
+//! A slow link must not be mistaken for a lost quorum, so the timeout restarts whenever a put makes progress.
+//! An unrelated upload must not keep a blocked call waiting, so progress counts only while a put that the
+//! call depends on is unfinished. During that time the progress of any put counts, because all puts of a
+//! mount queue for the same links.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,7 +13,8 @@ use parking_lot::Mutex;
 use quorumfs_client::without_time_limit;
 use quorumfs_proto::FsError;
 
-/// A group of puts, such as those of one file: how many are unfinished, and when the last one ended. Clones share the state.
+/// A group of puts, such as those of one file: how many are unfinished, and when the last one ended. Clones
+/// share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Uploads(Arc<Mutex<State>>);
 
@@ -45,7 +47,8 @@ pub(crate) enum Awaited {
     Only(Vec<Uploads>),
 }
 
-/// Runs `committing` in a task without a timeout. A caller may stop waiting, but acknowledged changes must still be committed.
+/// Runs `committing` in a task without a timeout. A caller may stop waiting, but acknowledged changes must
+/// still be committed.
 pub fn spawn_commit<T, F>(committing: F) -> impl Future<Output = Result<T, FsError>> + Unpin + use<T, F>
 where
     T: Send + 'static,

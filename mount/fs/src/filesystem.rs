@@ -1,6 +1,8 @@
-//! Builds the components of a filesystem, connects them to the cluster's callbacks, and runs the background tasks.
+//! Builds the components of a filesystem, connects them to the cluster's callbacks, and runs the background
+//! tasks.
 //!
-//! The submodules implement the POSIX calls on top of the components. No component refers back to [`Filesystem`].
+//! The submodules implement the POSIX calls on top of the components. No component refers back to
+//! [`Filesystem`].
 
 mod attributes;
 mod callers;
@@ -46,11 +48,12 @@ use crate::{Cluster, FsOptions, Synchronous};
 /// Minimum period of the background tasks.
 const TICK_MS_MIN: u64 = 10;
 
-/// The period of the background tasks while they are idle. They still send access times, and notice the end of the filesystem.
+/// The period of the background tasks while they are idle. They still send access times, and notice the end
+/// of the filesystem.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum time that an unmount spends on access times and unlinked inodes. Neither is data, so a mount that has committed everything
-/// ends even without a quorum.
+/// Maximum time that an unmount spends on access times and unlinked inodes. Neither is data, so a mount that
+/// has committed everything ends even without a quorum.
 const TIDYING_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum number of files that [`Filesystem::commit_all`] commits concurrently.
@@ -72,8 +75,8 @@ pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Creates a filesystem without leases, so every call goes to the cluster. Its background tasks run under `tasks` and end when it
-    /// is dropped. Must be called within a tokio runtime.
+    /// Creates a filesystem without leases, so every call goes to the cluster. Its background tasks run under
+    /// `tasks` and end when it is dropped. Must be called within a tokio runtime.
     pub fn new(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
         Filesystem::start(cluster, options, tasks, false)
     }
@@ -231,8 +234,9 @@ impl<C: Cluster> Filesystem<C> {
             .collect()
     }
 
-    /// Commits all deferred changes, dirty data and access times, and releases unused unlinked inodes. Tries every file, and
-    /// returns the first failure. Also fails, once, if a deferred change was rejected earlier.
+    /// Commits all deferred changes, dirty data and access times, and releases unused unlinked inodes. Tries
+    /// every file, and returns the first failure. Also fails, once, if a deferred change was rejected
+    /// earlier.
     pub async fn flush_all(&self) -> Result<(), FsError> {
         let committed = self.commit_all().await;
         let tidying = async {
@@ -243,8 +247,8 @@ impl<C: Cluster> Filesystem<C> {
         committed.and(self.write_back.report_to_unmount(true))
     }
 
-    /// Commits all deferred changes and dirty data, and returns the first failure. Failures are still reported to the affected
-    /// handles.
+    /// Commits all deferred changes and dirty data, and returns the first failure. Failures are still
+    /// reported to the affected handles.
     pub async fn commit_all(&self) -> Result<(), FsError> {
         let queue = self.write_back.commit_queue().await;
         let commit =
@@ -258,18 +262,19 @@ impl<C: Cluster> Filesystem<C> {
         queue.and(results.into_iter().collect())
     }
 
-    /// Like [`Filesystem::commit_all`], but also fails, once, if a change was rejected earlier. For a caller who `may_unmount`, this
-    /// takes the place of the report to the unmount.
+    /// Like [`Filesystem::commit_all`], but also fails, once, if a change was rejected earlier. For a caller
+    /// who `may_unmount`, this takes the place of the report to the unmount.
     pub async fn sync_all(&self, may_unmount: bool) -> Result<(), FsError> {
         let committed = self.commit_all().await;
         committed.and(self.write_back.report_to_sync_all(may_unmount))
     }
 
-    /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`], and access times that are due.
-    /// Returns whether entries or dirty bytes remain.
+    /// Commits queue entries and dirty bytes that are older than [`FsOptions::dirty_age_ms`], and access
+    /// times that are due. Returns whether entries or dirty bytes remain.
     async fn commit_old_changes(self: Arc<Self>) -> bool {
         if !self.mount.open.is_empty() {
-            // Without this, changes that other clients make after this mount's return would count as conflicts.
+            // Without this, changes that other clients make after this mount's return would count as
+            // conflicts.
             let _repeated = without_time_limit(self.mount.validate()).await;
         }
         let dirty_age = Duration::from_millis(self.mount.options.dirty_age_ms);
@@ -288,8 +293,9 @@ impl<C: Cluster> Filesystem<C> {
         !self.mount.dirty.is_empty() || !self.mount.leases.lock().queue.is_empty()
     }
 
-    /// Starts a worker that runs `work` four times within [`FsOptions::dirty_age_ms`], from a notification of `added` until `work`
-    /// returns that nothing remains. It holds no strong reference between two runs, and ends when the filesystem is dropped.
+    /// Starts a worker that runs `work` four times within [`FsOptions::dirty_age_ms`], from a notification of
+    /// `added` until `work` returns that nothing remains. It holds no strong reference between two runs, and
+    /// ends when the filesystem is dropped.
     fn start_worker<Work: Future<Output = bool> + Send + 'static>(
         self: &Arc<Self>,
         tasks: &Arc<Tasks>,
@@ -315,7 +321,8 @@ impl<C: Cluster> Filesystem<C> {
             });
     }
 
-    /// Connects the kernel, which knows of uses of an inode other than open files. Without it, only open files keep an inode alive.
+    /// Connects the kernel, which knows of uses of an inode other than open files. Without it, only open
+    /// files keep an inode alive.
     pub fn set_kernel_inodes(&self, kernel: Arc<dyn KernelInodes>) {
         self.reclaimer.set_kernel(kernel);
         self.mount.recent_lookups.allow_opens_without_lookup();
@@ -326,7 +333,8 @@ pub(crate) fn tick_period(options: &FsOptions) -> Duration {
     Duration::from_millis((options.dirty_age_ms / 4).max(TICK_MS_MIN))
 }
 
-/// Receives lease recalls and other requests from the cluster. The reference is weak, because the filesystem owns the cluster client.
+/// Receives lease recalls and other requests from the cluster. The reference is weak, because the filesystem
+/// owns the cluster client.
 pub(crate) struct Recalls<C: Cluster>(pub(crate) Weak<Filesystem<C>>);
 
 impl<C: Cluster> LeaseHolder for Recalls<C> {
@@ -370,8 +378,8 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
                 .any(|recalled| leased.queue.changes(recalled.inode));
             (leased.view.recall(index, recalled, updated), is_deferred)
         };
-        // A deferred removal needs no write lease on its file. No other session may get that lease before the removal is committed,
-        // or the two write-back queues could deadlock.
+        // A deferred removal needs no write lease on its file. No other session may get that lease before the
+        // removal is committed, or the two write-back queues could deadlock.
         let committed = OptionFuture::from(is_deferred.then(|| filesystem.write_back.drain_queue()));
         let forgotten = OptionFuture::from(
             filesystem
@@ -404,7 +412,8 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
         // Spawned, because a commit must not be dropped halfway.
         let committing = quorumfs_runtime::spawn(async move {
             let filesystem = filesystem?;
-            // The response tells the leader that all closed files are committed, so the timeout of calls must not end this wait.
+            // The response tells the leader that all closed files are committed, so the timeout of calls must
+            // not end this wait.
             filesystem.write_back.drain_queue().await;
             filesystem.commit_all().await.ok()
         });

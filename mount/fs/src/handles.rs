@@ -1,8 +1,9 @@
-//! Open files: their handles, and one [`SharedInode`] for all handles of a file. This module does not know the cluster.
+//! Open files: their handles, and one [`SharedInode`] for all handles of a file. This module does not know
+//! the cluster.
 //!
-//! Invariants: an inode is in the table from before its open is sent until its last handle is released and its last dirty byte is
-//! committed or lost, so an inode in use is never reported as unused. The table is locked before the state of a file, and neither lock
-//! is held across an await.
+//! Invariants: an inode is in the table from before its open is sent until its last handle is released and
+//! its last dirty byte is committed or lost, so an inode in use is never reported as unused. The table is
+//! locked before the state of a file, and neither lock is held across an await.
 
 mod fencing;
 
@@ -33,12 +34,14 @@ use crate::write::failures::{Failures, HandleFailures};
 use crate::write::group::WaitingWrites;
 use crate::write::pending::{PendingWrites, Waiting};
 
-/// Time that a commit waits for a second part: longer than the kernel takes to send it. An `fsync` directly after such
-/// a write waits as long.
+/// Time that a commit waits for a second part: longer than the kernel takes to send it. An `fsync` directly
+/// after such a write waits as long.
 const SECOND_PART_WAIT: Duration = Duration::from_millis(20);
-/// The wait of a background commit, which can start at any moment. It exceeds the scheduling delays of a busy machine.
+/// The wait of a background commit, which can start at any moment. It exceeds the scheduling delays of a busy
+/// machine.
 const SECOND_PART_WAIT_BACKGROUND: Duration = Duration::from_millis(200);
-/// The wait of any commit if a second part is known to follow. It is bounded because the writer may be killed first.
+/// The wait of any commit if a second part is known to follow. It is bounded because the writer may be killed
+/// first.
 const SECOND_PART_WAIT_KNOWN: Duration = Duration::from_secs(1);
 /// Minimum number of times that a background commit checks for the second part.
 const BACKGROUND_POLLS_MIN: u32 = 20;
@@ -55,11 +58,13 @@ pub type Handle = u64;
 #[derive(Debug)]
 pub struct SharedInode<Put> {
     pub inode: InodeNumber,
-    /// Held while commands that change the data of this file are sent, so that they take effect in the order of the writes.
+    /// Held while commands that change the data of this file are sent, so that they take effect in the order
+    /// of the writes.
     pub commit_lock: tokio::sync::Mutex<()>,
     /// Held while the kernel's pages of this file are dropped.
     pub page_drop_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Held while the extents of a cell are queried, so that a reader and its readahead do not send the same query.
+    /// Held while the extents of a cell are queried, so that a reader and its readahead do not send the same
+    /// query.
     pub(crate) extents_lock: tokio::sync::Mutex<()>,
     /// Notified when a later append completes or closes the held one.
     pub(crate) append_closed: Notify,
@@ -90,8 +95,8 @@ impl<Put> SharedInode<Put> {
         join_all(self.state.lock().pending.puts().values().cloned())
     }
 
-    /// Waits briefly if `version` is probably the work of this mount's command in flight. Taking it for the work of another mount would
-    /// discard the cached extents, which a busy guest would cause all the time.
+    /// Waits briefly if `version` is probably the work of this mount's command in flight. Taking it for the
+    /// work of another mount would discard the cached extents, which a busy guest would cause all the time.
     pub(crate) async fn await_own_change(&self, version: u64) {
         let patched = self.patched.notified();
         if self.state.lock().extents.is_worth_patching_to(version) && self.commit_lock.try_lock().is_err() {
@@ -104,8 +109,8 @@ impl<Put> SharedInode<Put> {
         interruptible(self.commit_lock.lock().map(Ok)).await
     }
 
-    /// Like [`Self::lock_commits`], and then waits for the second part of an incomplete append. The kernel may send one append
-    /// as two writes, and a commit between them would split it.
+    /// Like [`Self::lock_commits`], and then waits for the second part of an incomplete append. The kernel
+    /// may send one append as two writes, and a commit between them would split it.
     pub async fn lock_after_append(&self) -> Result<MutexGuard<'_, ()>, FsError> {
         let lock = self.lock_commits().await?;
         // With the lock held no other first part can arrive. The second part does not need the lock.
@@ -122,11 +127,11 @@ impl<Put> SharedInode<Put> {
         }
     }
 
-    /// Like [`Self::lock_after_append`], for a background commit. While waiting, it yields the lock to foreground commits and to
-    /// further appends, each of which commits all earlier writes.
+    /// Like [`Self::lock_after_append`], for a background commit. While waiting, it yields the lock to
+    /// foreground commits and to further appends, each of which commits all earlier writes.
     ///
-    /// It polls several times even after the deadline: if the whole machine was paused between the two parts, the writer still needs
-    /// a moment to send the second.
+    /// It polls several times even after the deadline: if the whole machine was paused between the two parts,
+    /// the writer still needs a moment to send the second.
     pub async fn lock_in_background(&self) -> MutexGuard<'_, ()> {
         let mut polls = 0;
         loop {
@@ -184,14 +189,15 @@ pub struct LastByte {
 }
 
 impl<Put> InodeState<Put> {
-    /// Whether the file is open for writing through the page cache, and its latest known attributes show no capabilities.
+    /// Whether the file is open for writing through the page cache, and its latest known attributes show no
+    /// capabilities.
     pub fn has_no_capability_for_writers(&self) -> bool {
         let attributes = self.committed.as_ref();
         self.page_writers > 0 && attributes.is_some_and(|attributes| !attributes.has_capability)
     }
 
-    /// Returns the error to report for a rejected change. If the file is missing because its deferred creation failed, the error of
-    /// that creation replaces ESTALE.
+    /// Returns the error to report for a rejected change. If the file is missing because its deferred
+    /// creation failed, the error of that creation replaces ESTALE.
     pub fn explain(&self, error: FsError) -> FsError {
         match self.lost_with {
             Some(cause) if error == FsError::Stale => cause,
@@ -216,8 +222,9 @@ impl<Put> InodeState<Put> {
         self.pending.is_clean()
     }
 
-    /// Replaces the attributes unless the known ones are newer. Every change increases ctime, but the ctime of a deferred change is
-    /// an estimate that may be later than the cluster's, so the content version is compared first.
+    /// Replaces the attributes unless the known ones are newer. Every change increases ctime, but the ctime
+    /// of a deferred change is an estimate that may be later than the cluster's, so the content version is
+    /// compared first.
     pub fn update_attributes(&mut self, newer: &Attributes) {
         let is_older = |committed: &Attributes| {
             (newer.content_version, newer.ctime) < (committed.content_version, committed.ctime)
@@ -227,7 +234,8 @@ impl<Put> InodeState<Put> {
         }
     }
 
-    /// Like [`InodeState::update_attributes`], after a command of this mount has made this number of `changes` to the file's data.
+    /// Like [`InodeState::update_attributes`], after a command of this mount has made this number of
+    /// `changes` to the file's data.
     pub fn content_committed(&mut self, attributes: &Attributes, changes: u64) {
         self.base.committed(attributes.content_version, changes);
         self.update_attributes(attributes);
@@ -241,8 +249,8 @@ impl<Put> InodeState<Put> {
         }
     }
 
-    /// Returns the attributes with the size that applications saw when data was last queued, ignoring later changes by other mounts.
-    /// Returns `None` if no data is pending.
+    /// Returns the attributes with the size that applications saw when data was last queued, ignoring later
+    /// changes by other mounts. Returns `None` if no data is pending.
     pub fn queued_attributes(&self) -> Option<Attributes> {
         if self.is_clean() {
             return None;
@@ -263,7 +271,8 @@ impl<Put> InodeState<Put> {
         self.committed_size().max(self.pending.buffer().end())
     }
 
-    /// Whether a write to `range` is known to need no quota, because it replaces data or fills reserved space.
+    /// Whether a write to `range` is known to need no quota, because it replaces data or fills reserved
+    /// space.
     pub fn is_allocated(&self, range: Range<u64>) -> bool {
         let is_committed = |file: &Attributes| {
             let mut holes_from = range.start;
@@ -314,7 +323,8 @@ pub struct OpenFile<Put> {
     pub open_inode: Arc<SharedInode<Put>>,
     pub flags: OpenFlags,
     pub readahead: Mutex<Readahead>,
-    /// The page cache invalidation requested at open. The first request on this handle proves that the kernel has performed it.
+    /// The page cache invalidation requested at open. The first request on this handle proves that the kernel
+    /// has performed it.
     pub drop_id: Mutex<Option<DropId>>,
     pub(crate) failures: HandleFailures,
     /// No other lock is taken under this one.
@@ -519,8 +529,8 @@ impl<Put> OpenFiles<Put> {
             .map(|entry| Arc::clone(&entry.open_inode))
     }
 
-    /// Evicts cached extents if there are too many in memory, from the files that have most. The extents that `used` has just received
-    /// stay. The caller holds no file's state lock.
+    /// Evicts cached extents if there are too many in memory, from the files that have most. The extents that
+    /// `used` has just received stay. The caller holds no file's state lock.
     pub fn bound_extents(&self, used: &SharedInode<Put>) {
         let mut excess = self.extents.excess();
         if excess == 0 {

@@ -1,6 +1,7 @@
 //! POSIX operations on a QuorumFS cluster, in plain async Rust. This crate does not depend on FUSE.
 //!
-//! [`Filesystem`] implements the calls on top of these components. Each component uses only those above it in the table.
+//! [`Filesystem`] implements the calls on top of these components. Each component uses only those above it in
+//! the table.
 //!
 //! | component | responsibility |
 //! |---|---|
@@ -17,31 +18,36 @@
 //! | [`FileLocks`], [`Directories`], [`Snapshots`] | locks, listings and `.snapshots` |
 //! | [`metadata::reclaim::Reclaimer`] | the release of unlinked inodes |
 //!
-//! **A write.** [`Filesystem::write`] waits until the mount's dirty data is below its limit, copies the bytes into the file's
-//! [`write::buffer::WriteBuffer`] and returns. A full chunk is uploaded ("put") immediately, in the background. A commit is triggered
-//! by the amount or age of the data, by memory pressure, by [`Filesystem::fsync`] or by [`Filesystem::flush`] (close, which may defer
-//! it with `durability=fsync`). It seals the remaining bytes into *packs* (future chunks), waits for their puts, and sends a `Write`
-//! command that references the chunks. The bytes then leave the buffer, and the file's cached extents are updated.
+//! **A write.** [`Filesystem::write`] waits until the mount's dirty data is below its limit, copies the bytes
+//! into the file's [`write::buffer::WriteBuffer`] and returns. A full chunk is uploaded ("put") immediately,
+//! in the background. A commit is triggered by the amount or age of the data, by memory pressure, by
+//! [`Filesystem::fsync`] or by [`Filesystem::flush`] (close, which may defer it with `durability=fsync`). It
+//! seals the remaining bytes into *packs* (future chunks), waits for their puts, and sends a `Write` command
+//! that references the chunks. The bytes then leave the buffer, and the file's cached extents are updated.
 //!
-//! **A read.** [`Filesystem::open`] queries the file's attributes and extents atomically (close-to-open consistency).
-//! [`Filesystem::read`] fetches committed data through the chunk cache and overlays the dirty data, while the next chunks of a
-//! sequential reader are prefetched. If no node has a chunk, the file has changed, and its extents are queried again.
+//! **A read.** [`Filesystem::open`] queries the file's attributes and extents atomically (close-to-open
+//! consistency). [`Filesystem::read`] fetches committed data through the chunk cache and overlays the dirty
+//! data, while the next chunks of a sequential reader are prefetched. If no node has a chunk, the file has
+//! changed, and its extents are queried again.
 //!
-//! **An HTTP upload** writes an unnamed file and links it together with its last bytes ([`Filesystem::link_into`]), or takes a single
-//! command ([`Filesystem::store`]).
+//! **An HTTP upload** writes an unnamed file and links it together with its last bytes
+//! ([`Filesystem::link_into`]), or takes a single command ([`Filesystem::store`]).
 //!
 //! Invariants:
 //! - Commands that change the data of a file are sent one at a time, in the order of the writes.
-//! - mtime is the time of the write, not of its commit, and the commit of a write never undoes a later change of attributes.
+//! - mtime is the time of the write, not of its commit, and the commit of a write never undoes a later change
+//!   of attributes.
 //! - After an absence, no data is changed until the open files are validated ([`write::validation`]).
 //! - A write is accepted only if there is space for it ([`write::space`]).
 //! - Only the write-back queue predicts a decision of the cluster.
 //!
-//! Every operation must be polled to completion, so a caller that may be dropped must spawn it. An operation that is only waiting
-//! ends early if its caller is interrupted ([`kernel::interrupt`]), but not while it commits data of other callers.
+//! Every operation must be polled to completion, so a caller that may be dropped must spawn it. An operation
+//! that is only waiting ends early if its caller is interrupted ([`kernel::interrupt`]), but not while it
+//! commits data of other callers.
 //!
-//! Any operation can return the cluster's errors. Changes fail with [`FsError::ReadOnly`] on a read-only mount, and calls with an
-//! unknown handle fail with [`FsError::Stale`]. `# Errors` sections list only further errors.
+//! Any operation can return the cluster's errors. Changes fail with [`FsError::ReadOnly`] on a read-only
+//! mount, and calls with an unknown handle fail with [`FsError::Stale`]. `# Errors` sections list only
+//! further errors.
 
 mod at_risk;
 pub mod caches;
@@ -101,8 +107,8 @@ pub use self::write_back::{DivertedDirectories, RecoveryDirectory, WriteBack};
 pub use quorumfs_client::{Cluster, FreshContent};
 pub use quorumfs_proto::Durability;
 
-/// The calls that are durable when they return, regardless of [`Durability`]. A mount with `dirsync` or `sync` takes no write leases,
-/// and therefore defers nothing.
+/// The calls that are durable when they return, regardless of [`Durability`]. A mount with `dirsync` or
+/// `sync` takes no write leases, and therefore defers nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Synchronous {
     /// Only [`Durability`] applies.
@@ -126,11 +132,12 @@ pub struct FsOptions {
     pub extent_cache_bytes: u64,
     /// Maximum amount of uncommitted data. Writes wait at this limit.
     pub dirty_bytes_max: u64,
-    /// Age at which written bytes are committed without a sync. The commit starts up to a quarter of this time later, and guarantee
-    /// P1 allows one second in total.
+    /// Age at which written bytes are committed without a sync. The commit starts up to a quarter of this
+    /// time later, and guarantee P1 allows one second in total.
     pub dirty_age_ms: u64,
-    /// Minimum time after a lookup during which the inode can be opened even if another mount has unlinked it; the maximum is twice
-    /// as long. The kernel may cache a name for the length of a lease, so the open can arrive that late, or later on a busy machine.
+    /// Minimum time after a lookup during which the inode can be opened even if another mount has unlinked
+    /// it; the maximum is twice as long. The kernel may cache a name for the length of a lease, so the open
+    /// can arrive that late, or later on a busy machine.
     pub lookup_grace_ms: u64,
     /// The mounted directory; it is its own parent.
     pub root: InodeNumber,
@@ -140,7 +147,8 @@ pub struct FsOptions {
     pub manages_snapshots: bool,
     /// Whether reading a file updates its atime.
     pub access_times: bool,
-    /// Maximum time that a call waits for earlier changes, or `None` for no limit. The changes are still committed after a timeout.
+    /// Maximum time that a call waits for earlier changes, or `None` for no limit. The changes are still
+    /// committed after a timeout.
     pub call_timeout: Option<Duration>,
     /// Where the filesystem publishes what a crash would lose.
     pub at_risk: Option<&'static AtRisk>,

@@ -1,24 +1,29 @@
 //! Cluster-wide fcntl(2) and flock(2) locks. [`quorumfs_proto::lock`] has the rules.
 //!
-//! While no other mount has a lock on a file, the cluster delegates its locks to this mount, which grants them locally as long as its
-//! lease is valid. When another mount requests a lock, this mount commits the file's data and reports its locks. From then on each
-//! lock takes a command, until only one mount is left again.
+//! While no other mount has a lock on a file, the cluster delegates its locks to this mount, which grants
+//! them locally as long as its lease is valid. When another mount requests a lock, this mount commits the
+//! file's data and reports its locks. From then on each lock takes a command, until only one mount is left
+//! again.
 //!
-//! Blocked requests are queued in the cluster. The cluster sends notifications, but they can be lost, so waiters also poll.
+//! Blocked requests are queued in the cluster. The cluster sends notifications, but they can be lost, so
+//! waiters also poll.
 //!
 //! Invariants:
 //! - The data of a file is committed before another mount can lock it.
-//! - This mount records a lock only when it tells the application so. A cancelled request is undone by reporting the recorded locks
-//!   (see below), which cannot affect a lock that its owner has taken before or since.
-//! - After the session has expired, the next one reclaims its locks unless there was a conflict ([`claims`]). Otherwise their handles
-//!   return EIO, and uncommitted data is discarded even if its lock was released, because another mount may have locked the file since.
+//! - This mount records a lock only when it tells the application so. A cancelled request is undone by
+//!   reporting the recorded locks (see below), which cannot affect a lock that its owner has taken before or
+//!   since.
+//! - After the session has expired, the next one reclaims its locks unless there was a conflict ([`claims`]).
+//!   Otherwise their handles return EIO, and uncommitted data is discarded even if its lock was released,
+//!   because another mount may have locked the file since.
 //!
 //! # Reporting
 //!
 //! The cluster's record of this mount's locks must be kept equal to the locks that applications hold.
 //!
-//! There is one way to do so: the mount reports all its locks on a file, and the report replaces the record. That ends a delegation,
-//! undoes grants that nobody has accepted, and settles commands whose outcome is unknown.
+//! There is one way to do so: the mount reports all its locks on a file, and the report replaces the record.
+//! That ends a delegation, undoes grants that nobody has accepted, and settles commands whose outcome is
+//! unknown.
 
 pub(crate) mod claims;
 mod sqlite;
@@ -47,11 +52,12 @@ const REPORT_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The interval at which a waiter polls for its lock, in case a notification was lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause before the single retry of a conflicting flock(2) or OFD lock. An application on another mount may just have closed
-/// the file, and close(2) returns before such locks are released.
+/// The pause before the single retry of a conflicting flock(2) or OFD lock. An application on another mount
+/// may just have closed the file, and close(2) returns before such locks are released.
 const CLOSE_TIME: Duration = Duration::from_millis(10);
 
-/// The handle of a probe lock, which is taken only to make another mount report its locks, and of a host lock ([`sqlite`]).
+/// The handle of a probe lock, which is taken only to make another mount report its locks, and of a host lock
+/// ([`sqlite`]).
 const NO_HANDLE: Handle = Handle::MAX;
 
 /// A lock request.
@@ -101,8 +107,8 @@ impl<C: Cluster> FileLocks<C> {
     /// Takes a lock. On a conflict, waits for the lock if `waits` is set.
     ///
     /// # Errors
-    /// [`FsError::WouldBlock`] on a conflict; [`FsError::Deadlock`]; [`FsError::NoLocks`] if the file has too many locks or the nodes
-    /// do not support them; [`FsError::TimedOut`] if the caller is interrupted.
+    /// [`FsError::WouldBlock`] on a conflict; [`FsError::Deadlock`]; [`FsError::NoLocks`] if the file has too
+    /// many locks or the nodes do not support them; [`FsError::TimedOut`] if the caller is interrupted.
     pub async fn lock(
         self: &Arc<Self>,
         handle: Handle,
@@ -110,11 +116,13 @@ impl<C: Cluster> FileLocks<C> {
         waits: bool,
     ) -> Result<(), FsError> {
         let inode = self.file_of_request(handle)?.open_inode.inode;
-        // Databases take locks even to read. A snapshot has no writers to exclude, so the lock always succeeds.
+        // Databases take locks even to read. A snapshot has no writers to exclude, so the lock always
+        // succeeds.
         if inode.is_past() {
             return Ok(());
         }
-        // Under a delegation, the nodes would reject the lock only when this mount reports it, and other mounts would wait for that report.
+        // Under a delegation, the nodes would reject the lock only when this mount reports it, and other
+        // mounts would wait for that report.
         if wanted.mode == LockMode::Exclusive
             && self.mount.cluster.scope().is_some_and(|scope| scope.is_read_only)
         {
@@ -154,7 +162,8 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Releases a flock(2) lock before its mode is changed, as Linux does, so that two concurrent conversions do not deadlock.
+    /// Releases a flock(2) lock before its mode is changed, as Linux does, so that two concurrent conversions
+    /// do not deadlock.
     async fn give_up_for_conversion(
         self: &Arc<Self>,
         file: &Arc<LockedFile>,
@@ -198,7 +207,8 @@ impl<C: Cluster> FileLocks<C> {
         loop {
             let state = self.certain_state(&file).await?;
             let lock = lock_of(&state, wanted);
-            // Samba tests for locks before each write, and no other mount can have locked a file that it does not know.
+            // Samba tests for locks before each write, and no other mount can have locked a file that it does
+            // not know.
             if state.decider == Decider::Mount || self.mount.leases.is_private(inode) {
                 return Ok(state.held().first_conflict(&lock));
             }
@@ -241,8 +251,8 @@ impl<C: Cluster> FileLocks<C> {
         self.mount.lock_table.closed(handle);
     }
 
-    /// Records that the last lock on the file was released. Uncommitted data stays bound to `session`, which may have expired
-    /// unnoticed.
+    /// Records that the last lock on the file was released. Uncommitted data stays bound to `session`, which
+    /// may have expired unnoticed.
     fn all_released(&self, inode: InodeNumber, session: SessionId) {
         if let Some(open_inode) = self.mount.open.find(inode) {
             open_inode.state.lock().pending.unlocked(session);
@@ -284,7 +294,8 @@ impl<C: Cluster> FileLocks<C> {
         {
             Ok(LockResult::Taken { decides }) => {
                 if decides.is_some() {
-                    // Other grants in the reply are not adopted: their waiters, if they are still there, repeat their requests.
+                    // Other grants in the reply are not adopted: their waiters, if they are still there,
+                    // repeat their requests.
                     state.decider = Decider::Mount;
                 }
                 self.accept(file, &mut state, handle, lock).await?
@@ -324,9 +335,11 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Hands a lock that the cluster has granted to its caller, or gives it back if the caller cannot have it.
+    /// Hands a lock that the cluster has granted to its caller, or gives it back if the caller cannot have
+    /// it.
     ///
-    /// Nothing is awaited between the last check of the caller and the reply, so a recorded lock is one that its owner knows of.
+    /// Nothing is awaited between the last check of the caller and the reply, so a recorded lock is one that
+    /// its owner knows of.
     async fn accept(
         self: &Arc<Self>,
         file: &Arc<LockedFile>,
@@ -386,7 +399,8 @@ impl<C: Cluster> FileLocks<C> {
         told
     }
 
-    /// Drops the locks of closed handles whose release is pending. The caller holds the delegation, or is about to report its locks.
+    /// Drops the locks of closed handles whose release is pending. The caller holds the delegation, or is
+    /// about to report its locks.
     fn drop_closed(&self, file: &LockedFile, state: &mut LockState) {
         let is_closed = |owner: &LockOwner| match owner {
             LockOwner::OpenFile(handle) | LockOwner::Flock(handle) => {
@@ -412,8 +426,8 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Returns the file of a handle that a request uses. Such a request proves that the kernel has received the reply to the open and
-    /// dropped the pages that it had to drop.
+    /// Returns the file of a handle that a request uses. Such a request proves that the kernel has received
+    /// the reply to the open and dropped the pages that it had to drop.
     ///
     /// # Errors
     /// [`FsError::Io`] if a lock that was taken through the handle was lost.
@@ -469,7 +483,8 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Returns the lock state of a file. If the table is full, unused delegations are returned to the cluster.
+    /// Returns the lock state of a file. If the table is full, unused delegations are returned to the
+    /// cluster.
     fn locked_file(self: &Arc<Self>, inode: InodeNumber) -> Arc<LockedFile> {
         let (file, mut unused) = self.mount.lock_table.file(inode);
         if !unused.is_empty() {
@@ -512,7 +527,8 @@ impl<C: Cluster> FileLocks<C> {
     async fn certain_state(&self, file: &LockedFile) -> Result<OwnedMutexGuard<LockState>, FsError> {
         let mut state = self.state_of(file).await;
         if state.decider == Decider::Mount && !self.has_lease(&state) {
-            // This mount was paused or partitioned. Its session may have expired, and another mount may hold the lock.
+            // This mount was paused or partitioned. Its session may have expired, and another mount may hold
+            // the lock.
             let known = self.metadata.ask(Query::locks(file.inode)).await?;
             if known.decider != Some(state.session) {
                 state.decider = Decider::Unknown;
@@ -524,13 +540,15 @@ impl<C: Cluster> FileLocks<C> {
         Ok(state)
     }
 
-    /// Whether the session of `state` has a lease. The lease is read first, because a new session gets one before it is the current one.
+    /// Whether the session of `state` has a lease. The lease is read first, because a new session gets one
+    /// before it is the current one.
     fn has_lease(&self, state: &LockState) -> bool {
         let cluster = &self.mount.cluster;
         cluster.lease().is_some() && !cluster.is_between_sessions() && cluster.session() == state.session
     }
 
-    /// Cancels a request whose caller has gone and that may be queued or granted. Retries until the cluster is reachable.
+    /// Cancels a request whose caller has gone and that may be queued or granted. Retries until the cluster
+    /// is reachable.
     fn withdraw(self: &Arc<Self>, file: &Arc<LockedFile>, lock: Lock) {
         let (locks, file) = (Arc::clone(self), Arc::clone(file));
         quorumfs_runtime::spawn(async move {
@@ -539,7 +557,8 @@ impl<C: Cluster> FileLocks<C> {
                 && locks.mount.cluster.session() == lock.session
                 && retry.again().await
             {}
-            // The cluster cannot tell the request from a repetition by the same owner, which must now be queued again.
+            // The cluster cannot tell the request from a repetition by the same owner, which must now be
+            // queued again.
             file.news.notify_waiters();
         });
     }
@@ -564,7 +583,8 @@ impl<C: Cluster> FileLocks<C> {
         match self.mount.open.find(inode) {
             Some(open_inode) => {
                 let committed = uninterruptible(self.committer.commit_before_change(&open_inode)).await;
-                // Refused data must not keep a lock until somebody frees space. It is rejected if the next holder writes first.
+                // Refused data must not keep a lock until somebody frees space. It is rejected if the next
+                // holder writes first.
                 if open_inode.state.lock().pending.refusal().is_some() {
                     Ok(())
                 } else {
@@ -599,7 +619,8 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Reports the locks on a file in the background, because the cluster's view of them may differ from this mount's.
+    /// Reports the locks on a file in the background, because the cluster's view of them may differ from this
+    /// mount's.
     fn report_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
         state.decider = Decider::Unknown;
         let (locks, file) = (Arc::clone(self), Arc::clone(file));
@@ -644,8 +665,8 @@ fn lock_of(state: &LockState, wanted: WantedLock) -> Lock {
     }
 }
 
-/// Records the part of a granted or possibly granted `lock` that cannot be undone: other mounts may already share what it has
-/// downgraded. Like an interrupted unlock, an interrupted downgrade may thus take effect.
+/// Records the part of a granted or possibly granted `lock` that cannot be undone: other mounts may already
+/// share what it has downgraded. Like an interrupted unlock, an interrupted downgrade may thus take effect.
 fn keep_downgrades(state: &mut LockState, lock: &Lock) {
     let mut held = state.held();
     for part in held.downgrades(lock) {

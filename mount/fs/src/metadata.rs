@@ -1,8 +1,9 @@
 //! Routes metadata queries and changes to the cache, the write-back queue or the cluster.
 //!
-//! A query is served from the cache if a lease covers it. Otherwise it goes to the cluster, after the deferred changes that
-//! affect it are committed; while they wait for disk space, they are applied to the reply instead ([`overlay`]). Under a lease, listings
-//! are fetched in large pages with attributes, so that later calls for the individual files need no request.
+//! A query is served from the cache if a lease covers it. Otherwise it goes to the cluster, after the
+//! deferred changes that affect it are committed; while they wait for disk space, they are applied to the
+//! reply instead ([`overlay`]). Under a lease, listings are fetched in large pages with attributes, so that
+//! later calls for the individual files need no request.
 //!
 //! A change is deferred if possible, and otherwise sent after the entries that must precede it.
 
@@ -66,7 +67,8 @@ impl<C: Cluster> Metadata<C> {
         self.query_in_pages(query, DIRECTORY_REPLY_BYTES_MAX).await
     }
 
-    /// Like [`Self::query`]. A listing that is not cached is fetched in a page of `page_bytes`, if a lease lets the cache keep that.
+    /// Like [`Self::query`]. A listing that is not cached is fetched in a page of `page_bytes`, if a lease
+    /// lets the cache keep that.
     async fn query_in_pages(&self, query: Query, page_bytes: u32) -> Result<Reply, FsError> {
         let mut cached = self.mount.leases.cached_reply(&query);
         if cached.is_none()
@@ -98,14 +100,16 @@ impl<C: Cluster> Metadata<C> {
             };
             let cluster = &*self.mount.cluster;
             let replied = Box::pin(interruptible(Overlay { cluster, changes }.answer(&query))).await;
-            // If the queue has moved on, data may have been committed to a file that the reply shows as empty.
+            // If the queue has moved on, data may have been committed to a file that the reply shows as
+            // empty.
             if self.mount.leases.lock().queue.decided() == decided {
                 return replied;
             }
         }
     }
 
-    /// Commits the queue for a query. Fails immediately if the queue is waiting for space, because it is retried anyway.
+    /// Commits the queue for a query. Fails immediately if the queue is waiting for space, because it is
+    /// retried anyway.
     async fn commit_queue(&self) -> Result<(), FsError> {
         if self.write_back.is_stalled() {
             return Err(FsError::NoSpace);
@@ -155,8 +159,8 @@ impl<C: Cluster> Metadata<C> {
         self.mutate_with(operation, &[], Deferral::IfAllowed).await
     }
 
-    /// Applies `operation` followed by `then`, atomically. Only a single operation can be piggybacked or deferred, apart
-    /// from a creation with the ACLs that it inherits.
+    /// Applies `operation` followed by `then`, atomically. Only a single operation can be piggybacked or
+    /// deferred, apart from a creation with the ACLs that it inherits.
     pub(crate) async fn mutate_with(
         &self,
         operation: Operation,
@@ -189,7 +193,8 @@ impl<C: Cluster> Metadata<C> {
         Box::pin(self.mutate_since(began, command, &[])).await
     }
 
-    /// Sends `command` and updates the attributes of open files. `stored` lists its chunks, which have already been put.
+    /// Sends `command` and updates the attributes of open files. `stored` lists its chunks, which have
+    /// already been put.
     pub(crate) async fn mutate_all(&self, command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
         self.mutate_since(&self.mount.tenures.period(), command, stored)
             .await
@@ -211,7 +216,8 @@ impl<C: Cluster> Metadata<C> {
     }
 }
 
-/// Returns the first entries of `page`, about `bytes_max` bytes of them, without attributes unless they are wanted.
+/// Returns the first entries of `page`, about `bytes_max` bytes of them, without attributes unless they are
+/// wanted.
 fn shortened(mut page: DirectoryPage, bytes_max: usize, detail: EntryDetail) -> DirectoryPage {
     let mut bytes = 0;
     let mut last_cookie = None;

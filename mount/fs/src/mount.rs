@@ -1,4 +1,5 @@
-//! The state that all components of a filesystem share. It knows none of them, and [`crate::write::send`] commits its dirty data.
+//! The state that all components of a filesystem share. It knows none of them, and [`crate::write::send`]
+//! commits its dirty data.
 
 use std::sync::Arc;
 

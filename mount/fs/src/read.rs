@@ -1,15 +1,16 @@
 //! Reads file data from this mount's dirty data, the chunk cache or any node, in that order.
 //!
-//! Futures that contact the cluster are boxed. The future of a read is moved several times before it runs, and moving it with those
-//! futures inline would take longer than a cache hit.
+//! Futures that contact the cluster are boxed. The future of a read is moved several times before it runs,
+//! and moving it with those futures inline would take longer than a cache hit.
 //!
 //! # Fetching
 //!
 //! Committed data is fetched into the cache, cell by cell, for a read or ahead of it.
 //!
-//! A sequential reader fetches whole chunks, unless the cell is scattered ([`crate::caches::cell`]) and its chunks would not stay in
-//! the cache until the rest of them is read. A random reader fetches blocks, clipped to their extent. If a mount token permits only parts
-//! of a chunk, a sequential reader treats the cell as scattered.
+//! A sequential reader fetches whole chunks, unless the cell is scattered ([`crate::caches::cell`]) and its
+//! chunks would not stay in the cache until the rest of them is read. A random reader fetches blocks, clipped
+//! to their extent. If a mount token permits only parts of a chunk, a sequential reader treats the cell as
+//! scattered.
 //!
 //! Invariant: these choices affect only the speed. A read gets the bytes of exactly the extents in its view.
 
@@ -48,12 +49,13 @@ use crate::{Cluster, OpenInode, Put};
 /// Concurrent fetches for one cell.
 const CONCURRENT_FETCHES_MAX: usize = 16;
 
-/// Maximum number of attempts of a read that finds a chunk of the same extents missing. The pause below is multiplied by the attempt
-/// number.
+/// Maximum number of attempts of a read that finds a chunk of the same extents missing. The pause below is
+/// multiplied by the attempt number.
 const READ_ATTEMPTS_MAX: u32 = 5;
 const READ_RETRY_MS: u64 = 50;
 
-/// After this many extent queries were outdated by this mount's own commits, a read takes the commit lock for the next query.
+/// After this many extent queries were outdated by this mount's own commits, a read takes the commit lock for
+/// the next query.
 const OUTDATED_LOOKUPS_MAX: u32 = 3;
 
 /// Maximum number of retries of a short read because the file has grown meanwhile.
@@ -80,11 +82,13 @@ struct RangeView {
     range: Range<u64>,
     /// Dirty parts, oldest first.
     dirty: Vec<DirtyPart>,
-    /// Committed extents, each with the end of the used part of its chunk. Empty if the dirty parts cover the range.
+    /// Committed extents, each with the end of the used part of its chunk. Empty if the dirty parts cover the
+    /// range.
     extents: Vec<(Extent, u32)>,
 }
 
-/// Maximum number of concurrent readahead fetches per mount: enough to keep three nodes busy, with at most 16 MiB in flight.
+/// Maximum number of concurrent readahead fetches per mount: enough to keep three nodes busy, with at most
+/// 16 MiB in flight.
 const READAHEAD_FETCHES_MAX: usize = 16;
 
 /// Reads file data.
@@ -156,7 +160,8 @@ impl<C: Cluster> Reads<C> {
             match assembled {
                 Ok(bytes) if end < range.end => {
                     let mut state = file.open_inode.state.lock();
-                    // A larger size may have been reported, and its reader would take the missing bytes for zeros.
+                    // A larger size may have been reported, and its reader would take the missing bytes for
+                    // zeros.
                     if state.size() > end && growth_retries < GROWTH_RETRIES_MAX {
                         growth_retries += 1;
                         continue;
@@ -269,7 +274,8 @@ impl<C: Cluster> Reads<C> {
                 Ok(view) => return Ok(view),
                 Err(query) => query,
             };
-            // A change by another mount discards the earlier replies, so several small queries might never cover the range.
+            // A change by another mount discards the earlier replies, so several small queries might never
+            // cover the range.
             let (from, extents_max) = match last_version.replace(version) {
                 Some(last) if last != version => (range.start, QUERY_EXTENTS_MAX),
                 _ => (from, extents_max),
@@ -294,8 +300,8 @@ impl<C: Cluster> Reads<C> {
         }
     }
 
-    /// Queries attributes and extents from the offset `from` on. Returns whether the reply fits the newest version known, and only then
-    /// caches the extents.
+    /// Queries attributes and extents from the offset `from` on. Returns whether the reply fits the newest
+    /// version known, and only then caches the extents.
     pub(crate) async fn look_up_extents(
         &self,
         open_inode: &OpenInode<C>,
@@ -350,8 +356,8 @@ impl<C: Cluster> Reads<C> {
         Ok(is_current)
     }
 
-    /// Returns the last byte of the file, or `None` if it cannot be read or an application on this mount can write to the file's
-    /// pages.
+    /// Returns the last byte of the file, or `None` if it cannot be read or an application on this mount can
+    /// write to the file's pages.
     pub(crate) async fn last_byte(&self, open_inode: &OpenInode<C>) -> Option<LastByte> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let version_and_size = |state: &InodeState<Put<C>>| {
@@ -470,7 +476,8 @@ impl<C: Cluster> Reads<C> {
                 .map(|cell| cell.slice(&wanted))
             {
                 Ok(Some(bytes)) => return Ok(vec![(start, bytes)]),
-                // The extents have changed since the view was taken, or a chunk is corrupt that this read may not need.
+                // The extents have changed since the view was taken, or a chunk is corrupt that this read may
+                // not need.
                 Ok(None) | Err(FsError::Io) => pattern = Pattern::ISOLATED,
                 Err(error) => return Err(error),
             }
@@ -529,7 +536,8 @@ impl<C: Cluster> Reads<C> {
             .await
     }
 
-    /// Returns the bytes of `part` of `extent`, and their offset in the file. The file uses its chunk up to `used_end`.
+    /// Returns the bytes of `part` of `extent`, and their offset in the file. The file uses its chunk up to
+    /// `used_end`.
     async fn fetch(
         &self,
         part: Extent,
@@ -563,8 +571,8 @@ impl<C: Cluster> Reads<C> {
         Ok((part.file_offset, bytes))
     }
 
-    /// Fetches the data of `range` into the cache, in the background. If a fetch fails, the read that needs the chunk retries it
-    /// and reports any error.
+    /// Fetches the data of `range` into the cache, in the background. If a fetch fails, the read that needs
+    /// the chunk retries it and reports any error.
     fn read_ahead(self: &Arc<Self>, open_inode: &OpenInode<C>, range: Range<u64>) {
         let size = open_inode.state.lock().committed_size();
         let range = range.start..range.end.min(size);
@@ -638,7 +646,8 @@ impl<C: Cluster> Reads<C> {
     }
 }
 
-/// The attempts of one read that found a chunk missing, because the data has changed or has moved to other chunks.
+/// The attempts of one read that found a chunk missing, because the data has changed or has moved to other
+/// chunks.
 #[derive(Default)]
 struct Retries {
     total: u32,
@@ -648,7 +657,8 @@ struct Retries {
 }
 
 impl Retries {
-    /// Returns the method for the next attempt. A lost chunk must not fail the reads of its neighbours in the cell.
+    /// Returns the method for the next attempt. A lost chunk must not fail the reads of its neighbours in the
+    /// cell.
     fn method(&self, pattern: Pattern) -> Method {
         if self.unchanged > 1 {
             Method::Blocks
@@ -657,7 +667,8 @@ impl Retries {
         }
     }
 
-    /// Records a failed attempt, and forgets the extents of its cells so that they are queried again. Fails if the chunk is lost.
+    /// Records a failed attempt, and forgets the extents of its cells so that they are queried again. Fails
+    /// if the chunk is lost.
     async fn prepare<Put>(&mut self, open_inode: &SharedInode<Put>, view: &RangeView) -> Result<(), FsError> {
         let extents = clipped(&view.extents, &view.range);
         self.unchanged = if extents == self.last {
@@ -689,8 +700,8 @@ fn clipped(extents: &[(Extent, u32)], range: &Range<u64>) -> Vec<Extent> {
         .collect()
 }
 
-/// Returns the committed extents of `range`, each with the end of the used part of its chunk, or the first offset whose extents are
-/// not cached.
+/// Returns the committed extents of `range`, each with the end of the used part of its chunk, or the first
+/// offset whose extents are not cached.
 fn extents_of<Put>(state: &InodeState<Put>, range: &Range<u64>) -> Result<Vec<(Extent, u32)>, u64> {
     let Some(committed) = &state.committed else {
         return Ok(Vec::new());

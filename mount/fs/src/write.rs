@@ -1,4 +1,5 @@
-//! The write path of file data, from the buffer to the command. [`crate::write_back`] orders the data that is deferred.
+//! The write path of file data, from the buffer to the command. [`crate::write_back`] orders the data that is
+//! deferred.
 
 pub(crate) mod base;
 pub mod buffer;

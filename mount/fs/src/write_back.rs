@@ -1,34 +1,41 @@
-//! Write-back: lets calls return before their changes are committed, and commits the [`crate::write_back::queue`] in order.
+//! Write-back: lets calls return before their changes are committed, and commits the
+//! [`crate::write_back::queue`] in order.
 //!
-//! A call applies its operation to the cache ([`prediction`]), queues it, and returns the predicted result. Entries are changes of
-//! names and attributes or file data ([`deferral`]). [`Durability`] decides only which calls may return early.
+//! A call applies its operation to the cache ([`prediction`]), queues it, and returns the predicted result.
+//! Entries are changes of names and attributes or file data ([`deferral`]). [`Durability`] decides only which
+//! calls may return early.
 //!
-//! Entries are committed in batches, because most of the cost of a command is fixed. A commit starts when `fsync`, a direct change or
-//! another mount needs it, when enough has accumulated, or after [`crate::FsOptions::dirty_age_ms`].
+//! Entries are committed in batches, because most of the cost of a command is fixed. A commit starts when
+//! `fsync`, a direct change or another mount needs it, when enough has accumulated, or after
+//! [`crate::FsOptions::dirty_age_ms`].
 //!
 //! Invariants:
-//! - An entry changes only inodes that this mount *owns*: it has a write lease on them, or created them since the last recall. A
-//!   commit therefore never waits for another mount's queue, and other mounts must recall a lease to see these inodes.
-//! - Any recall of a write lease commits all earlier entries. That commit has a reserved lane, and needs no memory or lock that a
-//!   call which waits for another mount could hold.
-//! - The queue holds no more than the leases allow, or than the mount can commit in about a second ([`crate::write::drain_limit`]).
+//! - An entry changes only inodes that this mount *owns*: it has a write lease on them, or created them since
+//!   the last recall. A commit therefore never waits for another mount's queue, and other mounts must recall
+//!   a lease to see these inodes.
+//! - Any recall of a write lease commits all earlier entries. That commit has a reserved lane, and needs no
+//!   memory or lock that a call which waits for another mount could hold.
+//! - The queue holds no more than the leases allow, or than the mount can commit in about a second
+//!   ([`crate::write::drain_limit`]).
 //! - The cached state of an inode, if there is any, is its state in the cluster with all entries applied.
 //! - After a crash, a prefix of the entries has taken effect.
-//! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which requires an eviction, its
-//!   data is saved and later entries destroy nothing ([`rejection`]).
+//! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which
+//!   requires an eviction, its data is saved and later entries destroy nothing ([`rejection`]).
 //!
 //! # Piggybacking
 //!
 //! A creation or rename is sent in the same command as the deferred data of the previous new file.
 //!
-//! In a directory that several mounts use, each change of a name waits first for the queue and then for its own command. Without
-//! piggybacking, an application that writes one file after another would wait for two commands per file.
+//! In a directory that several mounts use, each change of a name waits first for the queue and then for its
+//! own command. Without piggybacking, an application that writes one file after another would wait for two
+//! commands per file.
 //!
-//! Invariant: like every commit of the queue, the command never waits for another mount's queue. The leader drops the piggybacked
-//! operation if it would have to wait, and the caller then sends it separately.
+//! Invariant: like every commit of the queue, the command never waits for another mount's queue. The leader
+//! drops the piggybacked operation if it would have to wait, and the caller then sends it separately.
 //!
-//! On the wire, a `Create` or `Rename` is piggybacked if it is the first operation of a command and the second is a `DeferredWrite`.
-//! The leader also drops it if it is subject to a quota. The outcome then lacks its result.
+//! On the wire, a `Create` or `Rename` is piggybacked if it is the first operation of a command and the
+//! second is a `DeferredWrite`. The leader also drops it if it is subject to a quota. The outcome then lacks
+//! its result.
 
 pub(crate) mod deferral;
 mod diversions;
@@ -71,7 +78,8 @@ use crate::write::tenure::Period;
 use crate::write_back::queue::{Change, Entry, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode};
 
-/// More inode numbers are reserved when fewer than this are left. At the highest creation rate, they last for about 30 round trips.
+/// More inode numbers are reserved when fewer than this are left. At the highest creation rate, they last for
+/// about 30 round trips.
 const NUMBERS_MIN: usize = 512;
 
 /// The pause after a failed reservation. Older nodes do not support reservations.
@@ -79,9 +87,11 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 
 /// Maximum number of chunks in one command of several files.
 const CHUNKS_TOGETHER_MAX: usize = 128;
-/// Maximum number of entries in one command. Each takes two operations, the tenure takes one, and the leader may add one.
+/// Maximum number of entries in one command. Each takes two operations, the tenure takes one, and the leader
+/// may add one.
 const ENTRIES_TOGETHER_MAX: usize = (COMMAND_OPERATIONS_MAX - 2) / 2;
-/// The pause between two attempts at an entry that cannot be committed. Each attempt costs the full disks a log entry.
+/// The pause between two attempts at an entry that cannot be committed. Each attempt costs the full disks a
+/// log entry.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// State that only the committing task uses.
@@ -90,7 +100,8 @@ struct Turn {
     incident: Incident,
     /// When the last attempt failed for lack of space.
     stalled_at: Option<Instant>,
-    /// The last entry of a batch with a conflict. Its entries are sent singly, because each rejection may take the leader seconds.
+    /// The last entry of a batch with a conflict. Its entries are sent singly, because each rejection may
+    /// take the leader seconds.
     singly_through: u64,
 }
 
@@ -138,7 +149,8 @@ pub struct WriteBack<C: Cluster> {
     recovery: RecoveryDirectory<C>,
     /// Held while entries are committed. It is taken before any commit lock.
     turn: tokio::sync::Mutex<Turn>,
-    /// Where the rejected data of direct commits is saved, and the tenure in which that began. Taken after a commit lock.
+    /// Where the rejected data of direct commits is saved, and the tenure in which that began. Taken after a
+    /// commit lock.
     direct_recovery: tokio::sync::Mutex<(Option<Tenure>, Recovery)>,
     is_stalled: AtomicBool,
     /// The number of rejected entries on which a later call may have relied.
@@ -147,7 +159,8 @@ pub struct WriteBack<C: Cluster> {
     diverted: DivertedDirectories,
     /// Locked after [`Leased`], if both are needed.
     numbers: Mutex<Numbers>,
-    /// The puts that the committing task is waiting for, which may belong to later entries or to the recovery directory.
+    /// The puts that the committing task is waiting for, which may belong to later entries or to the recovery
+    /// directory.
     uploads: Uploads,
 }
 
@@ -179,8 +192,8 @@ impl<C: Cluster> WriteBack<C> {
         &self.diverted
     }
 
-    /// Commits the entries up to `last` in a task, which continues if the caller stops waiting, because applications have already
-    /// seen the changes. Entries with an unknown outcome are retried later.
+    /// Commits the entries up to `last` in a task, which continues if the caller stops waiting, because
+    /// applications have already seen the changes. Entries with an unknown outcome are retried later.
     pub(crate) fn start_commits(
         self: &Arc<Self>,
         last: u64,
@@ -189,7 +202,8 @@ impl<C: Cluster> WriteBack<C> {
         spawn_commit(async move { write_back.commit_through(last).await })
     }
 
-    /// Commits all deferred changes in a task, retrying indefinitely. The future resolves when each is committed or rejected.
+    /// Commits all deferred changes in a task, retrying indefinitely. The future resolves when each is
+    /// committed or rejected.
     pub fn drain_queue(self: &Arc<Self>) -> impl Future<Output = ()> + Send + use<C> {
         let last = self.expose(&mut self.mount.leases.lock().queue);
         self.drain_through(last)
@@ -215,12 +229,12 @@ impl<C: Cluster> WriteBack<C> {
         OptionFuture::from(draining).map(drop)
     }
 
-    /// Waits until all current entries are committed or rejected. The caller must hold no commit lock. A failure to commit data is
-    /// recorded for the handles of its file.
+    /// Waits until all current entries are committed or rejected. The caller must hold no commit lock. A
+    /// failure to commit data is recorded for the handles of its file.
     ///
     /// # Errors
-    /// [`FsError::TimedOut`] (the commit continues) or [`FsError::Io`] if the outcome is unknown; [`FsError::NoSpace`] if the entries
-    /// are waiting for disk space.
+    /// [`FsError::TimedOut`] (the commit continues) or [`FsError::Io`] if the outcome is unknown;
+    /// [`FsError::NoSpace`] if the entries are waiting for disk space.
     pub(crate) async fn commit_queue(self: &Arc<Self>) -> Result<(), FsError> {
         let last = {
             let queue = &mut self.mount.leases.lock().queue;
@@ -233,7 +247,8 @@ impl<C: Cluster> WriteBack<C> {
         self.wait_for_commit(last, self.start_commits(last)).await
     }
 
-    /// Waits for the `commit` of the entries up to `last`. If the call times out, the commit continues and later changes wait for it.
+    /// Waits for the `commit` of the entries up to `last`. If the call times out, the commit continues and
+    /// later changes wait for it.
     async fn wait_for_commit<T>(
         &self,
         last: u64,
@@ -244,7 +259,8 @@ impl<C: Cluster> WriteBack<C> {
             .inspect_err(|_| self.mount.leases.lock().queue.note_overdue(last))
     }
 
-    /// Waits for `work`, or drops it and fails with [`FsError::TimedOut`] after the timeout; see [`crate::call_time`].
+    /// Waits for `work`, or drops it and fails with [`FsError::TimedOut`] after the timeout; see
+    /// [`crate::call_time`].
     pub(crate) async fn within_call_time<T>(
         &self,
         awaited: impl FnOnce() -> Awaited,
@@ -302,7 +318,8 @@ impl<C: Cluster> WriteBack<C> {
         self.reports.lock().sync(inode, Instant::now())
     }
 
-    /// Returns [`FsError::Io`] if any deferred change was rejected since the last call by somebody who `may_unmount`.
+    /// Returns [`FsError::Io`] if any deferred change was rejected since the last call by somebody who
+    /// `may_unmount`.
     pub(crate) fn report_to_unmount(&self, may_unmount: bool) -> Result<(), FsError> {
         self.reports.lock().unmount(may_unmount)
     }
@@ -339,7 +356,8 @@ impl<C: Cluster> WriteBack<C> {
             let committed = with_reserve(Box::pin(committing)).await;
             self.note_space(turn, committed == Err(FsError::NoSpace));
             let count = match committed {
-                // The session has ended meanwhile. The entries are now sent one by one, which shows whether they took effect.
+                // The session has ended meanwhile. The entries are now sent one by one, which shows whether
+                // they took effect.
                 Err(FsError::Io) if !was_sent && decided < self.mount.leases.lock().queue.sent() => continue,
                 committed => committed?,
             };
@@ -375,8 +393,8 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Commits as many of `entries` as fit into one command, at least the first, and returns their count. `decided` is the number of
-    /// the entry before them.
+    /// Commits as many of `entries` as fit into one command, at least the first, and returns their count.
+    /// `decided` is the number of the entry before them.
     async fn commit_entries(
         &self,
         entries: &[Entry<OpenInode<C>>],
@@ -414,7 +432,8 @@ impl<C: Cluster> WriteBack<C> {
         Ok(1)
     }
 
-    /// Sends as many of `entries` as fit into one command, and returns their count. The caller holds the commit lock of the first.
+    /// Sends as many of `entries` as fit into one command, and returns their count. The caller holds the
+    /// commit lock of the first.
     async fn commit_together(&self, entries: &[Entry<OpenInode<C>>], decided: u64) -> Result<usize, FsError> {
         let (mut changes, mut locks) = (Vec::new(), Vec::new());
         let mut content: Vec<(&OpenInode<C>, Vec<Arc<Pack>>)> = Vec::new();
@@ -437,7 +456,8 @@ impl<C: Cluster> WriteBack<C> {
                     };
                     let new = &packs[earlier.map_or(0, |at| content[at].1.len()).min(packs.len())..];
                     chunks += new.iter().filter(|pack| !pack.is_truncation()).count();
-                    // A chunk that was put is committed before it is truncated, so that it is freed at once and leaves no orphan.
+                    // A chunk that was put is committed before it is truncated, so that it is freed at once
+                    // and leaves no orphan.
                     let mut truncated = packs.iter().rev().skip_while(|pack| !pack.is_truncation());
                     let inline = new.iter().filter(|pack| pack.is_inline());
                     inline_bytes += inline.map(|pack| pack.payload.len()).sum::<usize>();
@@ -484,7 +504,8 @@ impl<C: Cluster> WriteBack<C> {
             .await
         {
             Ok(_) => Ok(count),
-            // The command was not sent, because one file has lost its lock. The other entries can still be committed.
+            // The command was not sent, because one file has lost its lock. The other entries can still be
+            // committed.
             Err(FsError::Io) if parts.iter().any(|part| self.mount.may_commit(part).is_err()) => Ok(0),
             Err(error) => Err(self.note_sent(together.through, error)),
         }
@@ -499,7 +520,8 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Records that the entries up to `through` may have taken effect, if `error` leaves their outcome unknown.
+    /// Records that the entries up to `through` may have taken effect, if `error` leaves their outcome
+    /// unknown.
     fn note_sent(&self, through: u64, error: FsError) -> FsError {
         if error.is_undecided() {
             self.mount.leases.lock().queue.note_sent(through);
@@ -545,7 +567,8 @@ impl<C: Cluster> WriteBack<C> {
         rejected.map_err(|error| self.note_sent(number, error))
     }
 
-    /// Commits the packs of `file` up to `last`, which form the oldest entry. The caller holds the commit lock.
+    /// Commits the packs of `file` up to `last`, which form the oldest entry. The caller holds the commit
+    /// lock.
     async fn commit_content(
         &self,
         file: &OpenInode<C>,
@@ -595,8 +618,8 @@ impl<C: Cluster> WriteBack<C> {
         self.is_stalled.load(Relaxed)
     }
 
-    /// Tries to commit the queue together with `operation` and `then`. `None` means that the operation had no effect. An error means that its
-    /// outcome is unknown.
+    /// Tries to commit the queue together with `operation` and `then`. `None` means that the operation had no
+    /// effect. An error means that its outcome is unknown.
     pub(crate) async fn piggyback(
         self: &Arc<Self>,
         operation: &Operation,
@@ -627,8 +650,8 @@ impl<C: Cluster> WriteBack<C> {
         self.wait_for_commit(last, committed).await
     }
 
-    /// Returns the file and the last pack of the only entry, if that entry holds the first data ever written to the file and this
-    /// mount has a write lease on the file.
+    /// Returns the file and the last pack of the only entry, if that entry holds the first data ever written
+    /// to the file and this mount has a write lease on the file.
     fn carrier(&self, queue: &WriteBackQueue<OpenInode<C>>) -> Option<(OpenInode<C>, u64)> {
         let (_, Entry::Content { file, last, .. }) = queue.entries().front()? else {
             return None;
@@ -707,8 +730,8 @@ struct Numbers {
 }
 
 impl Numbers {
-    /// Returns whether the caller must reserve more numbers. After returning true, it returns false until [`Numbers::reserved`] is
-    /// called.
+    /// Returns whether the caller must reserve more numbers. After returning true, it returns false until
+    /// [`Numbers::reserved`] is called.
     fn begin_reserving(&mut self) -> bool {
         let is_needed = self.free.len() < NUMBERS_MIN
             && !self.is_reserving

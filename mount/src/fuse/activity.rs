@@ -1,10 +1,11 @@
 //! Records which programs call the mount, and where, while somebody watches with `quorumfs top`.
 //!
-//! Reading the attribute [`quorumfs_api::load::ACTIVITY_ATTRIBUTE`] starts the recording, and each later read ends one period of it.
-//! It stops when the reads do, so a killed watcher leaves nothing running. While it is off, a call costs one atomic load.
+//! Reading the attribute [`quorumfs_api::load::ACTIVITY_ATTRIBUTE`] starts the recording, and each later read
+//! ends one period of it. It stops when the reads do, so a killed watcher leaves nothing running. While it is
+//! off, a call costs one atomic load.
 //!
-//! The memory is bounded: once the table is full, calls are counted without their process and directory, and finally without their
-//! program. The caller checks who may read the attribute.
+//! The memory is bounded: once the table is full, calls are counted without their process and directory, and
+//! finally without their program. The caller checks who may read the attribute.
 
 mod names;
 mod summary;
@@ -59,7 +60,8 @@ struct Tally {
 
 struct TallyState {
     usage: Usage,
-    /// The calls in progress. Their waiting time has been added up to `settled`, so a call that hangs shows in every period.
+    /// The calls in progress. Their waiting time has been added up to `settled`, so a call that hangs shows
+    /// in every period.
     waiting: u64,
     settled: Instant,
 }
@@ -200,7 +202,8 @@ impl ActivityRecorder {
         }
     }
 
-    /// Returns the value of the attribute, and starts or continues the recording. The mount has sent `requests` so far.
+    /// Returns the value of the attribute, and starts or continues the recording. The mount has sent
+    /// `requests` so far.
     pub(super) fn read(&self, now: Instant, requests: u64) -> Bytes {
         let mut recording = self.recording.lock();
         self.stop_if_unwatched(&mut recording, now);
@@ -231,7 +234,8 @@ impl ActivityRecorder {
 }
 
 impl Recording {
-    /// Returns the work of the period that ends `now`. Only the sources whose calls or tasks are still running stay in the table.
+    /// Returns the work of the period that ends `now`. Only the sources whose calls or tasks are still
+    /// running stay in the table.
     fn take_usages(&mut self, now: Instant) -> Vec<(Source, Usage)> {
         let mut usages = Vec::new();
         self.processes.clear();

@@ -87,7 +87,8 @@ pub struct FuseAdapter<C: Cluster> {
     pub(super) rollbacks: Arc<Rollbacks>,
 }
 
-/// The filesystem that fuser owns. INIT needs only `access`, so the adapter can follow once the cluster has been reached.
+/// The filesystem that fuser owns. INIT needs only `access`, so the adapter can follow once the cluster has
+/// been reached.
 pub(super) struct AdapterSlot<C: Cluster> {
     pub(super) access: Access,
     /// Whether the kernel can map a handle that bypasses its page cache.
@@ -103,7 +104,8 @@ impl<C: Cluster> std::ops::Deref for AdapterSlot<C> {
     }
 }
 
-/// The leases of the filesystem's session. The reference is weak because the filesystem refers back to the adapter.
+/// The leases of the filesystem's session. The reference is weak because the filesystem refers back to the
+/// adapter.
 impl<C: Cluster> KernelLeases for Weak<Filesystem<C>> {
     fn on_attributes(&self, attributes: &Attributes) -> Duration {
         self.upgrade().map_or(Duration::ZERO, |filesystem| {
@@ -154,14 +156,16 @@ pub(super) type Call<'a, Reply> = (Verb, &'a Request, INodeNo, Reply);
 pub(super) enum Yield<C: Cluster, Value> {
     /// Transferred data. The function returns the number of bytes, for the statistics.
     Data(fn(&Value) -> u64),
-    /// A new handle. The kernel never learns of the handle of an interrupted request, so the function releases it.
+    /// A new handle. The kernel never learns of the handle of an interrupted request, so the function
+    /// releases it.
     Handle(fn(Arc<Filesystem<C>>, Value)),
     Other,
 }
 
 impl<C: Cluster> FuseAdapter<C> {
-    /// Creates an adapter that shows the root of `filesystem` as the root of the mount. The kernel may cache names and
-    /// attributes while leases cover them, and for at least `cache`. The statistics include the failures of `tasks`.
+    /// Creates an adapter that shows the root of `filesystem` as the root of the mount. The kernel may cache
+    /// names and attributes while leases cover them, and for at least `cache`. The statistics include the
+    /// failures of `tasks`.
     pub fn new(
         filesystem: Arc<Filesystem<C>>,
         cache: Duration,
@@ -194,15 +198,16 @@ impl<C: Cluster> FuseAdapter<C> {
         }
     }
 
-    /// Gives all new files to the token's `owner`, and shows that owner as `uid` and `gid`. These default to the mounting user's, who
-    /// could otherwise not use the new files. Root needs no such help.
+    /// Gives all new files to the token's `owner`, and shows that owner as `uid` and `gid`. These default to
+    /// the mounting user's, who could otherwise not use the new files. Root needs no such help.
     pub(crate) fn map_owner(&mut self, owner: scope::Owner, uid: Option<u32>, gid: Option<u32>) {
         let user = Some(nix::unistd::geteuid()).filter(|user| !user.is_root());
         let group = user.map(|_| nix::unistd::getegid().as_raw());
         self.view.owners = OwnerMap::new(owner, uid.or(user.map(u32::from)), gid.or(group));
     }
 
-    /// Lets the filesystem invalidate the kernel's caches and find out which unlinked inodes are still in use.
+    /// Lets the filesystem invalidate the kernel's caches and find out which unlinked inodes are still in
+    /// use.
     pub(super) fn attach_kernel(&self, notifications: Notifications) {
         let (filesystem, view) = (&self.filesystem, self.view.clone());
         let kernel = Arc::new(notifications);
@@ -313,7 +318,8 @@ impl<C: Cluster> FuseAdapter<C> {
                 }
                 None => {
                     reply.refuse(Errno::EINTR);
-                    // The caller is gone. A failed write is reported later, like any other write-back failure.
+                    // The caller is gone. A failed write is reported later, like any other write-back
+                    // failure.
                     if let Ok(value) = run_interrupted(running).await
                         && let Yield::Handle(close) = yields
                     {
@@ -361,8 +367,9 @@ fn interrupted_by(verb: Verb) -> InterruptedBy {
     }
 }
 
-/// Returns the signals that interrupt a read or write through a file with these `flags`. Without the page cache it may be asynchronous.
-/// The kernel then reports no signal, although the caller cannot exit before the reply.
+/// Returns the signals that interrupt a read or write through a file with these `flags`. Without the page
+/// cache it may be asynchronous. The kernel then reports no signal, although the caller cannot exit before
+/// the reply.
 pub(super) fn transfer_interrupted_by(flags: fuser::OpenFlags) -> InterruptedBy {
     if flags.0 & (libc::O_DIRECT | libc::O_APPEND) == 0 {
         InterruptedBy::FatalSignals

@@ -1,11 +1,13 @@
 //! Keeps the parts of an asynchronous append in order.
 //!
-//! The kernel splits a long write into several requests. For AIO and io_uring it sends them all at once, so another thread may deliver a
-//! later part first. Each request states the offset that the kernel expects. A part whose offset is beyond the size that the kernel was
-//! told therefore has a predecessor, and waits for it.
+//! The kernel splits a long write into several requests. For AIO and io_uring it sends them all at once, so
+//! another thread may deliver a later part first. Each request states the offset that the kernel expects. A
+//! part whose offset is beyond the size that the kernel was told therefore has a predecessor, and waits for
+//! it.
 //!
-//! Invariants: the parts of one call run one at a time, in the order of their offsets, and those that are waiting fail with an earlier
-//! one. The kernel holds the inode's lock throughout an append, so all concurrent parts of one inode and thread belong to one call.
+//! Invariants: the parts of one call run one at a time, in the order of their offsets, and those that are
+//! waiting fail with an earlier one. The kernel holds the inode's lock throughout an append, so all
+//! concurrent parts of one inode and thread belong to one call.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,8 +19,8 @@ use quorumfs_fs::interrupt::interruptible;
 use quorumfs_proto::FsError;
 use tokio::sync::Notify;
 
-/// How long a part waits for a predecessor that has not arrived. It exceeds the scheduling delays of a busy machine. There may be no
-/// predecessor, if the kernel has ignored a reply with a smaller size.
+/// How long a part waits for a predecessor that has not arrived. It exceeds the scheduling delays of a busy
+/// machine. There may be no predecessor, if the kernel has ignored a reply with a smaller size.
 const PREDECESSOR_WAIT: Duration = Duration::from_millis(200);
 
 /// An inode and the thread that appends to it.
@@ -63,7 +65,8 @@ impl AppendOrder {
 }
 
 impl AppendPart {
-    /// Waits until the earlier parts are done. `reported_size` returns the size that the kernel was last told.
+    /// Waits until the earlier parts are done. `reported_size` returns the size that the kernel was last
+    /// told.
     ///
     /// # Errors
     /// That of an earlier part.

@@ -9,8 +9,8 @@ use quorumfs_proto::{Attributes, FileKind, FsError, XattrName};
 
 use quorumfs_fs::{Allocation, DirectoryItem, WritePosition};
 
-/// The preferred I/O size, which the C library uses for its stream buffers. A larger size means fewer requests, but costs memory
-/// in every open stream.
+/// The preferred I/O size, which the C library uses for its stream buffers. A larger size means fewer
+/// requests, but costs memory in every open stream.
 const PREFERRED_IO_BYTES: u32 = 128 << 10;
 
 /// The unit of `st_blocks`, whatever the block size.
@@ -60,8 +60,9 @@ pub fn bare_attr(inode: INodeNo, kind: FileKind) -> FileAttr {
 
 /// Returns, for a listing from `start`, the offset at which the kernel continues after each item.
 ///
-/// That is the item's cookie. If several items share a cookie, only the last one gets it, and the others repeat the preceding
-/// offset. If the kernel's buffer ends between them, they are listed again rather than skipped.
+/// That is the item's cookie. If several items share a cookie, only the last one gets it, and the others
+/// repeat the preceding offset. If the kernel's buffer ends between them, they are listed again rather than
+/// skipped.
 pub fn resume_offsets(start: u64, items: &[DirectoryItem]) -> impl Iterator<Item = u64> {
     let mut before = start;
     (0..items.len()).map(move |at| {
@@ -88,8 +89,8 @@ pub fn file_type(kind: FileKind) -> FileType {
 /// Returns the kind of inode that mknod(2) creates.
 ///
 /// # Errors
-/// [`FsError::InvalidArgument`] for kinds that mknod does not create, [`FsError::NotPermitted`] for a directory, as
-/// POSIX requires.
+/// [`FsError::InvalidArgument`] for kinds that mknod does not create, [`FsError::NotPermitted`] for a
+/// directory, as POSIX requires.
 pub fn node_kind(mode: u32, rdev: u32) -> Result<NewKind, FsError> {
     match mode & libc::S_IFMT {
         0 | libc::S_IFREG => Ok(NewKind::File),
@@ -116,15 +117,16 @@ pub fn set_time(time: TimeOrNow) -> SetTime {
 
 /// Returns whether a SETATTR request for `changes` also clears setuid and setgid.
 ///
-/// With FUSE_HANDLE_KILLPRIV_V2 the mount is responsible for clearing setuid and setgid. It does so when the kernel sets
-/// `kill_suid_gid`, on every chown, and on a request without any fields, which the kernel sends for only that purpose.
+/// With FUSE_HANDLE_KILLPRIV_V2 the mount is responsible for clearing setuid and setgid. It does so when the
+/// kernel sets `kill_suid_gid`, on every chown, and on a request without any fields, which the kernel sends
+/// for only that purpose.
 pub fn privileges_after(changes: &AttributeChanges, kill_suid_gid: bool) -> Option<Privileges> {
     let is_chown = changes.uid.or(changes.gid).is_some();
     (kill_suid_gid || is_chown || *changes == AttributeChanges::default()).then_some(Privileges::Drop)
 }
 
-/// Returns the position of a WRITE, and whether it clears setuid and setgid. `open_flags` are the file's current flags, which
-/// fcntl(2) may have changed since the open.
+/// Returns the position of a WRITE, and whether it clears setuid and setgid. `open_flags` are the file's
+/// current flags, which fcntl(2) may have changed since the open.
 pub fn write_terms(offset: u64, open_flags: i32, write_flags: WriteFlags) -> (WritePosition, Privileges) {
     let position = if open_flags & libc::O_APPEND == 0 {
         WritePosition::At(offset)
@@ -191,8 +193,8 @@ pub enum XattrFit {
     Data,
 }
 
-/// Chooses the reply for a value of `length` bytes and a buffer of `buffer_bytes`, where 0 requests the size. Fails with
-/// [`FsError::Range`] if the buffer is too small.
+/// Chooses the reply for a value of `length` bytes and a buffer of `buffer_bytes`, where 0 requests the size.
+/// Fails with [`FsError::Range`] if the buffer is too small.
 pub fn xattr_fit(length: usize, buffer_bytes: u32) -> Result<XattrFit, FsError> {
     let length = u32::try_from(length).map_err(|_| FsError::TooBig)?;
     if buffer_bytes == 0 {

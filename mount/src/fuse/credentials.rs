@@ -1,9 +1,10 @@
-//! The identity of the process behind a request, for the checks that the kernel leaves to the mount: clearing the setgid bit,
-//! entering a snapshot and changing a quota.
+//! The identity of the process behind a request, for the checks that the kernel leaves to the mount: clearing
+//! the setgid bit, entering a snapshot and changing a quota.
 //!
-//! FUSE requests carry neither supplementary groups nor capabilities, so these are read from `/proc` when a check needs them.
-//! With `allow_idmap`, requests carry no user or group either, and the ids in `/proc` cannot be compared with those of files
-//! because the mapping is unknown. Every caller except root then counts as anonymous, and gets only the rights that all users have.
+//! FUSE requests carry neither supplementary groups nor capabilities, so these are read from `/proc` when a
+//! check needs them. With `allow_idmap`, requests carry no user or group either, and the ids in `/proc`
+//! cannot be compared with those of files because the mapping is unknown. Every caller except root then
+//! counts as anonymous, and gets only the rights that all users have.
 
 use std::fs;
 
@@ -67,8 +68,8 @@ impl Credentials {
         self.is_root() || self.is_in(gid)
     }
 
-    /// Whether the caller has CAP_DAC_OVERRIDE or CAP_DAC_READ_SEARCH, as backup tools do. Capabilities in another user namespace
-    /// do not count, because any user can obtain those.
+    /// Whether the caller has CAP_DAC_OVERRIDE or CAP_DAC_READ_SEARCH, as backup tools do. Capabilities in
+    /// another user namespace do not count, because any user can obtain those.
     pub fn may_search_everywhere(self) -> bool {
         const OVERRIDING: u64 = 1 << 1 | 1 << 2;
         let status = self.status();
@@ -79,8 +80,8 @@ impl Credentials {
             && namespace(&self.thread.to_string()) == namespace("self")
     }
 
-    /// Reads `/proc/PID/status`. Unlike `/proc/PID/stat`, it needs no lock that a blocked caller may hold, so a thread that serves
-    /// requests can read it.
+    /// Reads `/proc/PID/status`. Unlike `/proc/PID/stat`, it needs no lock that a blocked caller may hold, so
+    /// a thread that serves requests can read it.
     fn status(self) -> String {
         // The name of a thread need not be UTF-8.
         let status = fs::read(format!("/proc/{}/status", self.thread)).unwrap_or_default();

@@ -1,10 +1,12 @@
 //! The names under which the kernel may cache each inode (its dentries).
 //!
-//! The kernel keeps an expired name, and with it the inode, until it needs the memory. To make it drop the names of an inode that
-//! another mount has removed, the mount must know them. The mount must also know whether a name refers to another inode by now,
-//! because invalidating that name would detach what is mounted there.
+//! The kernel keeps an expired name, and with it the inode, until it needs the memory. To make it drop the
+//! names of an inode that another mount has removed, the mount must know them. The mount must also know
+//! whether a name refers to another inode by now, because invalidating that name would detach what is mounted
+//! there.
 //!
-//! The record is bounded, and it tracks whether an inode's list of names may be incomplete. This module does not talk to the kernel.
+//! The record is bounded, and it tracks whether an inode's list of names may be incomplete. This module does
+//! not talk to the kernel.
 
 use std::hash::BuildHasher as _;
 

@@ -1,4 +1,5 @@
-//! Explains ENOSPC in the mount's log, because an errno cannot say that snapshots hold the space. The failed call never waits for this.
+//! Explains ENOSPC in the mount's log, because an errno cannot say that snapshots hold the space. The failed
+//! call never waits for this.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,14 +1,15 @@
 //! Translates between the kernel's inode numbers and the cluster's.
 //!
-//! The kernel always knows the root of a mount as inode 1. When a subdirectory is mounted, its number is swapped with 1, and all
-//! other numbers stay the same. The swapped number of the cluster's root is rejected, so that a forged file handle cannot reach
-//! that directory, which is outside of the mount.
+//! The kernel always knows the root of a mount as inode 1. When a subdirectory is mounted, its number is
+//! swapped with 1, and all other numbers stay the same. The swapped number of the cluster's root is rejected,
+//! so that a forged file handle cannot reach that directory, which is outside of the mount.
 //!
-//! When a snapshot is mounted, its ID is removed from the numbers, so that a file has the same number in every snapshot. Backup
-//! programs rely on that to recognize unchanged files. Live inodes get the ID instead, and so are never mistaken for these files.
+//! When a snapshot is mounted, its ID is removed from the numbers, so that a file has the same number in
+//! every snapshot. Backup programs rely on that to recognize unchanged files. Live inodes get the ID instead,
+//! and so are never mistaken for these files.
 //!
-//! The kernel may know one directory by several numbers (`places`, `snapshot_inodes`), which differ in a tag in the upper bits.
-//! The cluster never reuses inode numbers, so the translation needs no lookup counts.
+//! The kernel may know one directory by several numbers (`places`, `snapshot_inodes`), which differ in a tag
+//! in the upper bits. The cluster never reuses inode numbers, so the translation needs no lookup counts.
 
 use fuser::INodeNo;
 use quorumfs_proto::snapshot::SnapshotId;
@@ -53,8 +54,8 @@ impl InodeMap {
         INodeNo(self.swap(InodeNumber(inode.0 ^ self.snapshot_bits)).0)
     }
 
-    /// Fails with [`FsError::Stale`] for the cluster's root if only a subdirectory is mounted, and for any inode outside a
-    /// mounted snapshot.
+    /// Fails with [`FsError::Stale`] for the cluster's root if only a subdirectory is mounted, and for any
+    /// inode outside a mounted snapshot.
     pub fn to_cluster(self, inode: INodeNo) -> Result<InodeNumber, FsError> {
         let inode = InodeNumber(untagged(inode).0);
         let leaves_snapshot = self.snapshot_bits != 0 && inode.is_past();

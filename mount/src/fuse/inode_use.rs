@@ -1,8 +1,9 @@
 //! Determines whether an unlinked inode is still in use.
 //!
-//! The kernel sends no request for a bind mount, an O_PATH descriptor, a working directory or an open FIFO, but the mount can
-//! probe whether the kernel has an inode in memory. Unused cached names also keep an inode in memory, so they are dropped before
-//! the probe: recorded names (`dentries`) one by one, and any others by pruning the inode.
+//! The kernel sends no request for a bind mount, an O_PATH descriptor, a working directory or an open FIFO,
+//! but the mount can probe whether the kernel has an inode in memory. Unused cached names also keep an inode
+//! in memory, so they are dropped before the probe: recorded names (`dentries`) one by one, and any others by
+//! pruning the inode.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ pub(super) struct InodeUse {
 }
 
 impl InodeUse {
-    /// Drops the unused names of `plain`, a number without a tag. Returns false if the kernel may have kept one.
+    /// Drops the unused names of `plain`, a number without a tag. Returns false if the kernel may have kept
+    /// one.
     fn drop_names(&self, plain: INodeNo) -> bool {
         let cached = self.view.dentries.take(plain);
         for (parent, name) in &cached.names {
@@ -48,8 +50,8 @@ impl KernelInodes for InodeUse {
             }
         }
         let is_dropped = self.drop_names(plain);
-        // If another mount unlinked the inode and a cached name may remain, treat the inode as unused. Otherwise that name could
-        // pin the file's space for days.
+        // If another mount unlinked the inode and a cached name may remain, treat the inode as unused.
+        // Otherwise that name could pin the file's space for days.
         (is_dropped || unlinked_by == UnlinkedBy::ThisMount) && self.may_know(inode)
     }
 }

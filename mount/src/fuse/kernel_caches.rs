@@ -1,16 +1,18 @@
 //! Decides how long the kernel may cache names and attributes, and invalidates them when a lease is recalled.
 //!
-//! Attributes are cached for as long as their lease lasts. Names are cached for a fraction of a second, after which the kernel
-//! looks them up again in the mount's memory. A recall is acknowledged only after the kernel's copy is gone:
+//! Attributes are cached for as long as their lease lasts. Names are cached for a fraction of a second, after
+//! which the kernel looks them up again in the mount's memory. A recall is acknowledged only after the
+//! kernel's copy is gone:
 //!
-//! - Replies are computed and sent under a shared lock. A recall takes that lock exclusively before it notifies the kernel, so a
-//!   reply that predates the recall cannot arrive after the invalidation.
-//! - Invalidating attributes needs no kernel lock, but invalidating a name needs the lock of its directory. A call that holds
-//!   this lock may be waiting for another mount, which in turn waits for this recall. So only names that the kernel may have
-//!   cached are invalidated, and if that blocks, the recall waits for them to expire instead ([`super::name_times`]).
+//! - Replies are computed and sent under a shared lock. A recall takes that lock exclusively before it
+//!   notifies the kernel, so a reply that predates the recall cannot arrive after the invalidation.
+//! - Invalidating attributes needs no kernel lock, but invalidating a name needs the lock of its directory. A
+//!   call that holds this lock may be waiting for another mount, which in turn waits for this recall. So only
+//!   names that the kernel may have cached are invalidated, and if that blocks, the recall waits for them to
+//!   expire instead ([`super::name_times`]).
 //!
-//! FUSE_NOTIFY_INC_EPOCH needs no lock, but is not used: it invalidates every name, and the kernel detaches all mounts below an
-//! invalid name.
+//! FUSE_NOTIFY_INC_EPOCH needs no lock, but is not used: it invalidates every name, and the kernel detaches
+//! all mounts below an invalid name.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, Hash};
@@ -31,7 +33,8 @@ use super::notifications::Notifications;
 use super::places::Places;
 use super::snapshot_inodes::entrance_of;
 
-/// Maximum number of keys in each generation of [`RecentKeys`], about 8 MiB. A full generation is assumed to contain every key.
+/// Maximum number of keys in each generation of [`RecentKeys`], about 8 MiB. A full generation is assumed to
+/// contain every key.
 const RECENT_KEYS_MAX: usize = 512 << 10;
 
 /// The remaining duration of the mount's leases.
@@ -91,8 +94,8 @@ impl KernelCaches {
         }
     }
 
-    /// Invalidates the recalled attributes and names, and waits until they are gone. Returns the inodes under which the kernel
-    /// caches no other names, so that their leases can be released.
+    /// Invalidates the recalled attributes and names, and waits until they are gone. Returns the inodes under
+    /// which the kernel caches no other names, so that their leases can be released.
     pub async fn forget(
         self: Arc<Self>,
         recalled: Vec<ChangedInode>,
@@ -103,7 +106,8 @@ impl KernelCaches {
             // Wait until the replies that predate the recall have been sent.
             drop(caches.replying.write());
             let (mut names, mut released) = (Vec::new(), Vec::new());
-            // Moving or removing a directory also changes its inode, so such a directory is among the recalled inodes.
+            // Moving or removing a directory also changes its inode, so such a directory is among the
+            // recalled inodes.
             let changed = recalled
                 .iter()
                 .map(|recalled| caches.inodes.to_kernel(recalled.inode));
@@ -153,7 +157,8 @@ impl KernelCaches {
                 }
             }
         });
-        // Wait for the invalidation or the expiry, whichever comes first. After a panic, only the expiry is left.
+        // Wait for the invalidation or the expiry, whichever comes first. After a panic, only the expiry is
+        // left.
         let invalidated = async {
             if forgotten.await.is_err() {
                 std::future::pending().await
@@ -186,8 +191,9 @@ impl KernelCaches {
         is_forgotten
     }
 
-    /// Records that a rename may move a cached entry to `name`. Call this before the rename is sent to the cluster, so that a
-    /// concurrent recall invalidates the name. The kernel applies that invalidation after the rename.
+    /// Records that a rename may move a cached entry to `name`. Call this before the rename is sent to the
+    /// cluster, so that a concurrent recall invalidates the name. The kernel applies that invalidation after
+    /// the rename.
     pub fn may_move(&self, parent: INodeNo, name: &Bytes) {
         if let Ok(name) = Name::new(name.clone()) {
             self.told(parent, &name);
@@ -196,7 +202,8 @@ impl KernelCaches {
         }
     }
 
-    /// Whether the kernel may still use a cached name in `directory`. The directory's lease is needed for that long.
+    /// Whether the kernel may still use a cached name in `directory`. The directory's lease is needed for
+    /// that long.
     fn may_keep_names(&self, directory: INodeNo) -> bool {
         !self.least.is_zero()
             || self.may_be_cached(&moved_into(directory))
@@ -212,8 +219,8 @@ impl KernelCaches {
         hashes.into_iter().for_each(|hash| names.insert(hash, now));
     }
 
-    /// Whether the kernel may have cached `name`, which is either a directory and a name, or a directory alone for any name in
-    /// it.
+    /// Whether the kernel may have cached `name`, which is either a directory and a name, or a directory
+    /// alone for any name in it.
     fn may_be_cached(&self, name: &impl Hash) -> bool {
         let hash = self.hasher.hash_one(name);
         self.names.lock().contains(hash, Instant::now())
@@ -251,7 +258,8 @@ impl ReplyGuard<'_> {
         let directory = match (snapshot, entrance_of(parent)) {
             (None, _) => caches.inodes.to_cluster(parent),
             (Some(id), Some(_)) => Ok(InodeNumber(parent.0).in_snapshot(id)),
-            // The kernel is not notified when a snapshot is deleted, so it must look up the snapshot's name every time.
+            // The kernel is not notified when a snapshot is deleted, so it must look up the snapshot's name
+            // every time.
             (Some(_), None) => return Duration::ZERO,
         };
         let (Ok(directory), Ok(name)) = (directory, Name::new(Bytes::copy_from_slice(name))) else {
@@ -268,13 +276,15 @@ impl ReplyGuard<'_> {
     }
 }
 
-/// The key for a directory that was the target of a rename. The moved entry keeps its expiry, which [`NameTimes`] does not know.
+/// The key for a directory that was the target of a rename. The moved entry keeps its expiry, which
+/// [`NameTimes`] does not know.
 fn moved_into(directory: INodeNo) -> impl Hash {
     // No name contains a slash, so this differs from the keys of names and from that of the directory.
     (directory.0, "/")
 }
 
-/// The name hashes or inode numbers that were sent to the kernel within the last lease period. Older ones have expired there.
+/// The name hashes or inode numbers that were sent to the kernel within the last lease period. Older ones
+/// have expired there.
 struct RecentKeys {
     newer: HashSet<u64, RandomState>,
     older: HashSet<u64, RandomState>,

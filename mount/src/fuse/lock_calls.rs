@@ -12,7 +12,8 @@ use super::lock_owners::LockOwners;
 use super::replies::reply_ok;
 use crate::statistics::Verb;
 
-/// The last byte of a lock that extends to the end of the file (the kernel's `OFFSET_MAX`). Later bytes are for the mount's own locks.
+/// The last byte of a lock that extends to the end of the file (the kernel's `OFFSET_MAX`). Later bytes are
+/// for the mount's own locks.
 const FILE_END: u64 = i64::MAX as u64;
 
 /// The arguments of a lock request.

@@ -1,11 +1,13 @@
 //! Determines whether an fcntl(2) lock belongs to a process or to an open file description (an OFD lock).
 //!
-//! FUSE sends both kinds as the same request, but they differ in when they are released and in deadlock detection. The caller is
-//! blocked in its system call, so the command is read from `/proc`. That fails if the caller is in another PID namespace or this
-//! process may not trace it. The lock then counts as a process lock.
+//! FUSE sends both kinds as the same request, but they differ in when they are released and in deadlock
+//! detection. The caller is blocked in its system call, so the command is read from `/proc`. That fails if
+//! the caller is in another PID namespace or this process may not trace it. The lock then counts as a process
+//! lock.
 //!
-//! Process locks are tracked here until their owner closes the file, and otherwise released with their handle. The kernel reports no
-//! close for an open file description, nor for a process whose mapped pages it has failed to write back.
+//! Process locks are tracked here until their owner closes the file, and otherwise released with their
+//! handle. The kernel reports no close for an open file description, nor for a process whose mapped pages it
+//! has failed to write back.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +20,8 @@ use quorumfs_runtime::Retry;
 
 use super::system_call::{self, SystemCall};
 
-/// Maximum time to wait for a caller to block after it has sent its request. This takes long only on a busy machine.
+/// Maximum time to wait for a caller to block after it has sent its request. This takes long only on a busy
+/// machine.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Number of polls that only yield the CPU, which is usually all that the caller needs in order to block.

@@ -1,8 +1,9 @@
 //! Limits how long the kernel caches names, so that a recall never waits long for them to expire.
 //!
-//! Invalidating a name needs the lock of its directory. The holder of that lock may be waiting for another mount, which in turn
-//! waits for the invalidation. Expiry breaks this cycle. Names are cached for a few milliseconds in directories that other mounts
-//! are changing, and elsewhere just long enough that a directory scan does not look up each name twice.
+//! Invalidating a name needs the lock of its directory. The holder of that lock may be waiting for another
+//! mount, which in turn waits for the invalidation. Expiry breaks this cycle. Names are cached for a few
+//! milliseconds in directories that other mounts are changing, and elsewhere just long enough that a
+//! directory scan does not look up each name twice.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,15 +11,18 @@ use std::time::{Duration, Instant};
 use foldhash::fast::RandomState;
 use fuser::INodeNo;
 
-/// Maximum cache time of a name. An election takes about as long, so waiting for the expiry does not delay a failover.
+/// Maximum cache time of a name. An election takes about as long, so waiting for the expiry does not delay a
+/// failover.
 const CALM: Duration = Duration::from_millis(300);
 /// Maximum cache time of a name in a directory with a recent recall.
 const CONTENDED: Duration = Duration::from_millis(5);
 /// Time after the last recall for which a directory counts as contended.
 const CONTENDED_FOR: Duration = Duration::from_secs(2);
-/// Allowance for the kernel's timer, which starts only when the caller resumes and counts in ticks of up to 10 ms.
+/// Allowance for the kernel's timer, which starts only when the caller resumes and counts in ticks of up to
+/// 10 ms.
 const LATE: Duration = Duration::from_millis(15);
-/// Names are still invalidated for this long after their expiry, because a caller on a busy machine may exceed [`LATE`].
+/// Names are still invalidated for this long after their expiry, because a caller on a busy machine may
+/// exceed [`LATE`].
 const GRACE: Duration = Duration::from_millis(500);
 /// The table is not pruned below this number of directories.
 const DIRECTORIES_MIN: usize = 1 << 10;
@@ -51,7 +55,8 @@ impl Times {
 }
 
 impl NameTimes {
-    /// Returns how long the kernel may cache a name in `directory`. `covered` is the remaining time of its lease.
+    /// Returns how long the kernel may cache a name in `directory`. `covered` is the remaining time of its
+    /// lease.
     pub fn keep(&mut self, directory: INodeNo, covered: Duration, now: Instant) -> Duration {
         if covered.is_zero() {
             return covered;

@@ -1,9 +1,10 @@
 //! Notifications to the kernel, which invalidate its cached attributes, names and pages.
 //!
-//! Page notifications wait for the page locks, and therefore for reads in progress. A thread that serves requests must never
-//! send them.
+//! Page notifications wait for the page locks, and therefore for reads in progress. A thread that serves
+//! requests must never send them.
 //!
-//! Two messages bypass fuser's [`Notifier`]: it lacks FUSE_NOTIFY_PRUNE, and it hides the ENOENT that [`Notifications::may_know`] needs.
+//! Two messages bypass fuser's [`Notifier`]: it lacks FUSE_NOTIFY_PRUNE, and it hides the ENOENT that
+//! [`Notifications::may_know`] needs.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -36,8 +37,8 @@ pub(super) struct Notifications {
 }
 
 impl Notifications {
-    /// Whether the kernel may have `inode` in memory. The probe is a harmless invalidation of its attributes, which fails with
-    /// ENOENT for an unknown inode. Blocks while the kernel is evicting the inode.
+    /// Whether the kernel may have `inode` in memory. The probe is a harmless invalidation of its attributes,
+    /// which fails with ENOENT for an unknown inode. Blocks while the kernel is evicting the inode.
     pub(super) fn may_know(&self, inode: INodeNo) -> bool {
         let body = [inode.0 as i64, ATTRIBUTES_ONLY, TO_THE_END].map(i64::to_ne_bytes);
         let sent = self.send(NOTIFY_INVAL_INODE, body.as_flattened());
@@ -50,7 +51,8 @@ impl Notifications {
         let _ = self.notifier.inval_inode(inode, ATTRIBUTES_ONLY, TO_THE_END);
     }
 
-    /// Invalidates `name` in `parent`; the kernel drops the entry unless it is in use. Waits for changes in progress in `parent`.
+    /// Invalidates `name` in `parent`; the kernel drops the entry unless it is in use. Waits for changes in
+    /// progress in `parent`.
     pub(super) fn forget_name(&self, parent: INodeNo, name: &[u8]) {
         if !name.is_empty()
             && let Err(error) = self.notifier.inval_entry(parent, OsStr::from_bytes(name))
@@ -59,8 +61,9 @@ impl Notifications {
         }
     }
 
-    /// Like [`Notifications::forget_name`], but the kernel keeps the entry until the next lookup. Until then, processes inside a directory
-    /// still have a path, and mounts below it stay attached. Falls back to invalidation on kernels that lack this feature.
+    /// Like [`Notifications::forget_name`], but the kernel keeps the entry until the next lookup. Until then,
+    /// processes inside a directory still have a path, and mounts below it stay attached. Falls back to
+    /// invalidation on kernels that lack this feature.
     pub(super) fn expire_name(&self, parent: INodeNo, name: &[u8]) {
         let expired = self.notifier.expire_entry(parent, OsStr::from_bytes(name));
         if expired.is_err() {
@@ -68,7 +71,8 @@ impl Notifications {
         }
     }
 
-    /// Makes the kernel drop the unused names of `inode` that have no cached children. Returns false if the kernel is too old.
+    /// Makes the kernel drop the unused names of `inode` that have no cached children. Returns false if the
+    /// kernel is too old.
     pub(super) fn prune(&self, inode: INodeNo) -> bool {
         // `fuse_notify_prune_out` has the number of inodes, padding and a spare field.
         let mut body = [1u32, 0, 0, 0].map(u32::to_ne_bytes).concat();

@@ -1,8 +1,9 @@
 //! Translates owners for a mount token with a fixed owner. Without such a token, nothing is translated.
 //!
-//! Every new owner that an application gives to a file is stored as the token's owner. The kernel checks permissions against the owners
-//! that it is shown, so the token's owner can be shown as a local user. The two then swap IDs, so that the local user does not also
-//! own the files of whoever has the same ID in the cluster.
+//! Every new owner that an application gives to a file is stored as the token's owner. The kernel checks
+//! permissions against the owners that it is shown, so the token's owner can be shown as a local user. The
+//! two then swap IDs, so that the local user does not also own the files of whoever has the same ID in the
+//! cluster.
 
 use quorumfs_proto::scope::Owner;
 
@@ -19,8 +20,9 @@ impl IdMap {
         self.fixed.unwrap_or(id)
     }
 
-    /// Returns the ID to store for a chown to `id` of a file that has `current`; `None` leaves it as it is. Editors repeat the IDs
-    /// that a file already has, such as the group of a setgid directory, and that must not replace them.
+    /// Returns the ID to store for a chown to `id` of a file that has `current`; `None` leaves it as it is.
+    /// Editors repeat the IDs that a file already has, such as the group of a setgid directory, and that must
+    /// not replace them.
     pub fn changed(self, current: u32, id: u32) -> Option<u32> {
         let stored = self.stored(id);
         (stored == current || self.swap(id) != current).then_some(stored)

@@ -1,14 +1,16 @@
 //! Buffers the data of write requests until the filesystem can accept it.
 //!
-//! The mount must read a request to learn that it is a write, and from then on it owns the data. Blocking the reading thread
-//! would stall all later requests and make the caller unkillable. So the first [`WAITING_BYTES_MAX`] bytes wait in memory, and
-//! the rest spills to an unnamed file on a local disk.
+//! The mount must read a request to learn that it is a write, and from then on it owns the data. Blocking the
+//! reading thread would stall all later requests and make the caller unkillable. So the first
+//! [`WAITING_BYTES_MAX`] bytes wait in memory, and the rest spills to an unnamed file on a local disk.
 //!
-//! - Memory use is bounded for any number of writers, and no thread waits for space. Blocked writers cannot send more, so their
-//!   number bounds the file, as does [`FILE_BYTES_MAX`].
-//! - If the file is unavailable or full, the data stays in memory beyond the limit, and one warning is logged.
+//! - Memory use is bounded for any number of writers, and no thread waits for space. Blocked writers cannot
+//!   send more, so their number bounds the file, as does [`FILE_BYTES_MAX`].
+//! - If the file is unavailable or full, the data stays in memory beyond the limit, and one warning is
+//!   logged.
 //! - A slot of the file belongs to one [`Payload`] until that payload is dropped.
-//! - The file is opened before mounting and never on a FUSE filesystem, so this process never waits for its own mount.
+//! - The file is opened before mounting and never on a FUSE filesystem, so this process never waits for its
+//!   own mount.
 
 use std::fs::File;
 use std::io;
@@ -110,8 +112,8 @@ pub enum Payload {
 }
 
 impl Payload {
-    /// Returns the data once it fits in memory, in order of arrival. It counts against the limit until the permit is dropped. Fails with
-    /// [`FsError::Io`] if the spill file cannot be read.
+    /// Returns the data once it fits in memory, in order of arrival. It counts against the limit until the
+    /// permit is dropped. Fails with [`FsError::Io`] if the spill file cannot be read.
     pub async fn bytes(self) -> Result<(Bytes, Option<OwnedSemaphorePermit>), FsError> {
         let (slot, length, memory) = match self {
             Payload::Memory(bytes, permit) => return Ok((bytes, permit)),

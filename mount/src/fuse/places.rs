@@ -1,20 +1,23 @@
 //! Tracks the inode numbers and locations by which the kernel knows each directory.
 //!
-//! The kernel allows a directory only one location. If a lookup finds it elsewhere because another mount has moved it, the kernel
-//! tries to move its cached subtree, and fails with ESTALE if it cannot get the locks. A rename already holds one of those locks,
-//! so it always fails. If a parent and its child have swapped places, the call fails with ELOOP.
+//! The kernel allows a directory only one location. If a lookup finds it elsewhere because another mount has
+//! moved it, the kernel tries to move its cached subtree, and fails with ESTALE if it cannot get the locks. A
+//! rename already holds one of those locks, so it always fails. If a parent and its child have swapped
+//! places, the call fails with ELOOP.
 //!
-//! A directory that appears under a new parent therefore gets a new number: its inode number plus a tag in the upper bits. The
-//! kernel treats it as a different directory and looks up its contents again. The old entry stays valid for processes that use
-//! it. Both numbers lead to the same directory in the cluster, and stat(2) shows the same inode number for both.
+//! A directory that appears under a new parent therefore gets a new number: its inode number plus a tag in
+//! the upper bits. The kernel treats it as a different directory and looks up its contents again. The old
+//! entry stays valid for processes that use it. Both numbers lead to the same directory in the cluster, and
+//! stat(2) shows the same inode number for both.
 //!
-//! Earlier numbers are remembered because a working directory can keep one in use indefinitely. Earlier names are remembered
-//! because the kernel may cache them, and thus pin the directory, for days.
+//! Earlier numbers are remembered because a working directory can keep one in use indefinitely. Earlier names
+//! are remembered because the kernel may cache them, and thus pin the directory, for days.
 //!
-//! A directory that was diverted to the recovery directory always gets a tag. Its untagged number then belongs only to the processes
-//! that still believe it to be where they created it, and their calls fail.
+//! A directory that was diverted to the recovery directory always gets a tag. Its untagged number then
+//! belongs only to the processes that still believe it to be where they created it, and their calls fail.
 //!
-//! The table is bounded. An evicted directory gets its untagged number again, so one call may fail if it has moved meanwhile.
+//! The table is bounded. An evicted directory gets its untagged number again, so one call may fail if it has
+//! moved meanwhile.
 
 use bytes::Bytes;
 use fuser::INodeNo;
@@ -29,8 +32,8 @@ use super::inode_map::{MOVED_TAGS_FROM, untagged};
 /// Maximum number of tracked directories: about 4 MiB.
 const DIRECTORIES_MAX: usize = 64 << 10;
 
-/// Maximum number of tags per directory, which limits all tags to 4 MiB. Beyond this number the oldest tag is dropped, and a
-/// directory that is used only through that tag counts as unused.
+/// Maximum number of tags per directory, which limits all tags to 4 MiB. Beyond this number the oldest tag is
+/// dropped, and a directory that is used only through that tag counts as unused.
 const TAGS_MAX: usize = 32;
 
 /// The directory entry through which a reply refers to an inode.
@@ -59,7 +62,8 @@ struct Known {
     parent: INodeNo,
     /// Empty if this mount moved the directory into `parent`, and the kernel has not looked it up since.
     name: Bytes,
-    /// The locations from before other mounts moved the directory, oldest first. There is at most one per tag.
+    /// The locations from before other mounts moved the directory, oldest first. There is at most one per
+    /// tag.
     left: Vec<(INodeNo, Bytes)>,
     /// The tags that the kernel was given after the untagged number, oldest first.
     tags: Vec<u16>,
@@ -150,8 +154,8 @@ impl Places {
         number
     }
 
-    /// Records that this mount moved the directory `plain` to another parent. No new tag is needed, because the kernel moves its
-    /// cached entry itself.
+    /// Records that this mount moved the directory `plain` to another parent. No new tag is needed, because
+    /// the kernel moves its cached entry itself.
     pub fn moved(&self, plain: INodeNo, to_parent: INodeNo) {
         let mut state = self.state.lock();
         let known = state.directories.get(&plain);

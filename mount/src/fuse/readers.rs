@@ -1,8 +1,8 @@
 //! Waits until readers have copied the pages that the mount has just returned.
 //!
-//! A reply wakes the reading thread, but the thread copies the data only when it gets a CPU, which can take milliseconds. FUSE
-//! has no event for this, so `/proc/TID` is polled. The thread does not block between waking and copying, so it has finished if
-//! it has run since the reply or is blocked on something else.
+//! A reply wakes the reading thread, but the thread copies the data only when it gets a CPU, which can take
+//! milliseconds. FUSE has no event for this, so `/proc/TID` is polled. The thread does not block between
+//! waking and copying, so it has finished if it has run since the reply or is blocked on something else.
 
 use std::fs;
 use std::thread;

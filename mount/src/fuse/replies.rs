@@ -41,8 +41,9 @@ pub struct View {
 }
 
 impl View {
-    /// Returns the attributes for a directory entry, the cache time of the attributes, and the cache time of the name. Attributes
-    /// with a tagged inode number are not cached, so that the kernel fetches the real number with GETATTR.
+    /// Returns the attributes for a directory entry, the cache time of the attributes, and the cache time of
+    /// the name. Attributes with a tagged inode number are not cached, so that the kernel fetches the real
+    /// number with GETATTR.
     pub fn entry(
         &self,
         replying: &ReplyGuard<'_>,
@@ -103,8 +104,8 @@ pub fn reply_entry(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, 
     }
 }
 
-/// Replies to MKDIR, LINK and similar requests. The attributes must not be cached: the kernel checks only the replies to LOOKUP
-/// and GETATTR against concurrent invalidations, so it would accept stale attributes here.
+/// Replies to MKDIR, LINK and similar requests. The attributes must not be cached: the kernel checks only the
+/// replies to LOOKUP and GETATTR against concurrent invalidations, so it would accept stale attributes here.
 pub fn reply_made(view: View, place: EntryLocation) -> impl FnOnce(ReplyEntry, Attributes) {
     move |reply, attributes| {
         let replying = view.caches.begin_reply();
@@ -197,8 +198,9 @@ pub fn reply_entries(
                 }
                 None => {
                     let mut attr = convert::bare_attr(view.inodes.to_kernel(item.inode), item.kind);
-                    // The kernel lists an entry with an impossible size but does not cache it. The protocol's own marker, node id
-                    // 0, cannot be used: fuser would also send it as the inode number, and the C library skips such entries.
+                    // The kernel lists an entry with an impossible size but does not cache it. The protocol's
+                    // own marker, node id 0, cannot be used: fuser would also send it as the inode number,
+                    // and the C library skips such entries.
                     attr.size = u64::MAX;
                     (attr, Duration::ZERO)
                 }

@@ -1,9 +1,11 @@
 //! Recognizes the truncation with which the kernel undoes a failed write.
 //!
-//! After a direct or asynchronous write beyond the end has failed, the kernel truncates the file to the size that it knew before. That
-//! would delete what other mounts have appended meanwhile. The request looks like one from ftruncate(2).
+//! After a direct or asynchronous write beyond the end has failed, the kernel truncates the file to the size
+//! that it knew before. That would delete what other mounts have appended meanwhile. The request looks like
+//! one from ftruncate(2).
 //!
-//! Invariant: a suspected rollback fails, which the kernel ignores. An application's own truncation is thus never skipped silently.
+//! Invariant: a suspected rollback fails, which the kernel ignores. An application's own truncation is thus
+//! never skipped silently.
 
 use std::collections::HashMap;
 
@@ -38,8 +40,8 @@ impl Rollbacks {
     }
 }
 
-/// Whether the truncation by `thread` after its failed write is the kernel's. If `/proc` does not tell, one that would delete another
-/// mount's data counts as such.
+/// Whether the truncation by `thread` after its failed write is the kernel's. If `/proc` does not tell, one
+/// that would delete another mount's data counts as such.
 pub(super) async fn is_rollback(thread: u32, has_grown_elsewhere: bool) -> bool {
     // Reading `/proc` may block, so it must not run on a runtime thread.
     match quorumfs_runtime::blocking(move || system_call::of_thread(thread)).await {

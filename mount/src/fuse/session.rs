@@ -31,7 +31,8 @@ impl<C: Cluster> KernelSession<C> {
     pub fn open(device: OwnedFd, access: Access) -> io::Result<Self> {
         let acl = match access {
             Access::Everyone | Access::Idmapped => SessionACL::All,
-            // The kernel keeps root out too, except for the attribute with which the unmount helper requests a commit.
+            // The kernel keeps root out too, except for the attribute with which the unmount helper requests
+            // a commit.
             Access::Owner => SessionACL::RootAndOwner,
         };
         let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
@@ -53,7 +54,8 @@ impl<C: Cluster> KernelSession<C> {
         })
     }
 
-    /// Lets applications wait, each for at most `call_timeout`, until `work` is done. Returns `None` if the mount has ended first.
+    /// Lets applications wait, each for at most `call_timeout`, until `work` is done. Returns `None` if the
+    /// mount has ended first.
     pub async fn hold_calls<T>(
         &self,
         call_timeout: Option<Duration>,
@@ -62,8 +64,8 @@ impl<C: Cluster> KernelSession<C> {
         waiting::hold_calls(self.device.try_clone()?.into(), call_timeout, work).await
     }
 
-    /// Starts fuser's threads. The returned receiver resolves when the kernel has released the mount, with an error unless that was
-    /// an unmount. If this function fails, nothing serves the mount.
+    /// Starts fuser's threads. The returned receiver resolves when the kernel has released the mount, with an
+    /// error unless that was an unmount. If this function fails, nothing serves the mount.
     pub fn serve(self, adapter: FuseAdapter<C>) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let KernelSession {
             session,
@@ -96,14 +98,16 @@ fn check_unmounted(mut device: File) -> io::Result<()> {
     }
 }
 
-/// Maximum number of background requests (readahead, write-back, release, asynchronous I/O). This allows two per MiB of readahead on several files.
-/// With fuser's default of 16, even a single reader's pipeline stays half empty.
+/// Maximum number of background requests (readahead, write-back, release, asynchronous I/O). This allows two
+/// per MiB of readahead on several files. With fuser's default of 16, even a single reader's pipeline stays
+/// half empty.
 const BACKGROUND_REQUESTS_MAX: u16 = 128;
 
-/// Selects the capabilities and request limits of the connection. Returns whether handles that bypass the page cache can be mapped.
+/// Selects the capabilities and request limits of the connection. Returns whether handles that bypass the
+/// page cache can be mapped.
 pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result<bool> {
-    // FUSE_ATOMIC_O_TRUNC is left out, so that the kernel truncates only after checking that the file is not being executed. OPEN
-    // and CREATE therefore never need their `kill_suid_gid` flag.
+    // FUSE_ATOMIC_O_TRUNC is left out, so that the kernel truncates only after checking that the file is not
+    // being executed. OPEN and CREATE therefore never need their `kill_suid_gid` flag.
     let wanted = InitFlags::FUSE_PARALLEL_DIROPS
         | InitFlags::FUSE_DO_READDIRPLUS
         | InitFlags::FUSE_READDIRPLUS_AUTO

@@ -1,11 +1,12 @@
 //! Assigns kernel inode numbers to the directories in snapshots.
 //!
-//! `a/.snapshots/X/b` and `a/b/.snapshots/X` are the same directory, but the kernel allows a directory only one location, and
-//! would move it, along with the processes in it, to wherever it was last seen. So each `.snapshots/NAME`, called an entrance,
-//! gets its own tag, which replaces the snapshot id in the numbers of all directories below it. Files need no tag, because they
-//! may have several names.
+//! `a/.snapshots/X/b` and `a/b/.snapshots/X` are the same directory, but the kernel allows a directory only
+//! one location, and would move it, along with the processes in it, to wherever it was last seen. So each
+//! `.snapshots/NAME`, called an entrance, gets its own tag, which replaces the snapshot id in the numbers of
+//! all directories below it. Files need no tag, because they may have several names.
 //!
-//! Rarely used entrances are evicted. Their numbers then become stale, and the kernel looks up the path again.
+//! Rarely used entrances are evicted. Their numbers then become stale, and the kernel looks up the path
+//! again.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
@@ -37,7 +38,8 @@ impl Default for Entrances {
         Entrances(Mutex::new(Table {
             tops: Cache::new(ENTRANCES_MAX),
             tags: Cache::new(ENTRANCES_MAX),
-            // A random start makes file handles from an earlier mount stale, instead of leading into a different snapshot.
+            // A random start makes file handles from an earlier mount stale, instead of leading into a
+            // different snapshot.
             given: RandomState::new().hash_one(()) >> 1,
         }))
     }
@@ -51,8 +53,8 @@ pub fn entrance_of(number: INodeNo) -> Option<SnapshotId> {
 }
 
 impl Entrances {
-    /// Returns the kernel's number for `directory`, found at `place`. `directory` either lies in a snapshot or is a `.snapshots`
-    /// directory.
+    /// Returns the kernel's number for `directory`, found at `place`. `directory` either lies in a snapshot
+    /// or is a `.snapshots` directory.
     pub fn number(&self, directory: InodeNumber, place: &EntryLocation) -> INodeNo {
         let (EntryLocation::In(from, _) | EntryLocation::Itself(from) | EntryLocation::Above(from)) = place;
         let tag = match directory.snapshot() {
@@ -62,8 +64,8 @@ impl Entrances {
         INodeNo(directory.in_snapshot(tag).0)
     }
 
-    /// Returns the cluster's number of an entrance or a directory below it, or `Stale` if the entrance is unknown or was evicted.
-    /// Returns `None` if `number` has no entrance tag.
+    /// Returns the cluster's number of an entrance or a directory below it, or `Stale` if the entrance is
+    /// unknown or was evicted. Returns `None` if `number` has no entrance tag.
     pub fn to_cluster(&self, number: INodeNo) -> Option<Result<InodeNumber, FsError>> {
         let snapshot = self.top(entrance_of(number)?).and_then(InodeNumber::snapshot);
         Some(

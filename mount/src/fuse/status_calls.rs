@@ -1,7 +1,9 @@
 //! Serves stat(2) and statfs(2).
 //!
-//! umount(8) makes both calls on the mount point, and uses the mount table instead if they fail. They fail for that program alone:
-//! - statfs(2) always, because it reports the type `fuse` without the subtype, and umount(8) would then skip the unmount helper.
+//! umount(8) makes both calls on the mount point, and uses the mount table instead if they fail. They fail
+//! for that program alone:
+//! - statfs(2) always, because it reports the type `fuse` without the subtype, and umount(8) would then skip
+//!   the unmount helper.
 //! - stat(2) if it is slow, so that a mount with nothing to commit can be unmounted without a quorum.
 
 use std::time::Duration;
@@ -50,7 +52,8 @@ impl<C: Cluster> FuseAdapter<C> {
         self.serve(
             call,
             move |fs| async move {
-                // The query comes first because it commits the queue, which helps if the unmount helper is not installed.
+                // The query comes first because it commits the queue, which helps if the unmount helper is
+                // not installed.
                 let space = unless_umount_waits(thread, Box::pin(fs.free_space(inode?))).await;
                 if is_root && is_umount_probing(thread).await {
                     return Err(FsError::NotSupported);
@@ -62,7 +65,8 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 }
 
-/// Runs `query`, which must be safe to drop. Fails with [`FsError::TimedOut`] if it is slow and `thread` belongs to umount(8).
+/// Runs `query`, which must be safe to drop. Fails with [`FsError::TimedOut`] if it is slow and `thread`
+/// belongs to umount(8).
 async fn unless_umount_waits<T>(
     thread: u32,
     mut query: impl Future<Output = Result<T, FsError>> + Unpin,

@@ -1,4 +1,5 @@
-//! Reads the system call in which a caller is blocked from `/proc/TID/syscall` (proc_pid_syscall(5)). FUSE does not report it.
+//! Reads the system call in which a caller is blocked from `/proc/TID/syscall` (proc_pid_syscall(5)). FUSE
+//! does not report it.
 
 use std::{fs, io};
 
@@ -12,7 +13,8 @@ pub(super) struct SystemCall {
     pub(super) arguments: Vec<u64>,
 }
 
-/// Returns the call in which `thread` is blocked, or `None` if it is still running. Fails if the thread is gone or not visible.
+/// Returns the call in which `thread` is blocked, or `None` if it is still running. Fails if the thread is
+/// gone or not visible.
 pub(super) fn of_thread(thread: u32) -> io::Result<Option<SystemCall>> {
     let shown = fs::read_to_string(format!("/proc/{thread}/syscall"))?;
     Ok(parse(&shown))
@@ -29,10 +31,11 @@ pub(super) fn parse(shown: &str) -> Option<SystemCall> {
     })
 }
 
-/// If this request of `bytes` may be the first part of an append, records in `position` how many bytes will follow.
+/// If this request of `bytes` may be the first part of an append, records in `position` how many bytes will
+/// follow.
 ///
-/// The kernel splits long writes without marking the parts, but `/proc` shows the total while the caller waits for the first
-/// part.
+/// The kernel splits long writes without marking the parts, but `/proc` shows the total while the caller
+/// waits for the first part.
 pub(super) async fn with_rest(mut position: WritePosition, thread: u32, bytes: usize) -> WritePosition {
     if let WritePosition::End { more_bytes, .. } = &mut position
         && may_be_first_part(bytes)
@@ -47,7 +50,8 @@ pub(super) async fn with_rest(mut position: WritePosition, thread: u32, bytes: u
     position
 }
 
-/// Returns the length argument of the write(2) or pwrite(2) in which `thread` is blocked, if that call is visible.
+/// Returns the length argument of the write(2) or pwrite(2) in which `thread` is blocked, if that call is
+/// visible.
 fn bytes_of_write(thread: u32) -> Option<u64> {
     bytes_of(&of_thread(thread).ok()??)
 }

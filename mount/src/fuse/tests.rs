@@ -40,8 +40,8 @@ use crate::options::{Access, Stacking};
 use quorumfs_fs::{Durability, Filesystem, FsOptions};
 use quorumfs_memory::{Connection, MemoryCluster};
 
-/// The mount is torn down after this time, because a test that hangs in its own mount cannot be killed. This is enough for thousands
-/// of calls on a slow machine, and less than nextest's timeout of 300 s.
+/// The mount is torn down after this time, because a test that hangs in its own mount cannot be killed. This
+/// is enough for thousands of calls on a slow machine, and less than nextest's timeout of 300 s.
 const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 
 pub(crate) struct TestMount {
@@ -187,8 +187,8 @@ fn check(result: i32) -> io::Result<()> {
     }
 }
 
-/// Runs `work` in a child process and returns its result. `work` must only make system calls, because the child is forked from a
-/// multithreaded process.
+/// Runs `work` in a child process and returns its result. `work` must only make system calls, because the
+/// child is forked from a multithreaded process.
 fn in_child(work: impl FnOnce() -> i32) -> i32 {
     match unsafe { nix::unistd::fork() }.unwrap() {
         nix::unistd::ForkResult::Child => unsafe {
@@ -363,7 +363,8 @@ fn extended_attributes() {
     check(unsafe { libc::removexattr(path.as_ptr(), c"user.a".as_ptr()) }).unwrap();
     assert_eq!(errno_of(get(c"user.a", 10)), libc::ENODATA);
     assert_eq!(errno_of(get(c"system.posix_acl_access", 10)), libc::ENODATA);
-    // An encoded acl(5): version 2; rw- for the owner, r-- for user 7, nothing for group and others, mask rw-.
+    // An encoded acl(5): version 2; rw- for the owner, r-- for user 7, nothing for group and others, mask
+    // rw-.
     let everyone = u32::MAX;
     let entries = [
         (1u16, 6u16, everyone),
@@ -414,8 +415,8 @@ fn a_shared_mapping_is_written_back_and_never_makes_the_file_longer() {
     let mount = mount(&cluster, 1);
     fs::write(mount.path("file"), pattern(10_000)).unwrap();
     let path = c_path(&mount.path("file"));
-    // Use a separate process. A thread in a page fault holds the lock on its process's memory map, and this process may have to
-    // change its map to serve the page.
+    // Use a separate process. A thread in a page fault holds the lock on its process's memory map, and this
+    // process may have to change its map to serve the page.
     let failed_call = in_child(|| unsafe {
         let file = libc::open(path.as_ptr(), libc::O_RDWR);
         let length = 12_288;

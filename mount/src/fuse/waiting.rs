@@ -1,8 +1,10 @@
-//! Serves a mount that has not reached its cluster yet. The kernel knows only the root then, and has no open files.
+//! Serves a mount that has not reached its cluster yet. The kernel knows only the root then, and has no open
+//! files.
 //!
-//! `stat` and `statfs` of the root get provisional replies, because systemd, container engines and umount(8) must not wait. All other
-//! calls wait, as in any outage. They finally get ESTALE, on which the kernel repeats them, now to the real filesystem. fuser cannot
-//! pass requests on, so this module reads the device itself; the layouts are those of `linux/fuse.h`.
+//! `stat` and `statfs` of the root get provisional replies, because systemd, container engines and umount(8)
+//! must not wait. All other calls wait, as in any outage. They finally get ESTALE, on which the kernel
+//! repeats them, now to the real filesystem. fuser cannot pass requests on, so this module reads the device
+//! itself; the layouts are those of `linux/fuse.h`.
 //!
 //! Invariant: the kernel caches no provisional reply, and none grants access to an ordinary user.
 
@@ -32,9 +34,9 @@ const REPLY_HEADER_BYTES: usize = 16;
 /// The kernel demands a buffer that could hold the largest write with its headers.
 pub(super) const BUFFER_BYTES: usize = CHUNK_BYTES_MAX as usize + 4096;
 
-/// With a group bit, and an owner that is reserved and thus never the caller, the kernel requests the ACL before it enters the root.
-/// That is the place to wait: the caller holds no lock, and the kernel always repeats that part of a path walk. It would not repeat
-/// the LOOKUP of a `mkdir`.
+/// With a group bit, and an owner that is reserved and thus never the caller, the kernel requests the ACL
+/// before it enters the root. That is the place to wait: the caller holds no lock, and the kernel always
+/// repeats that part of a path walk. It would not repeat the LOOKUP of a `mkdir`.
 const ROOT_OWNER: u32 = 65535;
 const ROOT_MODE: u32 = libc::S_IFDIR | 0o710;
 

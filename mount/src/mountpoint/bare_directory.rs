@@ -1,7 +1,7 @@
 //! Makes the directory below a permanent mount immutable.
 //!
-//! At boot, the mount starts only after the network. A program that runs earlier must get an error, because the mount would hide
-//! whatever it wrote. Permissions would not stop root.
+//! At boot, the mount starts only after the network. A program that runs earlier must get an error, because
+//! the mount would hide whatever it wrote. Permissions would not stop root.
 
 use std::fs::File;
 use std::io;

@@ -14,13 +14,14 @@ use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid};
 use quorumfs_runtime::Retry;
 
-/// Maximum time to wait for a liveness probe. A dead mount fails immediately, so a mount that takes longer is alive.
+/// Maximum time to wait for a liveness probe. A dead mount fails immediately, so a mount that takes longer is
+/// alive.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const PROBE_POLL: Duration = Duration::from_millis(5);
 
-/// Calls umount2(2) in a child process. A thread that waits for a reply from its own process cannot be killed while `/dev/fuse`
-/// is open, and the thread itself keeps the device open, so the process could never exit.
+/// Calls umount2(2) in a child process. A thread that waits for a reply from its own process cannot be killed
+/// while `/dev/fuse` is open, and the thread itself keeps the device open, so the process could never exit.
 pub(super) fn unmount_in_child(path: &Path, flags: MntFlags) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: umount2 is a plain system call and touches no memory but `path`.
@@ -63,8 +64,9 @@ fn outcome_of(status: WaitStatus) -> io::Result<()> {
     }
 }
 
-/// Whether the mount on `path` has lost its process. The probe is statfs(2), which is never cached. A timeout means that the
-/// process exists, but is stopped or waiting for its cluster. The probe runs in a child, because it may block unkillably.
+/// Whether the mount on `path` has lost its process. The probe is statfs(2), which is never cached. A timeout
+/// means that the process exists, but is stopped or waiting for its cluster. The probe runs in a child,
+/// because it may block unkillably.
 pub(super) fn is_abandoned(path: &Path) -> io::Result<bool> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut answer = MaybeUninit::<libc::statfs>::uninit();

@@ -1,7 +1,8 @@
 //! Replaces or removes the mount of a process that has died.
 //!
-//! Invariants: during a replacement, one of the two mounts always hides the directory. The dead mount is addressed through a
-//! descriptor, so a concurrent unmount makes a call fail instead of redirecting it to whatever lies below.
+//! Invariants: during a replacement, one of the two mounts always hides the directory. The dead mount is
+//! addressed through a descriptor, so a concurrent unmount makes a call fail instead of redirecting it to
+//! whatever lies below.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
@@ -53,8 +54,8 @@ impl DeadMount {
         Ok(umount2(&self.link, MntFlags::MNT_DETACH)?)
     }
 
-    /// Swaps this mount with the new one that covers it on `directory`, and removes it. Returns false if the kernel cannot do that,
-    /// as before Linux 6.5; the new mount then stays on top.
+    /// Swaps this mount with the new one that covers it on `directory`, and removes it. Returns false if the
+    /// kernel cannot do that, as before Linux 6.5; the new mount then stays on top.
     pub(super) fn remove_from_below(self, directory: &Path) -> io::Result<bool> {
         let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC;
         // SAFETY: open_tree touches no memory but the path.

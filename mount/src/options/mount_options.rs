@@ -1,7 +1,8 @@
-//! Parses the comma-separated options of `-o`. Later options override earlier ones, and unknown options are errors.
+//! Parses the comma-separated options of `-o`. Later options override earlier ones, and unknown options are
+//! errors.
 //!
-//! There are three kinds: flags of mount(2), QuorumFS's own options, and options for mount(8) or the init system, which are
-//! ignored.
+//! There are three kinds: flags of mount(2), QuorumFS's own options, and options for mount(8) or the init
+//! system, which are ignored.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub enum Restart {
 pub enum Access {
     /// All users, subject to the permissions of files.
     Everyone,
-    /// All users, and also through idmapped mounts. This is opt-in, because requests then no longer identify their caller.
+    /// All users, and also through idmapped mounts. This is opt-in, because requests then no longer identify
+    /// their caller.
     Idmapped,
     /// Only the user who mounts.
     Owner,
@@ -62,9 +64,11 @@ pub struct MountOptions {
     pub durability: Option<Durability>,
     /// `timeout=SECONDS`: maximum time that a call waits for a quorum. `None` waits forever (P6).
     pub call_timeout: Option<Duration>,
-    /// `mount-timeout=SECONDS|none`: maximum time to wait for the cluster while mounting. Defaults to `timeout` if that is set.
+    /// `mount-timeout=SECONDS|none`: maximum time to wait for the cluster while mounting. Defaults to
+    /// `timeout` if that is set.
     pub mount_timeout: Option<Duration>,
-    /// `allow_other`, `noallow_other` or `allow_idmap`. By default, root's mounts are open to everyone and others are private.
+    /// `allow_other`, `noallow_other` or `allow_idmap`. By default, root's mounts are open to everyone and
+    /// others are private.
     pub access: Option<Access>,
     /// `fsname=NAME`: the source that `df` shows.
     pub source: Option<String>,
@@ -84,8 +88,8 @@ pub struct MountOptions {
     pub identity_file: Option<PathBuf>,
     /// `log-file=FILE`
     pub log_file: Option<PathBuf>,
-    /// `cache_ms=N`: minimum time that the kernel caches names and attributes. Changes by other mounts may appear that much
-    /// later.
+    /// `cache_ms=N`: minimum time that the kernel caches names and attributes. Changes by other mounts may
+    /// appear that much later.
     pub kernel_cache: Duration,
     /// `cache-dir=DIRECTORY`: caches file data on a local disk.
     pub cache_directory: Option<PathBuf>,
@@ -277,7 +281,8 @@ impl MountOptions {
             "claim-root" | "claim_root" => self.claims_root = plain().and(Ok(true))?,
             "stack" => self.stacking = plain().and(Ok(Stacking::Cover))?,
             "remount" => plain()?,
-            // On a remount, mount(8) passes on every option that the kernel shows, including those that cannot be set.
+            // On a remount, mount(8) passes on every option that the kernel shows, including those that
+            // cannot be set.
             "user_id" | "group_id" if self.remount => {}
             "fsname" => {
                 self.source = match needed("NAME")? {

@@ -1,17 +1,18 @@
 //! The filesystem to mount: `HOST:PORT[,HOST:PORT…][:/subdir]`.
 //!
-//! This is the form of fstab's first field for network filesystems; `quorumfs://HOST:PORT[,…][/subdir]` means the same.
-//! Names are not resolved here, so a nonexistent host is detected only when connecting.
+//! This is the form of fstab's first field for network filesystems; `quorumfs://HOST:PORT[,…][/subdir]` means
+//! the same. Names are not resolved here, so a nonexistent host is detected only when connecting.
 
 use quorumfs_proto::Name;
 
 /// A parsed spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Spec {
-    /// `HOST:PORT` of the nodes. Empty if a mount string supplies them, and for a remount, which does not parse its source.
+    /// `HOST:PORT` of the nodes. Empty if a mount string supplies them, and for a remount, which does not
+    /// parse its source.
     pub addresses: Vec<String>,
-    /// The directory in the filesystem that becomes the root of the mount, outermost name first; empty for the whole
-    /// filesystem.
+    /// The directory in the filesystem that becomes the root of the mount, outermost name first; empty for
+    /// the whole filesystem.
     pub subdirectory: Vec<Name>,
 }
 
@@ -72,7 +73,8 @@ impl std::str::FromStr for Spec {
 }
 
 impl Spec {
-    /// Parses the source of a mount with a token file, which may have any label without a colon in place of the addresses.
+    /// Parses the source of a mount with a token file, which may have any label without a colon in place of
+    /// the addresses.
     pub(crate) fn with_token(text: &str) -> Result<Spec, SpecError> {
         let (label, path) = text.split_once(":/").unwrap_or((text, ""));
         if label.contains([':', '/']) || text.starts_with("quorumfs://") {

@@ -1,4 +1,5 @@
-//! Connects to the cluster, resolves the root directory and builds the filesystem. This module never touches the mount point.
+//! Connects to the cluster, resolves the root directory and builds the filesystem. This module never touches
+//! the mount point.
 
 use std::io;
 use std::path::Path;
@@ -92,7 +93,8 @@ async fn build(
             call_timeout: request.options.call_timeout,
             durability,
             synchronous: request.synchronous(),
-            // A remount can change `ro` and `noatime`, so the kernel and the adapter apply these options instead.
+            // A remount can change `ro` and `noatime`, so the kernel and the adapter apply these options
+            // instead.
             access_times: true,
             root,
             snapshots_name: request.options.snapshots_name.clone(),
@@ -136,8 +138,8 @@ async fn build(
     })
 }
 
-/// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a new filesystem.
-/// This grants nothing new: the cluster trusts every mount to check permissions itself.
+/// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a
+/// new filesystem. This grants nothing new: the cluster trusts every mount to check permissions itself.
 pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
     let root = InodeNumber::ROOT;
     if fs.attributes(root, None).await?.uid == 0

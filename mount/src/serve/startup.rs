@@ -1,10 +1,10 @@
 //! Brings a mount into service.
 //!
-//! Normally nothing is mounted until the cluster has responded. A mount with `mount-timeout=none`, or one that replaces a dead mount,
-//! is made first instead, and applications wait in it.
+//! Normally nothing is mounted until the cluster has responded. A mount with `mount-timeout=none`, or one
+//! that replaces a dead mount, is made first instead, and applications wait in it.
 //!
-//! Invariant: a failure removes the mount only if the command reports that failure and the directory was bare before. Otherwise the
-//! mount stays and fails every call.
+//! Invariant: a failure removes the mount only if the command reports that failure and the directory was bare
+//! before. Otherwise the mount stays and fails every call.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use crate::guard::Guard;
 use crate::mountpoint::{BareDirectory, MountPoint, Mounted, Urgency};
 use crate::options::{Access, MountRequest, NO_TIMEOUT};
 
-/// With `mount-timeout=none`, the command returns after this time. It is long enough for a running cluster to refuse the mount.
+/// With `mount-timeout=none`, the command returns after this time. It is long enough for a running cluster to
+/// refuse the mount.
 const FOREGROUND_WAIT: Duration = Duration::from_secs(5);
 
 /// A signal came, or the mount was removed, during the startup.
@@ -42,8 +43,8 @@ struct Startup<'a> {
     mounted: Option<Mounted>,
 }
 
-/// Connects, mounts and reports that the mount is ready. Returns `None` if the mount was reported as ready, but was stopped or
-/// unmounted before the cluster responded.
+/// Connects, mounts and reports that the mount is ready. Returns `None` if the mount was reported as ready,
+/// but was stopped or unmounted before the cluster responded.
 pub(super) async fn start(
     request: &MountRequest,
     mount_point: &MountPoint,

@@ -1,7 +1,8 @@
-//! The filesystem under the data directory, as all stores see it: its free space, its quota, and how it frees space.
+//! The filesystem under the data directory, as all stores see it: its free space, its quota, and how it frees
+//! space.
 //!
-//! Invariant: a quota looks like a full disk. Once the node has met the quota, [`Disk::space`] reflects it, and this module
-//! reports EDQUOT as [`ErrorKind::StorageFull`].
+//! Invariant: a quota looks like a full disk. Once the node has met the quota, [`Disk::space`] reflects it,
+//! and this module reports EDQUOT as [`ErrorKind::StorageFull`].
 //!
 //! This module does not know what the stores write.
 
@@ -22,7 +23,8 @@ use nix::sys::statvfs::fstatvfs;
 pub use self::quota::QUOTA_RESERVE_BYTES;
 use self::quota::{Quota, attempt, is_exceeded};
 
-/// Size of the extents that are preallocated on btrfs, which frees an extent only when no part of it is referenced.
+/// Size of the extents that are preallocated on btrfs, which frees an extent only when no part of it is
+/// referenced.
 const EXTENT_BYTES: u64 = 1 << 20;
 /// Their size in the part of a file that may be cut off.
 const TAIL_EXTENT_BYTES: u64 = 16 << 10;
@@ -64,7 +66,8 @@ pub struct DiskSpace {
 pub struct Disk {
     directory: File,
     punching: Punching,
-    /// `None` on tmpfs, where a reserve and measurements would cost memory, and after [`Disk::without_quota`].
+    /// `None` on tmpfs, where a reserve and measurements would cost memory, and after
+    /// [`Disk::without_quota`].
     quota: Option<Arc<Quota>>,
 }
 
@@ -77,8 +80,8 @@ impl Disk {
         Disk::open(path, true)
     }
 
-    /// Like [`Disk::of`], for a filesystem without log and metadata. Its quota is not tracked, because that takes locks which
-    /// the log needs too, and which this disk would keep if it hung.
+    /// Like [`Disk::of`], for a filesystem without log and metadata. Its quota is not tracked, because that
+    /// takes locks which the log needs too, and which this disk would keep if it hung.
     ///
     /// # Errors
     /// As [`Disk::of`].
@@ -125,8 +128,8 @@ impl Disk {
         })
     }
 
-    /// Returns the free space for a write of `needed_bytes` that cannot be preallocated. Under a quota, free space is an estimate,
-    /// so this verifies it by a trial. Blocks.
+    /// Returns the free space for a write of `needed_bytes` that cannot be preallocated. Under a quota, free
+    /// space is an estimate, so this verifies it by a trial. Blocks.
     ///
     /// # Errors
     /// As [`Disk::space`].
@@ -141,7 +144,8 @@ impl Disk {
         }
     }
 
-    /// Announces that a store is about to grow by `bytes`. A node that grows takes a reserve, in case there is a quota. Blocks.
+    /// Announces that a store is about to grow by `bytes`. A node that grows takes a reserve, in case there
+    /// is a quota. Blocks.
     pub fn prepare_growth(&self, bytes: u64) {
         if let Some(quota) = &self.quota {
             quota.prepare_growth(bytes);
@@ -213,8 +217,8 @@ impl Disk {
     }
 }
 
-/// Calls `change`. If it exceeds a quota, releases the reserve and calls it once more. Must not be used for a flush of data that
-/// `change` does not write again, because a second flush proves nothing.
+/// Calls `change`. If it exceeds a quota, releases the reserve and calls it once more. Must not be used for a
+/// flush of data that `change` does not write again, because a second flush proves nothing.
 ///
 /// # Errors
 /// That of `change`, with [`ErrorKind::StorageFull`] for EDQUOT.
@@ -222,7 +226,8 @@ pub fn within_quota<T>(change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     attempt(change).map_err(as_full_disk)
 }
 
-/// Like [`within_quota`], but waits for as long as the quota is exceeded, because redb does not survive a failed write.
+/// Like [`within_quota`], but waits for as long as the quota is exceeded, because redb does not survive a
+/// failed write.
 pub(crate) fn waiting_for_quota(mut change: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let mut result = attempt(&mut change);
     if is_exceeded(&result) {

@@ -1,13 +1,14 @@
-//! The database header. It is the only live block that redb overwrites in place, so it is stored in two slots.
+//! The database header. It is the only live block that redb overwrites in place, so it is stored in two
+//! slots.
 //!
-//! - An unsynced header never overwrites the only synced one: until the next sync, all headers go to the other slot. A crash
-//!   therefore leaves the last synced header or an intact newer one.
+//! - An unsynced header never overwrites the only synced one: until the next sync, all headers go to the
+//!   other slot. A crash therefore leaves the last synced header or an intact newer one.
 //! - After a sync, the header is copied to the other slot, which protects against later corruption of either.
 //!
 //! If both slots are intact, the one with the higher number is newer.
 //!
-//! If either slot has an unknown version, the file is rejected; if neither is intact, it is corrupt. The file is synced when it is
-//! opened, because a killed process may have left the newest header unsynced.
+//! If either slot has an unknown version, the file is rejected; if neither is intact, it is corrupt. The file
+//! is synced when it is opened, because a killed process may have left the newest header unsynced.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +16,8 @@ use std::os::unix::fs::FileExt as _;
 
 use super::layout::BLOCK_BYTES;
 
-/// The first bytes of a block file. They differ from redb's, so that neither kind of file is taken for the other.
+/// The first bytes of a block file. They differ from redb's, so that neither kind of file is taken for the
+/// other.
 const MAGIC: [u8; 8] = *b"QFSblock";
 /// The version of the layout.
 const VERSION: u32 = 1;

@@ -6,8 +6,8 @@
 //!                  slot A   slot B
 //! ```
 //!
-//! Block 0 of the database, its header, is stored in the two slots. Every later block `n` is data block `n − 1`. A block
-//! of sums has eight bytes for each data block of its group.
+//! Block 0 of the database, its header, is stored in the two slots. Every later block `n` is data block
+//! `n − 1`. A block of sums has eight bytes for each data block of its group.
 
 use std::ops::Range;
 
@@ -35,7 +35,8 @@ pub fn physical_bytes(logical_bytes: u64) -> Option<u64> {
     Some((SLOT_BLOCKS + groups + data_blocks) * BLOCK_BYTES)
 }
 
-/// Returns the length of the database in a file of `physical_bytes`; `None` if that is not a valid file length.
+/// Returns the length of the database in a file of `physical_bytes`; `None` if that is not a valid file
+/// length.
 pub fn logical_bytes(physical_bytes: u64) -> Option<u64> {
     if !physical_bytes.is_multiple_of(BLOCK_BYTES) {
         return None;

@@ -1,16 +1,17 @@
 //! A storage backend for redb that verifies a checksum on every block it reads.
 //!
-//! redb verifies its own checksums only during repair. On a normal read it accepts a flipped bit, which loses rows or causes a
-//! panic. With [`BlockFile`], such a read fails with [`std::io::ErrorKind::InvalidData`] before redb sees the block, and the file's
-//! owner is notified ([`BlockFile::open`]). redb's page cache is above this layer, so only cache misses pay for a checksum.
+//! redb verifies its own checksums only during repair. On a normal read it accepts a flipped bit, which loses
+//! rows or causes a panic. With [`BlockFile`], such a read fails with [`std::io::ErrorKind::InvalidData`]
+//! before redb sees the block, and the file's owner is notified ([`BlockFile::open`]). redb's page cache is
+//! above this layer, so only cache misses pay for a checksum.
 //!
 //! Invariants:
 //!
-//! - A checksum covers the block's data, its block number and its header's number. This detects misdirected writes, and blocks that
-//!   are newer than the header.
-//! - A crash loses nothing that was synced. redb never overwrites a block that the last synced header references, so a torn block
-//!   is never read. Checksums share sectors, which is safe because disks write each sector atomically. The header is stored twice
-//!   ([`header`]).
+//! - A checksum covers the block's data, its block number and its header's number. This detects misdirected
+//!   writes, and blocks that are newer than the header.
+//! - A crash loses nothing that was synced. redb never overwrites a block that the last synced header
+//!   references, so a torn block is never read. Checksums share sectors, which is safe because disks write
+//!   each sector atomically. The header is stored twice ([`header`]).
 //!
 //! A silently lost write is not detected if it leaves both the block and its checksum in their earlier state.
 //!
@@ -65,8 +66,8 @@ pub fn kind_of(file: &File) -> io::Result<Kind> {
     }
 }
 
-/// Copies `plain`, an intact plain redb file that no process has open, to the empty file `into`. The copy is durable when the
-/// function returns.
+/// Copies `plain`, an intact plain redb file that no process has open, to the empty file `into`. The copy is
+/// durable when the function returns.
 ///
 /// # Errors
 /// Any I/O error.
@@ -156,12 +157,12 @@ impl BlockFile {
         }
     }
 
-    /// Opens a file created by [`BlockFile::create`]. `on_corruption` is called before a read returns the error that a block is
-    /// corrupt.
+    /// Opens a file created by [`BlockFile::create`]. `on_corruption` is called before a read returns the
+    /// error that a block is corrupt.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidData`] if the file is corrupt; `on_corruption` is not called. [`ErrorKind::Unsupported`] if a newer
-    /// version created the file.
+    /// [`ErrorKind::InvalidData`] if the file is corrupt; `on_corruption` is not called.
+    /// [`ErrorKind::Unsupported`] if a newer version created the file.
     pub fn open(file: File, on_corruption: OnCorruption) -> io::Result<BlockFile> {
         BlockFile::open_with(file, on_corruption, File::sync_data)
     }
@@ -178,8 +179,8 @@ impl BlockFile {
             return Err(corrupt(&format!("the file size of {bytes} bytes is invalid")));
         }
         let header = Header::read(&file)?;
-        // A killed process may have written the newest header without syncing it. Sync it now, because the next header
-        // overwrites the other slot, which may hold the only durable header.
+        // A killed process may have written the newest header without syncing it. Sync it now, because the
+        // next header overwrites the other slot, which may hold the only durable header.
         match sync(&file) {
             // A file on a read-only filesystem is never written.
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {}
@@ -312,8 +313,8 @@ fn blocks_of(offset: u64, bytes: usize) -> io::Result<std::ops::Range<u64>> {
     }
 }
 
-/// The errors that report unreadable data. EUCLEAN and EBADMSG are checksum mismatches in ext4, XFS and btrfs. ENODATA and EILSEQ
-/// are unreadable sectors (errno(3), Linux block/blk-core.c).
+/// The errors that report unreadable data. EUCLEAN and EBADMSG are checksum mismatches in ext4, XFS and
+/// btrfs. ENODATA and EILSEQ are unreadable sectors (errno(3), Linux block/blk-core.c).
 const MEDIUM_ERRORS: [i32; 6] = [
     libc::EIO,
     libc::EUCLEAN,
@@ -323,8 +324,8 @@ const MEDIUM_ERRORS: [i32; 6] = [
     libc::EREMOTEIO,
 ];
 
-/// Whether the error says that the disk or the filesystem cannot return data. Meaningful for reads only: after a failed
-/// write or flush the state of the disk is unknown.
+/// Whether the error says that the disk or the filesystem cannot return data. Meaningful for reads only:
+/// after a failed write or flush the state of the disk is unknown.
 pub fn is_medium_error(error: &io::Error) -> bool {
     error
         .raw_os_error()

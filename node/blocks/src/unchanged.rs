@@ -1,7 +1,7 @@
 //! Opens a database without modifying its file.
 //!
-//! redb writes its header and some bookkeeping pages when it opens and closes a database, and its read-only mode rejects a file
-//! left by a killed process. This backend keeps those writes in memory.
+//! redb writes its header and some bookkeeping pages when it opens and closes a database, and its read-only
+//! mode rejects a file left by a killed process. This backend keeps those writes in memory.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,6 +1,7 @@
 //! The command-line arguments. Clap turns the doc comments in this file into `--help` and the man pages.
 //!
-//! Setup takes no secret as an argument, because every local user could see it. The node checks zones, weights and ranges of dates.
+//! Setup takes no secret as an argument, because every local user could see it. The node checks zones,
+//! weights and ranges of dates.
 
 pub mod backup;
 mod durations;
@@ -29,8 +30,9 @@ const CONNECTION: &str = "Connection options";
 
 /// Administer a QuorumFS cluster and access its files.
 ///
-/// Exit status: 0 on success; 1 if a check (`status`, `verify`, `audit`, `doctor`) found a problem that needs attention; 2 if the
-/// command failed or the cluster is unavailable. On a node, the manual starts at /usr/share/doc/quorumfs-node/README.md.
+/// Exit status: 0 on success; 1 if a check (`status`, `verify`, `audit`, `doctor`) found a problem that needs
+/// attention; 2 if the command failed or the cluster is unavailable. On a node, the manual starts at
+/// /usr/share/doc/quorumfs-node/README.md.
 #[derive(Debug, Parser)]
 #[command(name = "quorumfs", max_term_width = 100)]
 pub struct Arguments {
@@ -38,7 +40,8 @@ pub struct Arguments {
     // The order puts it after a command's own options.
     #[arg(long, global = true, display_order = 900)]
     pub json: bool,
-    /// HTTP addresses of nodes; the first reachable one is used. Defaults to the node in --config, or else localhost:8081.
+    /// HTTP addresses of nodes; the first reachable one is used. Defaults to the node in --config, or else
+    /// localhost:8081.
     #[arg(
         long,
         global = true,
@@ -73,7 +76,8 @@ pub struct Identity {
     /// Alternatively, put the token itself in the QUORUMFS_TOKEN environment variable.
     #[arg(long, global = true, env = "QUORUMFS_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// The token itself. The flag is hidden in favor of the variable, because every local user can see a process's arguments.
+    /// The token itself. The flag is hidden in favor of the variable, because every local user can see a
+    /// process's arguments.
     #[arg(
         env = "QUORUMFS_TOKEN",
         hide = true,
@@ -97,13 +101,16 @@ pub struct Identity {
 pub enum Command {
     /// Create a cluster with TLS on this machine, and print invitations for the other nodes.
     Init(InitArgs),
-    /// Print the invitation with which another machine becomes a node, mounts the filesystem or provides volumes.
+    /// Print the invitation with which another machine becomes a node, mounts the filesystem or provides
+    /// volumes.
     Invite(InviteArgs),
-    /// Make this machine a node, mount the filesystem or provide volumes, with an invitation from standard input.
+    /// Make this machine a node, mount the filesystem or provide volumes, with an invitation from standard
+    /// input.
     Join(JoinArgs),
     /// Undo `join`: remove a mount from this machine, or take its node out of the cluster.
     ///
-    /// A node first hands its data and its vote to the others. No files are deleted, neither in the cluster nor in the data directory.
+    /// A node first hands its data and its vote to the others. No files are deleted, neither in the cluster
+    /// nor in the data directory.
     Leave(LeaveArgs),
     /// Show cluster health, nodes, disk usage and mounts; on a client, the state of its mounts.
     Status,
@@ -154,13 +161,15 @@ pub enum Command {
     },
     /// Create or replace the certificate authority (CA), and issue or revoke certificates.
     ///
-    /// To renew a certificate, repeat the command that issued it with --renew, then copy the new NAME.pem over the old one. The
-    /// private key does not change. Nodes and mounts reload the certificate within seconds, without a restart.
+    /// To renew a certificate, repeat the command that issued it with --renew, then copy the new NAME.pem
+    /// over the old one. The private key does not change. Nodes and mounts reload the certificate within
+    /// seconds, without a restart.
     Tls(TlsArgs),
     /// Shut out a stolen node or client, and show what is left to check.
     ///
-    /// This revokes the machine's certificates, tokens and backup job. A node is also removed, and the CA, all S3 keys and all share
-    /// links are replaced. The command shows its plan and asks first. It can be interrupted and repeated.
+    /// This revokes the machine's certificates, tokens and backup job. A node is also removed, and the CA,
+    /// all S3 keys and all share links are replaced. The command shows its plan and asks first. It can be
+    /// interrupted and repeated.
     Stolen(StolenArgs),
     /// Verify a file's replicas on every node, and repair corrupt ones.
     Verify {
@@ -169,7 +178,8 @@ pub enum Command {
     },
     /// List files.
     ///
-    /// On a terminal, lists one directory in columns. Otherwise, lists all matching paths recursively, one per line.
+    /// On a terminal, lists one directory in columns. Otherwise, lists all matching paths recursively, one
+    /// per line.
     Ls(Listing),
     /// Show the disk usage of a directory and its subdirectories, largest last.
     Du {
@@ -184,22 +194,22 @@ pub enum Command {
     Get {
         /// Path from the root of the filesystem.
         path: String,
-        /// Local destination, or an existing directory to download into. The default, `-`, writes to standard output (a directory
-        /// as a tar archive).
+        /// Local destination, or an existing directory to download into. The default, `-`, writes to standard
+        /// output (a directory as a tar archive).
         file: Option<PathBuf>,
     },
     /// Upload a file or directory.
     Put {
         /// Local file or directory; `-` reads standard input.
         file: PathBuf,
-        /// Destination path from the root of the filesystem. If it ends in `/`, the source's name is appended. Missing directories
-        /// are created.
+        /// Destination path from the root of the filesystem. If it ends in `/`, the source's name is
+        /// appended. Missing directories are created.
         path: String,
     },
     /// Print a link with which anybody can download a file or directory.
     ///
-    /// The link serves whatever the path contains at the time of the download. It ends early if the token that created it is
-    /// revoked or expires.
+    /// The link serves whatever the path contains at the time of the download. It ends early if the token
+    /// that created it is revoked or expires.
     Share(ShareArgs),
     /// Remove files, links and directories.
     Rm {
@@ -212,8 +222,8 @@ pub enum Command {
     },
     /// List snapshots (the default), or create, delete, schedule and back them up.
     ///
-    /// A snapshot covers the entire filesystem. In a mount, every directory exposes its snapshots under .snapshots/NAME, which is
-    /// hidden even from `ls -a`.
+    /// A snapshot covers the entire filesystem. In a mount, every directory exposes its snapshots under
+    /// .snapshots/NAME, which is hidden even from `ls -a`.
     Snapshot {
         #[command(subcommand)]
         action: Option<SnapshotAction>,
@@ -222,13 +232,15 @@ pub enum Command {
     Backup(backup::BackupArgs),
     /// List earlier versions of a file or directory, and the entries deleted from a directory.
     History {
-        /// Path from the root of the filesystem, or on a client a local path; may refer to a deleted file or directory.
+        /// Path from the root of the filesystem, or on a client a local path; may refer to a deleted file or
+        /// directory.
         #[arg(default_value = "")]
         path: String,
     },
     /// Restore a file or directory from a snapshot. Anything it replaces is first saved in a new snapshot.
     Restore(RestoreArgs),
-    /// Show live cluster status and the busiest mounts, or on a client the busiest programs. Press `q` to quit.
+    /// Show live cluster status and the busiest mounts, or on a client the busiest programs. Press `q` to
+    /// quit.
     ///
     /// Without a terminal, or with --json, it prints one sample.
     Top {
@@ -238,7 +250,8 @@ pub enum Command {
         #[arg(long, default_value_t = 2.0, value_name = "SECONDS", value_parser = seconds)]
         interval: f64,
     },
-    /// Compare the nodes' metadata. Once a majority agrees, waits about 5 more seconds at most for the other nodes.
+    /// Compare the nodes' metadata. Once a majority agrees, waits about 5 more seconds at most for the other
+    /// nodes.
     Audit {
         /// Show the result of the last audit instead of starting a new one.
         #[arg(long)]
@@ -269,8 +282,8 @@ pub enum Command {
     },
     /// Provide volumes to Docker, Podman, Kubernetes and Nomad on this machine.
     ///
-    /// Runs until it is terminated, usually as quorumfs-volumes.service. It needs root and an administrator's credential.
-    /// Volumes stay mounted when it stops.
+    /// Runs until it is terminated, usually as quorumfs-volumes.service. It needs root and an administrator's
+    /// credential. Volumes stay mounted when it stops.
     VolumePlugin(VolumePluginArgs),
     /// Connect a Kubernetes cluster to the volume plugins on its workers.
     Kubernetes {
@@ -292,7 +305,8 @@ pub enum Command {
 
 #[derive(Debug, Args)]
 pub struct TlsArgs {
-    /// Directory for the CA and the certificates it issues. Defaults to quorumfs-tls; if that has no CA, the cluster's is used.
+    /// Directory for the CA and the certificates it issues. Defaults to quorumfs-tls; if that has no CA, the
+    /// cluster's is used.
     #[arg(long, value_name = "DIR", global = true)]
     pub dir: Option<PathBuf>,
     /// Validity period of the certificate, in days.
@@ -309,8 +323,8 @@ pub struct TlsArgs {
 pub struct StolenArgs {
     /// The host name or ID of a node, or the name of a client.
     pub machine: String,
-    /// When it was stolen, such as `yesterday 18:00`. Without this, the theft of a node suspends all client certificates until they
-    /// are renewed.
+    /// When it was stolen, such as `yesterday 18:00`. Without this, the theft of a node suspends all client
+    /// certificates until they are renewed.
     #[arg(long, value_name = "TIME")]
     pub at: Option<String>,
     /// Do not ask.
@@ -320,8 +334,8 @@ pub struct StolenArgs {
 
 #[derive(Debug, Args)]
 pub struct RotateArgs {
-    /// When a node was stolen, such as `yesterday 18:00`. Also replaces all S3 keys, ends all share links, and lists the credentials
-    /// to check. `quorumfs stolen` does all this, and first shuts the node out.
+    /// When a node was stolen, such as `yesterday 18:00`. Also replaces all S3 keys, ends all share links,
+    /// and lists the credentials to check. `quorumfs stolen` does all this, and first shuts the node out.
     #[arg(long, value_name = "TIME")]
     pub stolen_at: Option<String>,
     /// Do not ask, even if clients lose access.
@@ -334,15 +348,16 @@ pub struct RotateArgs {
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// Path from the root of the filesystem; may refer to a deleted file or directory. `/` restores everything, after
-    /// confirmation if run on a terminal.
+    /// Path from the root of the filesystem; may refer to a deleted file or directory. `/` restores
+    /// everything, after confirmation if run on a terminal.
     pub path: String,
-    /// Snapshot name or local time: `14:30`, `yesterday 18:00`, `2026-12-24 18:00`, `10 minutes ago`. A date without a time
-    /// means 00:00. Defaults to the newest version that differs from the current one; required for a directory that still
-    /// exists.
+    /// Snapshot name or local time: `14:30`, `yesterday 18:00`, `2026-12-24 18:00`, `10 minutes ago`. A date
+    /// without a time means 00:00. Defaults to the newest version that differs from the current one; required
+    /// for a directory that still exists.
     #[arg(long, value_name = "TIME")]
     pub at: Option<String>,
-    /// Restore to this new path instead of replacing the original. If it ends in `/`, the original name is appended.
+    /// Restore to this new path instead of replacing the original. If it ends in `/`, the original name is
+    /// appended.
     #[arg(long, value_name = "PATH")]
     pub to: Option<String>,
     /// List what would be added, replaced and removed, without changing anything.
@@ -354,24 +369,26 @@ pub struct RestoreArgs {
 pub struct SendArgs {
     /// Snapshot name.
     pub name: String,
-    /// Send only the changes since this snapshot, which the receiver must have. --to finds the changes without this.
+    /// Send only the changes since this snapshot, which the receiver must have. --to finds the changes
+    /// without this.
     #[arg(long, value_name = "BASE")]
     pub since: Option<String>,
     /// Update the backup in this local directory, as `receive` does, instead of writing to standard output.
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
-    /// Send only the changed ranges of files, and no data for renamed files. Plain tar cannot unpack such a stream. --to does
-    /// this automatically when it can.
+    /// Send only the changed ranges of files, and no data for renamed files. Plain tar cannot unpack such a
+    /// stream. --to does this automatically when it can.
     #[arg(long, requires = "since", conflicts_with = "to")]
     pub reuse: bool,
-    /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted, renamed files may be
-    /// missing from the backup.
+    /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted, renamed
+    /// files may be missing from the backup.
     #[arg(long, requires = "to")]
     pub remove_first: bool,
     /// Maximum bytes per second, such as 5MB; 0 for no limit.
     #[arg(long, value_name = "SIZE", value_parser = backup::rate)]
     pub limit_rate: Option<u64>,
-    /// Replace the backup even if it was made of another cluster. Files that this cluster lacks are deleted from it.
+    /// Replace the backup even if it was made of another cluster. Files that this cluster lacks are deleted
+    /// from it.
     #[arg(long, requires = "to", conflicts_with = "since")]
     pub accept_other_filesystem: bool,
 }
@@ -402,8 +419,8 @@ pub enum SnapshotAction {
     },
     /// List all snapshots, oldest first.
     ///
-    /// UNIQUE is the space that deleting the snapshot frees. SHARED is deleted or overwritten data that other snapshots contain too.
-    /// A protected snapshot is never deleted early to free space.
+    /// UNIQUE is the space that deleting the snapshot frees. SHARED is deleted or overwritten data that other
+    /// snapshots contain too. A protected snapshot is never deleted early to free space.
     List {
         /// Show space, locks and protection even if the output is not a terminal.
         #[arg(short, long)]
@@ -454,12 +471,13 @@ pub enum SnapshotAction {
         /// Backup directory; must be new or empty for the first stream.
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted, renamed files may be
-        /// missing from the backup.
+        /// Delete removed and replaced files immediately, to save space. If the transfer is interrupted,
+        /// renamed files may be missing from the backup.
         #[arg(long)]
         remove_first: bool,
     },
-    /// Restore the ETags, content types and user metadata of S3 objects whose files were copied from a backup.
+    /// Restore the ETags, content types and user metadata of S3 objects whose files were copied from a
+    /// backup.
     #[command(name = "restore-s3-metadata")]
     RestoreS3Metadata(S3MetadataArgs),
 }
@@ -504,7 +522,8 @@ pub struct ScheduleChanges {
     /// Keep one snapshot per day for this many days.
     #[arg(long, value_name = "COUNT")]
     pub days: Option<u16>,
-    /// Time zone for snapshot names and day boundaries, such as Europe/Berlin. An empty value selects the leader's system time zone.
+    /// Time zone for snapshot names and day boundaries, such as Europe/Berlin. An empty value selects the
+    /// leader's system time zone.
     #[arg(long, value_name = "ZONE")]
     pub time_zone: Option<String>,
     /// Disable automatic snapshots. Existing ones still expire.
@@ -540,7 +559,8 @@ fn seconds(text: &str) -> Result<f64, String> {
 pub enum PublicAction {
     /// List the public buckets.
     List,
-    /// Let anybody read the objects of a bucket by their keys. Listings, snapshots and unfinished uploads stay private.
+    /// Let anybody read the objects of a bucket by their keys. Listings, snapshots and unfinished uploads
+    /// stay private.
     Add {
         /// The bucket's directory, from the root of the filesystem.
         path: String,
@@ -612,7 +632,8 @@ pub enum TlsAction {
     Adopt,
     /// Replace the CA and the nodes' keys, or continue doing so. Every node holds the new CA's key.
     ///
-    /// Nodes and connected mounts first save the new CA. The command then lists who would lose access, and asks before it switches.
+    /// Nodes and connected mounts first save the new CA. The command then lists who would lose access, and
+    /// asks before it switches.
     Rotate(RotateArgs),
     /// Make the nodes reject a certificate, and all others with its key.
     ///
@@ -630,17 +651,20 @@ pub enum TlsAction {
 /// The settings that `quorumfs durability` changes.
 #[derive(Debug, Args)]
 pub struct DurabilityArgs {
-    /// Default mode for mounts without the `durability` option. With `close`, a change is durable when close, mkdir or rename
-    /// returns. With `fsync`, which is several times faster, it is durable after fsync or within a second.
+    /// Default mode for mounts without the `durability` option. With `close`, a change is durable when close,
+    /// mkdir or rename returns. With `fsync`, which is several times faster, it is durable after fsync or
+    /// within a second.
     #[arg(value_name = "close|fsync", value_parser = |text: &str| text.parse::<Durability>().map_err(|expected| format!("expected {expected}")))]
     pub durability: Option<Durability>,
-    /// How long a mount with deferred changes may be unresponsive before it is evicted so that other mounts can proceed (3 to 60).
+    /// How long a mount with deferred changes may be unresponsive before it is evicted so that other mounts
+    /// can proceed (3 to 60).
     #[arg(long = "eviction-time", value_name = "SECONDS", value_parser = parse_eviction_time)]
     pub eviction_s: Option<u32>,
     /// Whether mounts in `fsync` mode may defer small O_APPEND writes, which makes logging much faster.
     #[arg(long, value_name = "yes|no", value_parser = parse_yes_or_no)]
     pub defer_appends: Option<bool>,
-    /// Whether mounts in `fsync` mode may defer O_TRUNC together with the new content, which makes overwriting small files much faster.
+    /// Whether mounts in `fsync` mode may defer O_TRUNC together with the new content, which makes
+    /// overwriting small files much faster.
     #[arg(long, value_name = "yes|no", value_parser = parse_yes_or_no)]
     pub defer_rewrites: Option<bool>,
 }
@@ -700,7 +724,8 @@ pub enum DiskAction {
     Forget {
         /// Directory of the disk.
         directory: PathBuf,
-        /// Forget a disk that still has data. The node fetches that data again, provided that other nodes have it.
+        /// Forget a disk that still has data. The node fetches that data again, provided that other nodes
+        /// have it.
         #[arg(long)]
         force: bool,
     },
@@ -719,8 +744,8 @@ pub enum MountsAction {
     List(MountSelection),
     /// End the session of a mount, which releases its locks.
     ///
-    /// Its applications get I/O errors on the files that they had locked. A mount that is still running continues with a new
-    /// session; to keep it out, use `quorumfs mounts fence`.
+    /// Its applications get I/O errors on the files that they had locked. A mount that is still running
+    /// continues with a new session; to keep it out, use `quorumfs mounts fence`.
     Evict {
         /// The session, as shown by `quorumfs mounts`.
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -728,8 +753,8 @@ pub enum MountsAction {
     },
     /// Shut a mount out, before you start its services on another machine.
     ///
-    /// Once this succeeds, the mount changes nothing and holds no locks until somebody mounts it again. Changes that it does not
-    /// commit within four seconds are lost. The mount need not be reachable.
+    /// Once this succeeds, the mount changes nothing and holds no locks until somebody mounts it again.
+    /// Changes that it does not commit within four seconds are lost. The mount need not be reachable.
     Fence {
         /// The session, as shown by `quorumfs mounts --all`.
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -754,7 +779,8 @@ pub enum TokenAction {
     Create {
         /// A label that describes the token's purpose.
         name: String,
-        /// Create a token for mounting instead of the API. Save it in a file, and mount with `-o token-file=FILE`.
+        /// Create a token for mounting instead of the API. Save it in a file, and mount with
+        /// `-o token-file=FILE`.
         #[arg(long)]
         mount: bool,
         /// Print the token's S3 keys instead of the token; --json prints both.
@@ -764,8 +790,8 @@ pub enum TokenAction {
         /// Permissions to grant. The default is read, or write with --mount or --s3.
         #[arg(long, value_enum)]
         scope: Option<ScopeArg>,
-        /// Make this user and group the owner of everything that is created with the token. This is not a login: only --scope and
-        /// --directory limit which files it can reach.
+        /// Make this user and group the owner of everything that is created with the token. This is not a
+        /// login: only --scope and --directory limit which files it can reach.
         #[arg(long, value_name = "UID:GID")]
         owner: Option<String>,
         /// Restrict the token to this directory tree. By default, it is unrestricted.
@@ -777,7 +803,8 @@ pub enum TokenAction {
     },
     /// Print the S3 keys of an existing token.
     S3 {
-        /// Token name or ID, as shown by `token list`; only for administrators. Defaults to the token that this command uses.
+        /// Token name or ID, as shown by `token list`; only for administrators. Defaults to the token that
+        /// this command uses.
         id: Option<String>,
         /// The form in which to print the keys.
         #[arg(long, value_enum, default_value = "env")]
@@ -793,7 +820,8 @@ pub enum TokenAction {
     },
     /// Make a directory whose mount tokens were all revoked an ordinary one again, or list such directories.
     ///
-    /// Until then, a new token sees the directory's earlier snapshots, and renames and hard links across its boundary can fail.
+    /// Until then, a new token sees the directory's earlier snapshots, and renames and hard links across its
+    /// boundary can fail.
     Forget {
         /// The directory, as a path from the root of the filesystem.
         directory: Option<String>,
@@ -803,7 +831,8 @@ pub enum TokenAction {
 /// The form in which S3 keys are printed.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum S3Format {
-    /// Shell commands that set the variables of aws, the AWS SDKs and restic, and define the rclone remote `quorumfs:`.
+    /// Shell commands that set the variables of aws, the AWS SDKs and restic, and define the rclone remote
+    /// `quorumfs:`.
     Env,
     /// The profile `quorumfs`, for ~/.aws/config.
     Aws,
@@ -845,7 +874,8 @@ pub enum MembersAction {
         /// Take the node out of its zone.
         #[arg(long, group = "change", conflicts_with = "zone")]
         no_zone: bool,
-        /// The size by which the node's share is computed, such as 2TB; `auto` follows its disks, and 0 makes it a witness.
+        /// The size by which the node's share is computed, such as 2TB; `auto` follows its disks, and 0 makes
+        /// it a witness.
         #[arg(long, value_name = "SIZE|auto", group = "change", value_parser = weight)]
         weight: Option<Setting<u64>>,
     },
@@ -862,11 +892,13 @@ pub enum MembersAction {
     },
     /// Set the number of replicas of file data.
     Replicas {
-        /// Number of replicas. The effective number is at least a majority of the voters, and at most the nodes that store data.
+        /// Number of replicas. The effective number is at least a majority of the voters, and at most the
+        /// nodes that store data.
         #[arg(value_parser = value_parser!(u8).range(1..=9))]
         count: u8,
     },
-    /// Transfer leadership to another node. Automatic transfers for priority or latency then pause for an hour.
+    /// Transfer leadership to another node. Automatic transfers for priority or latency then pause for an
+    /// hour.
     TransferLeader {
         /// Host name or node ID (slot) of the new leader; defaults to the most suitable other voter.
         slot: Option<String>,
@@ -875,7 +907,8 @@ pub enum MembersAction {
 
 #[derive(Debug, Subcommand)]
 pub enum LayoutAction {
-    /// Turn on weights, zones, witnesses and automatic rebuilds in an upgraded cluster. This may move data, and cannot be undone.
+    /// Turn on weights, zones, witnesses and automatic rebuilds in an upgraded cluster. This may move data,
+    /// and cannot be undone.
     Enable,
     /// Set how long a node may be silent before its data is rebuilt on the other nodes.
     RebuildAfter {
@@ -944,7 +977,8 @@ pub struct InviteArgs {
     /// Time within which the invitation must be used, such as 30m, 12h or 7d [default: 1d].
     #[arg(long = "expires", value_name = "DURATION", value_parser = link_seconds, conflicts_with = "long")]
     pub seconds: Option<u64>,
-    /// Print the credentials themselves, which do not expire and work repeatedly. Older versions of `join` need this.
+    /// Print the credentials themselves, which do not expire and work repeatedly. Older versions of `join`
+    /// need this.
     #[arg(long)]
     pub long: bool,
     /// List the invitations.
@@ -959,7 +993,8 @@ pub struct InviteArgs {
     /// Directory of the CA, if the cluster does not hold its key.
     #[arg(long, value_name = "DIR", default_value = crate::settings::CA_DIRECTORY, conflicts_with = "mount")]
     pub ca_dir: PathBuf,
-    /// Invite a machine that runs containers. It gets an administrator's token, with which it manages their volumes.
+    /// Invite a machine that runs containers. It gets an administrator's token, with which it manages their
+    /// volumes.
     #[arg(long, conflicts_with_all = ["mount", "witness", "ca_dir", "long", "seconds", "list", "revoke"])]
     pub volumes: bool,
     /// Invite a machine that mounts the filesystem.
@@ -984,7 +1019,8 @@ pub struct JoinArgs {
     /// Where to mount the filesystem, if the invitation is for a mount.
     #[arg(conflicts_with_all = ["http_port", "s3_port", "zone"])]
     pub directory: Option<String>,
-    /// Honour setuid and setgid bits in the mount. Any client that can write to it can then become root on this machine.
+    /// Honour setuid and setgid bits in the mount. Any client that can write to it can then become root on
+    /// this machine.
     #[arg(long, requires = "directory")]
     pub suid: bool,
     /// Honour device files in the mount, with the same risk.
@@ -1061,7 +1097,8 @@ pub struct LockArgs {
 /// Changes to the snapshot settings. Omitted settings keep their values.
 #[derive(Debug, Args)]
 pub struct SettingsChanges {
-    /// Lock each daily snapshot for this many days, up to 366; 0 stops locking. Locks cannot be undone, even when the disks are full.
+    /// Lock each daily snapshot for this many days, up to 366; 0 stops locking. Locks cannot be undone, even
+    /// when the disks are full.
     #[arg(long, value_name = "COUNT")]
     pub lock_days: Option<u16>,
     /// Limit the space that automatic snapshots retain to this percentage of the capacity.

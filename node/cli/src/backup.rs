@@ -1,8 +1,8 @@
 //! Backups in local directories: `files` mirrors a snapshot, and the files beside it describe that copy.
 //!
-//! A backup that can reach the cluster [pulls](pull) a snapshot, in place or as one of a job's [`generations`](mod@generations). A
-//! receiver at the end of a pipe applies a [`stream`] instead. Both write the same directory format, and share the code that touches
-//! local files.
+//! A backup that can reach the cluster [pulls](pull) a snapshot, in place or as one of a job's
+//! [`generations`](mod@generations). A receiver at the end of a pipe applies a [`stream`] instead. Both write
+//! the same directory format, and share the code that touches local files.
 
 mod base;
 mod connection;

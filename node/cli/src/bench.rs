@@ -40,7 +40,8 @@ impl Drop for Scratch {
     }
 }
 
-/// Benchmarks `directory` and prints the results. Each timed workload runs for `time`, and the large file has `mib` MiB.
+/// Benchmarks `directory` and prints the results. Each timed workload runs for `time`, and the large file has
+/// `mib` MiB.
 pub fn run(directory: &Path, time: Duration, mib: usize, json: bool) -> anyhow::Result<()> {
     let scratch = Scratch(directory.join(format!(".quorumfs-bench-{}", std::process::id())));
     fs::create_dir(&scratch.0).with_context(|| format!("cannot create {}", scratch.0.display()))?;

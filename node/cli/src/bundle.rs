@@ -1,6 +1,8 @@
-//! `quorumfs debug bundle`: writes a compressed archive with each node's status reports and this machine's log and configuration.
+//! `quorumfs debug bundle`: writes a compressed archive with each node's status reports and this machine's
+//! log and configuration.
 //!
-//! It collects no secrets: the config file has only the paths of keys, its URLs are cut off, and tokens are not requested.
+//! It collects no secrets: the config file has only the paths of keys, its URLs are cut off, and tokens are
+//! not requested.
 
 use std::fs::File;
 use std::path::Path;
@@ -111,8 +113,8 @@ pub fn write(node: &Node, config: &Path, file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a program's output, or the reason why there is none. A program that hangs is abandoned: `df` blocks on an unresponsive
-/// mount, where it may not even be killable.
+/// Returns a program's output, or the reason why there is none. A program that hangs is abandoned: `df`
+/// blocks on an unresponsive mount, where it may not even be killable.
 fn output_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u8> {
     let (sender, answer) = mpsc::channel();
     std::thread::spawn(move || {
@@ -126,8 +128,8 @@ fn output_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u
     }
 }
 
-/// Returns the local files to include, each with its name in the archive. The names are fixed, because `config` may contain `..`,
-/// which is not allowed in an archive.
+/// Returns the local files to include, each with its name in the archive. The names are fixed, because
+/// `config` may contain `..`, which is not allowed in an archive.
 fn local_files(config: &Path) -> [(&Path, &'static str); 2] {
     let name = if config == DEFAULT_FILE {
         DEFAULT_FILE

@@ -1,7 +1,7 @@
 //! The command on a client: a machine on which `join` has set up mounts, and which has no node.
 //!
-//! A client's token permits no HTTP requests, and only root can read it. Everything here therefore uses fstab and ordinary system
-//! calls on the mounts, so it works for every user and shows only what that user may see.
+//! A client's token permits no HTTP requests, and only root can read it. Everything here therefore uses fstab
+//! and ordinary system calls on the mounts, so it works for every user and shows only what that user may see.
 
 pub mod history;
 pub mod usage;
@@ -85,7 +85,8 @@ impl JoinedMount {
         })
     }
 
-    /// Asks the cluster through the mount, which also starts an automount. Fails with the cause and the remedy.
+    /// Asks the cluster through the mount, which also starts an automount. Fails with the cause and the
+    /// remedy.
     pub fn check(&self) -> anyhow::Result<Space> {
         let (directory, (sender, reply)) = (self.directory.clone(), mpsc::channel());
         std::thread::spawn(move || {
@@ -133,7 +134,8 @@ impl JoinedMount {
     }
 }
 
-/// Whether this machine has joined mounts, and no node that this user could find through the settings in `file`.
+/// Whether this machine has joined mounts, and no node that this user could find through the settings in
+/// `file`.
 pub fn is_client(file: &Path) -> bool {
     if file != DEFAULT_FILE || JoinedMount::all().is_empty() {
         return false;
@@ -189,8 +191,8 @@ pub fn status(json: bool) -> ExitCode {
     code
 }
 
-/// Returns the working mount that contains `path`, and the absolute path. A path that leads into no mount begins at the root of the
-/// only one, as it would on a node.
+/// Returns the working mount that contains `path`, and the absolute path. A path that leads into no mount
+/// begins at the root of the only one, as it would on a node.
 fn locate(path: &Path) -> anyhow::Result<(JoinedMount, PathBuf)> {
     let mut mounts = JoinedMount::all();
     mounts.sort_by(|one, other| other.directory.cmp(&one.directory));

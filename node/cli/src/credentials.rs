@@ -148,7 +148,8 @@ pub fn all(node: &Node) -> anyhow::Result<Vec<Credential>> {
         .collect())
 }
 
-/// Returns a line for each credential that was created through one of the tokens or keys in `ids`, directly or not.
+/// Returns a line for each credential that was created through one of the tokens or keys in `ids`, directly
+/// or not.
 pub fn created_through(node: &Node, ids: &[&str]) -> anyhow::Result<Vec<String>> {
     let is_descendant = |found: &&Credential| {
         found
@@ -192,7 +193,8 @@ pub fn thefts(node: &Node) -> anyhow::Result<Option<TheftsView>> {
     }
 }
 
-/// Lists everything through which a thief could still have access. What was created `since` the theft comes first.
+/// Lists everything through which a thief could still have access. What was created `since` the theft comes
+/// first.
 pub fn to_check(node: &Node, since: Option<Timestamp>) -> anyhow::Result<Vec<String>> {
     let mut credentials = all(node)?;
     // The members' keys are new after a rotation, which says nothing about who has added them.

@@ -1,6 +1,7 @@
 //! Checks whether this machine can run a node or a mount, and suggests a fix for each problem.
 //!
-//! The checks use the node's config file and the local system. Only those of joined mounts need a running cluster.
+//! The checks use the node's config file and the local system. Only those of joined mounts need a running
+//! cluster.
 
 mod certificate;
 mod disks;
@@ -68,7 +69,8 @@ impl Examination {
     }
 }
 
-/// Checks the machine before the node with the settings in `file` starts. Prints the notices, and fails with the problems.
+/// Checks the machine before the node with the settings in `file` starts. Prints the notices, and fails with
+/// the problems.
 pub fn before_start(file: &Path) -> anyhow::Result<()> {
     let mut problems = String::new();
     for Finding {
@@ -97,7 +99,8 @@ pub fn before_start(file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that this machine has the addresses of the node with the settings in `file`. Without them, a running node only waits.
+/// Checks that this machine has the addresses of the node with the settings in `file`. Without them, a
+/// running node only waits.
 pub fn require_addresses(file: &Path) -> anyhow::Result<()> {
     let mut found = Examination::default();
     ports(&mut found, &Settings::read(file)?.unwrap_or_default());
@@ -230,7 +233,8 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(if has_problem { ATTENTION } else { 0 }))
 }
 
-/// Returns the error of `quorumfs-node --check` for this config file, if that binary is installed next to this one.
+/// Returns the error of `quorumfs-node --check` for this config file, if that binary is installed next to
+/// this one.
 fn node_config_error(file: &Path) -> Option<String> {
     let program = std::env::current_exe().ok()?.with_file_name("quorumfs-node");
     let asked = std::process::Command::new(program)

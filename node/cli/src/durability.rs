@@ -1,4 +1,5 @@
-//! `quorumfs durability`: shows or sets the default durability mode of mounts and the cluster's write-back settings.
+//! `quorumfs durability`: shows or sets the default durability mode of mounts and the cluster's write-back
+//! settings.
 
 use quorumfs_api::files::{DurabilityChange, DurabilityView};
 use quorumfs_proto::Durability;

@@ -19,7 +19,8 @@ use crate::node::{Node, encoded, has_error_code};
 use crate::output::complain;
 use crate::progress;
 
-/// The number of concurrent uploads. Each small file waits for a commit, and concurrent uploads share commits.
+/// The number of concurrent uploads. Each small file waits for a commit, and concurrent uploads share
+/// commits.
 const UPLOADS_MAX: usize = 8;
 
 /// Downloads `path` to `to`, or to standard output.
@@ -36,7 +37,8 @@ pub fn get(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
         None => return print(response),
         Some(dir) if dir.is_dir() => {
             let file = dir.join(path.rsplit('/').next().unwrap_or_default());
-            // An earlier download of a directory may have created a link here, with a target chosen by another user.
+            // An earlier download of a directory may have created a link here, with a target chosen by
+            // another user.
             ensure!(
                 !file.is_symlink(),
                 "{} is a symbolic link; specify its target instead, or remove it",
@@ -177,8 +179,8 @@ pub fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
         .map(drop)
 }
 
-/// Removes `paths`. Continues after a failure, and returns the first error. A path that names the root aborts the command
-/// immediately.
+/// Removes `paths`. Continues after a failure, and returns the first error. A path that names the root aborts
+/// the command immediately.
 pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<()> {
     let mut removed = Ok(());
     for path in paths {

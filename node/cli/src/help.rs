@@ -1,6 +1,7 @@
 //! Lays out `quorumfs --help`: the commands in groups, and examples for the common ones.
 //!
-//! Clap lists subcommands in one block, so the groups are rendered into its template. Tests keep both tables complete and valid.
+//! Clap lists subcommands in one block, so the groups are rendered into its template. Tests keep both tables
+//! complete and valid.
 
 use clap::{Command, CommandFactory as _};
 
@@ -101,7 +102,8 @@ fn template(command: &Command) -> String {
     )
 }
 
-/// Adds the examples to `command` and its subcommands. `parents` are the words before its name, each followed by a space.
+/// Adds the examples to `command` and its subcommands. `parents` are the words before its name, each followed
+/// by a space.
 fn with_examples(command: Command, parents: &str) -> Command {
     let words = format!("{parents}{} ", command.get_name());
     let command = command.mut_subcommands(|command| with_examples(command, &words));

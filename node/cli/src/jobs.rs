@@ -1,8 +1,10 @@
-//! `quorumfs backup`: backup jobs, which a backup machine pulls on a schedule and of which the cluster keeps track.
+//! `quorumfs backup`: backup jobs, which a backup machine pulls on a schedule and of which the cluster keeps
+//! track.
 //!
-//! `add` creates the job in the cluster and prints an `invitation`. `init` stores that on the backup machine (`local`), puts a
-//! `marker` into the destination and enables the `timer`, which follows the `schedule`. Each `run` finds a node (`contact`), has the cluster take a
-//! snapshot, lets [`crate::backup`] or another program copy it, and reports the result.
+//! `add` creates the job in the cluster and prints an `invitation`. `init` stores that on the backup machine
+//! (`local`), puts a `marker` into the destination and enables the `timer`, which follows the `schedule`.
+//! Each `run` finds a node (`contact`), has the cluster take a snapshot, lets [`crate::backup`] or another
+//! program copy it, and reports the result.
 //!
 //! Invariant: the cluster chooses neither a local path nor a command.
 

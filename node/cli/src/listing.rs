@@ -45,7 +45,8 @@ fn line_of(entry: &FileEntry, name: &str, long: bool) -> String {
     line
 }
 
-/// Lists files. By default, a terminal gets one directory, and a pipe gets every path that starts with the prefix.
+/// Lists files. By default, a terminal gets one directory, and a pipe gets every path that starts with the
+/// prefix.
 pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
     let mut output = io::stdout().lock();
     let all_below = format!("prefix={}", encoded(&wanted.prefix));
@@ -75,7 +76,8 @@ pub fn list(node: &Node, wanted: &Listing, json: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the output lines for a directory or, if no such directory exists, for the names that start with the prefix.
+/// Returns the output lines for a directory or, if no such directory exists, for the names that start with
+/// the prefix.
 fn one_directory(node: &Node, wanted: &Listing) -> anyhow::Result<Vec<String>> {
     let lines = |query: &str| -> anyhow::Result<Vec<String>> {
         let line = |entry: FileEntry| {

@@ -1,13 +1,15 @@
-//! Catches a common mistake: passing a local path such as `/mnt/shared/a` where a command expects the cluster path `/a`.
+//! Catches a common mistake: passing a local path such as `/mnt/shared/a` where a command expects the cluster
+//! path `/a`.
 //!
-//! Such a path is rejected with a suggested correction. It is not translated automatically, because the mount may belong to another
-//! cluster and the mounted directory may have been renamed.
+//! Such a path is rejected with a suggested correction. It is not translated automatically, because the mount
+//! may belong to another cluster and the mounted directory may have been renamed.
 //!
-//! Invariants: a plain relative path is always resolved from the filesystem's root, as scripts expect. An absolute path into a
-//! mount is also taken literally if the mount point's path exists in the cluster or in a snapshot, if the token does not permit
-//! checking that, or if the command creates a token. Mounts are identified from the mount table, so a hung mount does not block the
-//! command. The exception is a mount whose `fsname` option hides its source; it must be accessed to find out whether it shows the
-//! cluster's root.
+//! Invariants: a plain relative path is always resolved from the filesystem's root, as scripts expect. An
+//! absolute path into a mount is also taken literally if the mount point's path exists in the cluster or in a
+//! snapshot, if the token does not permit checking that, or if the command creates a token. Mounts are
+//! identified from the mount table, so a hung mount does not block the command. The exception is a mount
+//! whose `fsname` option hides its source; it must be accessed to find out whether it shows the cluster's
+//! root.
 
 use std::io::{self, IsTerminal as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -142,8 +144,8 @@ fn paths_of(command: &Command) -> Vec<&String> {
 }
 
 impl Mount {
-    /// Whether the mount point contains the first entry of the cluster's root, judged by its inode number. Also true if the root is
-    /// empty.
+    /// Whether the mount point contains the first entry of the cluster's root, judged by its inode number.
+    /// Also true if the root is empty.
     fn shows_root(&self, node: &Node) -> bool {
         let is_here = |entry: &FileEntry| {
             let found = self.point.join(&entry.path).symlink_metadata();

@@ -1,8 +1,9 @@
-//! `quorumfs`, the command-line client for administering a cluster and accessing its files through any node's REST API.
+//! `quorumfs`, the command-line client for administering a cluster and accessing its files through any node's
+//! REST API.
 //!
-//! `arguments` defines the command line and `node` is the HTTP client; most other modules implement one subcommand. The client
-//! relies only on the public HTTP API (`GET /openapi.json`), not on a node's internals, and must also work with nodes of earlier
-//! releases.
+//! `arguments` defines the command line and `node` is the HTTP client; most other modules implement one
+//! subcommand. The client relies only on the public HTTP API (`GET /openapi.json`), not on a node's
+//! internals, and must also work with nodes of earlier releases.
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "see `output`")]
 
@@ -97,7 +98,8 @@ fn parse_and_run() -> anyhow::Result<ExitCode> {
             help.print().context("cannot write the output")?;
             return Ok(ExitCode::SUCCESS);
         }
-        // Sanitize the message: it quotes an argument, which may be a shell-expanded file name with control characters.
+        // Sanitize the message: it quotes an argument, which may be a shell-expanded file name with control
+        // characters.
         Err(error) if std::env::args_os().any(|word| word.to_string_lossy().contains(char::is_control)) => {
             anyhow::bail!("{error}")
         }

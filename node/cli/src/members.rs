@@ -18,7 +18,8 @@ use crate::output::{complain, confirm, print, say, table};
 const REVOCATION: &str = "a node's certificate is revoked with its removal, unless some nodes run an earlier release. A stolen node also \
     knows the cluster's keys: run `quorumfs stolen HOST`";
 
-/// Returns the slot that `name` stands for. A number is always a slot, because the node need not be a member any more.
+/// Returns the slot that `name` stands for. A number is always a slot, because the node need not be a member
+/// any more.
 fn slot_of(node: &Node, name: &str) -> anyhow::Result<u16> {
     name.parse()
         .or_else(|_| slot_among(&node.get::<MembershipView>("/membership")?.members, name))

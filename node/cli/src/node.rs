@@ -21,14 +21,16 @@ use crate::client;
 use crate::output::{complain, say};
 use crate::settings::{DEFAULT_FILE, Settings};
 
-/// By default, only connecting has a timeout. A request, such as a file transfer or a node removal, can take arbitrarily long.
+/// By default, only connecting has a timeout. A request, such as a file transfer or a node removal, can take
+/// arbitrarily long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const UNPARSABLE: &str =
     "cannot parse the node's response; check that the node and this command have compatible versions";
 const DEFAULT_ADDRESS: &str = "localhost:8081";
 
-/// The bytes to percent-encode in a path: all except slashes and the unreserved characters of RFC 3986, section 2.3.
+/// The bytes to percent-encode in a path: all except slashes and the unreserved characters of RFC 3986,
+/// section 2.3.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -43,7 +45,8 @@ struct ErrorResponse(ErrorBody);
 impl std::fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let hint = match self.0.code.as_str() {
-            // The node's hints for these errors describe HTTP requests, so replace them with command-line advice.
+            // The node's hints for these errors describe HTTP requests, so replace them with command-line
+            // advice.
             "token_required" => Some(
                 "use --token-file FILE or set QUORUMFS_TOKEN; on a node, root can use admin-token in the data directory",
             ),
@@ -92,8 +95,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a client for the nodes given by `--node`, or for the local node. Fails if a credential file is unusable or, without
-    /// `--node`, if a non-default config file is missing. An unreadable or invalid config file causes at most a warning.
+    /// Creates a client for the nodes given by `--node`, or for the local node. Fails if a credential file is
+    /// unusable or, without `--node`, if a non-default config file is missing. An unreadable or invalid
+    /// config file causes at most a warning.
     pub fn of(arguments: &Arguments) -> anyhow::Result<Node> {
         let (mut addresses, mut identity) = (arguments.node.clone(), arguments.identity.clone());
         // In a URL without a host, the first word of the route would become the host.
@@ -118,7 +122,8 @@ impl Node {
         };
         let is_own = own.http.is_some() && (addresses.is_empty() || addresses == own.http.as_slice());
         if addresses.is_empty() {
-            // Also try the listen address: behind NAT, a node's advertised address may be unreachable from its own machine.
+            // Also try the listen address: behind NAT, a node's advertised address may be unreachable from
+            // its own machine.
             addresses.extend(own.http.iter().chain(&own.listen_http).cloned());
         }
         if addresses.is_empty() {
@@ -149,7 +154,8 @@ impl Node {
             }
             identity.token_file = identity.token_file.or(token);
         }
-        // Bypass proxies for a local node: a proxy would see the token, and cannot reach this machine's loopback addresses.
+        // Bypass proxies for a local node: a proxy would see the token, and cannot reach this machine's
+        // loopback addresses.
         let is_local = is_own || addresses.iter().any(|address| is_loopback(address));
         Ok(Node {
             for_peers: for_peers.map(Box::new),
@@ -213,7 +219,8 @@ impl Node {
         }
     }
 
-    /// Returns a client for the member of the cluster at this address, with a credential that is valid there if it has one.
+    /// Returns a client for the member of the cluster at this address, with a credential that is valid there
+    /// if it has one.
     pub fn member(&self, address: &str) -> anyhow::Result<Node> {
         match &self.for_peers {
             Some(identity) if !self.addresses.iter().any(|own| own == address) => {
@@ -240,8 +247,8 @@ impl Node {
         &self.addresses
     }
 
-    /// Succeeds if the node is in touch with a quorum. Unlike `/readyz`, this accepts a full cluster, in which users must be able to
-    /// delete files and add nodes.
+    /// Succeeds if the node is in touch with a quorum. Unlike `/readyz`, this accepts a full cluster, in
+    /// which users must be able to delete files and add nodes.
     pub fn confirm_quorum(&self) -> anyhow::Result<()> {
         // A listing needs the quorum too.
         let is_only_full = || {
@@ -255,7 +262,8 @@ impl Node {
         }
     }
 
-    /// Returns a client for the first node that confirms a quorum, passing over nodes that are paused or partitioned.
+    /// Returns a client for the first node that confirms a quorum, passing over nodes that are paused or
+    /// partitioned.
     pub fn first_ready(&self) -> anyhow::Result<Node> {
         let mut problems = Vec::new();
         for node in self.addresses.iter().map(|address| self.at(address)) {
@@ -316,7 +324,8 @@ impl Node {
         for address in &self.addresses {
             match complete(self.request(method, address, path)).send() {
                 Ok(response) => return accepted(response),
-                // Fail over only after a connection error, because a request that reached a node may have taken effect.
+                // Fail over only after a connection error, because a request that reached a node may have
+                // taken effect.
                 Err(error) if error.is_connect() => problems.push(format!("{address}: {}", innermost(error))),
                 Err(error) => bail!(NoResponse(format!(
                     "no response from {address} (check that this is the HTTP port of a node): {}",
@@ -339,8 +348,8 @@ impl Node {
             Ok(response) => return accepted(response),
             Err(error) => innermost(error),
         };
-        // If the node rejects the path before reading the body, its response may be lost. A GET of the same path fails for the
-        // same reason, so use one to obtain the error.
+        // If the node rejects the path before reading the body, its response may be lost. A GET of the same
+        // path fails for the same reason, so use one to obtain the error.
         if let Ok(refused) = self.request(&Method::GET, address, path).send()
             && refused.status() == StatusCode::CONFLICT
         {
@@ -450,8 +459,8 @@ pub fn encoded(path: impl AsRef<[u8]>) -> String {
         .to_string()
 }
 
-/// Lets the HTTP library use the resolver of this process. A name is looked up before its request starts, because the library
-/// counts lookups towards its connection timeout.
+/// Lets the HTTP library use the resolver of this process. A name is looked up before its request starts,
+/// because the library counts lookups towards its connection timeout.
 struct Names;
 
 impl Names {

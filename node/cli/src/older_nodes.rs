@@ -1,7 +1,8 @@
 //! Recognizes nodes that are too old for a request, and fills in the reports that they lack.
 //!
-//! Invariants: error codes and the feature level decide, never the wording of an error. The level only explains a rejection and
-//! prevents no request, because a node that reports no level may still have the feature.
+//! Invariants: error codes and the feature level decide, never the wording of an error. The level only
+//! explains a rejection and prevents no request, because a node that reports no level may still have the
+//! feature.
 
 use quorumfs_api::access::TokenRequest;
 use quorumfs_api::healing::RecoveryStatus;
@@ -17,7 +18,8 @@ pub fn is_too_old(error: &anyhow::Error) -> bool {
     has_error_code(error, "no_such_endpoint") || has_error_code(error, "not_supported")
 }
 
-/// Replaces `error` with the advice to upgrade, if the node has rejected `request` for a field that it does not support.
+/// Replaces `error` with the advice to upgrade, if the node has rejected `request` for a field that it does
+/// not support.
 pub fn explain_token_error(node: &Node, request: &TokenRequest, error: anyhow::Error) -> anyhow::Error {
     let status = || node.get("/status").ok();
     match error_code(&error).and_then(|code| missing_token_feature(request, code, status)) {
@@ -44,7 +46,8 @@ fn missing_token_feature(
     let status = status()?;
     let is_missing = match status.feature_level {
         Some(level) => level < needed,
-        // Releases without a level have no other cause for these errors. A starting node reports no term either.
+        // Releases without a level have no other cause for these errors. A starting node reports no term
+        // either.
         None => status.term.is_some(),
     };
     is_missing.then_some(feature)
@@ -56,8 +59,8 @@ pub fn headline(health: &ClusterHealth) -> String {
     format!("{prefix}{}", health.sentence.trim_start_matches(&prefix))
 }
 
-/// Estimates the health for a node that is too old to report it. The estimate omits the number of tolerated failures, because
-/// such a node does not report whether each member participates in consensus.
+/// Estimates the health for a node that is too old to report it. The estimate omits the number of tolerated
+/// failures, because such a node does not report whether each member participates in consensus.
 pub fn estimate_health(
     own: &StatusReport,
     members: &[NodeView],

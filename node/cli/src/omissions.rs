@@ -160,7 +160,8 @@ fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
         {
             bail!("{obstacle}. These bytes may belong to an earlier purge. The cluster keeps trying");
         }
-        // Cron and scripts take any text on standard error for a problem, and a purge can normally take this long.
+        // Cron and scripts take any text on standard error for a problem, and a purge can normally take this
+        // long.
         if polls == SILENT_POLLS && io::stderr().is_terminal() {
             complain!("the cluster is {work}; it continues if you interrupt this command");
         }

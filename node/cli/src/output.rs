@@ -1,5 +1,6 @@
-//! Writes to standard output and standard error. Unlike `println!`, these functions do not panic on a closed pipe, and they replace
-//! control characters so that file names cannot inject escape sequences into a terminal.
+//! Writes to standard output and standard error. Unlike `println!`, these functions do not panic on a closed
+//! pipe, and they replace control characters so that file names cannot inject escape sequences into a
+//! terminal.
 
 use std::borrow::Cow;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
@@ -51,7 +52,8 @@ fn printable_lines(text: &str) -> String {
     )
 }
 
-/// Prints `text`. A closed pipe, as after `| head -1`, is ignored so that the command still returns its own exit code.
+/// Prints `text`. A closed pipe, as after `| head -1`, is ignored so that the command still returns its own
+/// exit code.
 pub fn print(text: &str) {
     if let Err(error) = std::io::stdout().write_all(for_stdout(text).as_bytes())
         && error.kind() != ErrorKind::BrokenPipe
@@ -94,8 +96,9 @@ pub enum Column {
     Fit(&'static str, usize),
 }
 
-/// Aligns `rows` below the headings of `columns`, with `gap` spaces between columns. Below headings, two spaces separate a
-/// right-aligned column from a left-aligned one. If all headings are empty, their line is omitted.
+/// Aligns `rows` below the headings of `columns`, with `gap` spaces between columns. Below headings, two
+/// spaces separate a right-aligned column from a left-aligned one. If all headings are empty, their line is
+/// omitted.
 pub fn table<const N: usize>(
     gap: usize,
     columns: [Column; N],

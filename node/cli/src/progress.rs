@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// Returns a progress bar for `total` bytes, or a spinner if the total is unknown. It is cleared when it is dropped.
+/// Returns a progress bar for `total` bytes, or a spinner if the total is unknown. It is cleared when it is
+/// dropped.
 pub fn of_bytes(total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (

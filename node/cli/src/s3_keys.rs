@@ -1,4 +1,5 @@
-//! Prints S3 keys as the configuration of a client. Standard output gets nothing else, so that it can be evaluated or appended to a file.
+//! Prints S3 keys as the configuration of a client. Standard output gets nothing else, so that it can be
+//! evaluated or appended to a file.
 
 use quorumfs_api::access::S3Credentials;
 
@@ -6,7 +7,8 @@ use crate::arguments::S3Format;
 use crate::node::Node;
 use crate::output::{complain, printable, say};
 
-/// Without an endpoint, clients would send their requests and data to Amazon. This name never resolves (RFC 2606).
+/// Without an endpoint, clients would send their requests and data to Amazon. This name never resolves (RFC
+/// 2606).
 const NO_ENDPOINT: &str = "https://s3-is-off.invalid";
 
 /// Prints the `keys` that `node` has returned.

@@ -56,7 +56,8 @@ impl Settings {
     }
 }
 
-/// Deserializes addresses as the node does: from an array or a comma-separated string, ignoring whitespace around each address.
+/// Deserializes addresses as the node does: from an array or a comma-separated string, ignoring whitespace
+/// around each address.
 fn addresses<'de, D: serde::Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Error> {
     let list: Vec<String> = match toml::Value::deserialize(value)? {
         toml::Value::String(text) => text.split(',').map(String::from).collect(),

@@ -1,4 +1,5 @@
-//! `quorumfs snapshot`: manages snapshots and their schedule, locks and settings, and sends and receives backups.
+//! `quorumfs snapshot`: manages snapshots and their schedule, locks and settings, and sends and receives
+//! backups.
 
 mod report;
 mod s3_metadata;
@@ -109,7 +110,8 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
             .or(before.time_zone.clone())
             .filter(|zone| !zone.is_empty()),
     };
-    // Always send `--off`: a cluster with no schedule yet looks the same, but is about to get the default schedule.
+    // Always send `--off`: a cluster with no schedule yet looks the same, but is about to get the default
+    // schedule.
     if now != before || changes.off {
         node.put("/snapshot-schedule", &now)?;
     }
@@ -197,7 +199,8 @@ fn stream(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
             progress::of_bytes(None).wrap_read(backup::Meter::new(options.limit_rate).wrap(response));
         match to {
             Some(dir) => backup::receive(stream, dir, removal),
-            // Convert the error to text: `main` treats a broken pipe as success, but here it means that the backup failed.
+            // Convert the error to text: `main` treats a broken pipe as success, but here it means that the
+            // backup failed.
             None => io::copy(&mut stream, &mut io::stdout().lock())
                 .map(drop)
                 .map_err(|error| anyhow::Error::msg(error.to_string()))

@@ -1,4 +1,5 @@
-//! `quorumfs status`: prints a one-line health summary, followed by the nodes, disk usage, mounts and any problems.
+//! `quorumfs status`: prints a one-line health summary, followed by the nodes, disk usage, mounts and any
+//! problems.
 //!
 //! The node assesses the cluster's health. This module only formats the result.
 
@@ -31,7 +32,8 @@ const COLUMNS: [Column; 7] = [
     Left("VERSION", 0),
 ];
 
-/// Decodes a report that an older or starting node may not have sent. Adds a notice if it was sent but cannot be decoded.
+/// Decodes a report that an older or starting node may not have sent. Adds a notice if it was sent but cannot
+/// be decoded.
 fn decode_optional<T: DeserializeOwned>(name: &str, report: &Value, notices: &mut Vec<String>) -> Option<T> {
     decode(report).unwrap_or_else(|error| {
         notices.push(format!("the {name} report is ignored: {error:#}"));
@@ -56,8 +58,8 @@ pub struct Status {
 impl Status {
     /// Fetches the reports. Fails if no node is reachable or the request is rejected.
     pub fn fetch(node: &Node) -> anyhow::Result<Status> {
-        // Request `/nodes` first: it polls all members, so the health in `/status` is then current. A node that is still starting
-        // serves only `/status`.
+        // Request `/nodes` first: it polls all members, so the health in `/status` is then current. A node
+        // that is still starting serves only `/status`.
         let nodes = node.json("/nodes").unwrap_or_else(|_| json!([]));
         let members: Vec<NodeView> = decode(&nodes)?;
         let status = node.json("/status")?;
@@ -185,7 +187,8 @@ impl Status {
             return Vec::new();
         };
 
-        // The paths of files in snapshots begin with `.snapshots/NAME`; a file whose name is unknown is listed by inode.
+        // The paths of files in snapshots begin with `.snapshots/NAME`; a file whose name is unknown is
+        // listed by inode.
         let is_present = |path: &&String| !path.starts_with("(inode ") && !path.starts_with(".snapshots/");
         let present = repair.unrepairable_files.iter().filter(is_present);
         let mut lines = Vec::from_iter(present.map(|path| format!("lost data in: /{}", printable(path))));
@@ -281,7 +284,8 @@ fn survival_line(survival: &Survival) -> String {
     line
 }
 
-/// Returns the summary for `--json`, under its standard and its released name. It omits `may_fail`, which an older node does not report.
+/// Returns the summary for `--json`, under its standard and its released name. It omits `may_fail`, which an
+/// older node does not report.
 fn summary_json(summary: &ClusterHealth) -> [Value; 2] {
     let mut health = json!(summary);
     if let Some(fields) = health.as_object_mut() {

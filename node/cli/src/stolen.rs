@@ -1,6 +1,7 @@
 //! `quorumfs stolen`: shuts out a stolen node or client.
 //!
-//! The steps that end the thief's access come first, and take seconds. The removal of a member and the rotation of the CA follow.
+//! The steps that end the thief's access come first, and take seconds. The removal of a member and the
+//! rotation of the CA follow.
 //!
 //! Invariants:
 //! - The command keeps no state, and a repetition does only what is left.
@@ -130,7 +131,8 @@ pub fn run(arguments: &Arguments, wanted: &StolenArgs) -> anyhow::Result<ExitCod
     })
 }
 
-/// Whether some of `credentials` are newer than the `earlier` theft of this name, and no later theft is claimed `since`.
+/// Whether some of `credentials` are newer than the `earlier` theft of this name, and no later theft is
+/// claimed `since`.
 fn has_successor(credentials: &[Credential], earlier: &str, since: Option<Timestamp>) -> bool {
     let earlier = earlier.parse::<Timestamp>().ok();
     let is_newer = |found: &Credential| {
@@ -142,7 +144,8 @@ fn has_successor(credentials: &[Credential], earlier: &str, since: Option<Timest
     since <= earlier && credentials.iter().any(is_newer)
 }
 
-/// Shows the plan, and fails unless the user agrees. `successor` is the time of an earlier theft, if its replacement has this name.
+/// Shows the plan, and fails unless the user agrees. `successor` is the time of an earlier theft, if its
+/// replacement has this name.
 fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<String>) -> anyhow::Result<()> {
     let mut steps = Vec::from_iter(
         plan.credentials()
@@ -253,7 +256,8 @@ fn remove(node: &Node, slot: u16) -> Option<String> {
     }
 }
 
-/// Finishes the rotation that the cluster has begun, unless that would end mounts that are in use. Returns what is left to do.
+/// Finishes the rotation that the cluster has begun, unless that would end mounts that are in use. Returns
+/// what is left to do.
 fn rotate(arguments: &Arguments, wanted: &StolenArgs) -> anyhow::Result<Vec<String>> {
     let state: AuthorityView = Node::of(arguments)?.get("/authority")?;
     let Some(begun) = state

@@ -1,6 +1,7 @@
 //! Reads the members of a tar stream while limiting the size of their headers.
 //!
-//! The `tar` crate keeps long names, pax records and the map of a sparse file in memory, whatever size the stream declares for them.
+//! The `tar` crate keeps long names, pax records and the map of a sparse file in memory, whatever size the
+//! stream declares for them.
 
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -8,7 +9,8 @@ use std::rc::Rc;
 
 use tar::{Archive, Entry};
 
-/// The maximum size of the headers of one member: enough for thousands of large extended attributes, or ten million holes.
+/// The maximum size of the headers of one member: enough for thousands of large extended attributes, or ten
+/// million holes.
 const HEADER_BYTES_MAX: u64 = 256 << 20;
 
 pub struct TarStream<R: Read> {

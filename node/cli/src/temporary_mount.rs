@@ -88,7 +88,8 @@ pub fn clean_up(directory: &Path) -> anyhow::Result<()> {
         .or_cannot("remove", &point)
 }
 
-/// A process that detaches the mount in a directory and removes that directory when it is dropped, or when this process is killed.
+/// A process that detaches the mount in a directory and removes that directory when it is dropped, or when
+/// this process is killed.
 pub struct Watchdog(Child);
 
 impl Watchdog {

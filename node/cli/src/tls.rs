@@ -1,6 +1,7 @@
 //! `quorumfs tls`: creates a certificate authority (CA), and issues, renews and revokes certificates.
 //!
-//! Invariant: on a node, a CA that a rotation has replaced signs only if the user chose it, and with a warning.
+//! Invariant: on a node, a CA that a rotation has replaced signs only if the user chose it, and with a
+//! warning.
 
 mod revocation;
 pub mod rotation;
@@ -115,14 +116,15 @@ fn subject(name: &str, role: &str, hosts: &[String]) -> anyhow::Result<Subject> 
 
 /// Who signs certificates.
 enum Signer<'a> {
-    /// The CA in this directory. If the cluster holds the same one, it signs instead where it can, so that it lists the certificate.
+    /// The CA in this directory. If the cluster holds the same one, it signs instead where it can, so that it
+    /// lists the certificate.
     Directory(&'a Path, Option<Node>),
     Cluster(Node),
 }
 
 impl<'a> Signer<'a> {
-    /// Prefers the CA in `dir`, which also works while the cluster is down. With `may_substitute`, the cluster's replaces an outdated one.
-    /// Also returns the state of the cluster's CA, if that responds.
+    /// Prefers the CA in `dir`, which also works while the cluster is down. With `may_substitute`, the
+    /// cluster's replaces an outdated one. Also returns the state of the cluster's CA, if that responds.
     fn find(
         arguments: &Arguments,
         dir: &'a Path,
@@ -311,7 +313,8 @@ pub fn revoked_subject(file: &Path, state: &AuthorityView) -> Option<Subject> {
         .then_some(subject)
 }
 
-/// Moves the revoked key and certificate of `name` out of the way. The certificate moves last, so that an interruption is noticed.
+/// Moves the revoked key and certificate of `name` out of the way. The certificate moves last, so that an
+/// interruption is noticed.
 pub fn set_aside(dir: &Path, name: &str) -> anyhow::Result<()> {
     for file in [format!("{name}-key.pem"), format!("{name}.pem")].map(|file| dir.join(file)) {
         if_exists(std::fs::rename(&file, file.with_added_extension("revoked"))).or_cannot("rename", &file)?;
@@ -379,7 +382,8 @@ fn create(dir: &Path, subject: Subject, days: u32, signer: &Signer<'_>) -> anyho
     write(dir, &own, &certificate, PUBLIC)
 }
 
-/// Replaces the certificate in `file`, keeping its public key and host names, and returns the new one. The private key is not needed.
+/// Replaces the certificate in `file`, keeping its public key and host names, and returns the new one. The
+/// private key is not needed.
 fn renew(file: &Path, mut next: Subject, days: u32, signer: &Signer<'_>) -> anyhow::Result<String> {
     let text = std::fs::read_to_string(file)?;
     ensure!(

@@ -19,7 +19,8 @@ use crate::s3_keys;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the last column of the list. Mount tokens add no column, because scripts may rely on the positions.
+/// Returns the last column of the list. Mount tokens add no column, because scripts may rely on the
+/// positions.
 fn label(token: &TokenView) -> String {
     if !token.mount {
         return match &token.owner {

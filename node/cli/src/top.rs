@@ -72,7 +72,8 @@ fn show(
     }
 }
 
-/// Returns the first lines of `text` that fit on the screen, so that the most important ones do not scroll away.
+/// Returns the first lines of `text` that fit on the screen, so that the most important ones do not scroll
+/// away.
 fn fitted(text: &str, rows: usize, columns: usize) -> String {
     let mut used = 0;
     let fits = |line: &&str| {
@@ -85,7 +86,8 @@ fn fitted(text: &str, rows: usize, columns: usize) -> String {
         .collect()
 }
 
-/// Exits when `q` is pressed, even during a request. Ctrl-C is also read as a key, so that the terminal settings are restored.
+/// Exits when `q` is pressed, even during a request. Ctrl-C is also read as a key, so that the terminal
+/// settings are restored.
 fn end_at_q() {
     // A background job would be stopped (SIGTTOU) if it changed the terminal settings.
     let is_in_front = std::io::stdout().is_terminal() && tcgetpgrp(stdin()) == Ok(getpgrp());

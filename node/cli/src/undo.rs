@@ -120,7 +120,8 @@ fn show_history(node: &Node, path: &str, past: &VersionsView) {
     }
 }
 
-/// Splits a path that contains `.snapshots/NAME` into the live path, the snapshot's name, and the number of preceding components.
+/// Splits a path that contains `.snapshots/NAME` into the live path, the snapshot's name, and the number of
+/// preceding components.
 fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
     let mut names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
     let depth = names.iter().rposition(|name| *name == ".snapshots")?;
@@ -129,7 +130,8 @@ fn without_snapshot(path: &str) -> Option<(String, (&str, usize))> {
     Some((names.join("/"), (snapshot, depth)))
 }
 
-/// Whether the first `count` components of `path`, which end in `.snapshots`, name a real directory rather than the virtual one.
+/// Whether the first `count` components of `path`, which end in `.snapshots`, name a real directory rather
+/// than the virtual one.
 fn is_real(node: &Node, path: &str, count: usize) -> anyhow::Result<bool> {
     let names = path.split('/').filter(|name| !name.is_empty()).take(count);
     // The HTTP library drops `.` from the path of a URL, but not from its query.
@@ -138,8 +140,8 @@ fn is_real(node: &Node, path: &str, count: usize) -> anyhow::Result<bool> {
     is_or_was_there(node, &names.join("/"))
 }
 
-/// Whether `path` is listed in its directory or is in a snapshot. Also true if the token has no access to it, so that callers take
-/// the path literally.
+/// Whether `path` is listed in its directory or is in a snapshot. Also true if the token has no access to it,
+/// so that callers take the path literally.
 pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
     let listed = node.get::<Vec<FileEntry>>(&format!(
         "/files?recursive=false&limit=100&prefix={}",
@@ -160,7 +162,8 @@ pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
     }
 }
 
-/// Asks for confirmation before restoring the entire filesystem. `preview` is `None` if the node does not support dry runs.
+/// Asks for confirmation before restoring the entire filesystem. `preview` is `None` if the node does not
+/// support dry runs.
 fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
     if let Some(preview) = preview {
         complain!("{}", describe(&preview, CONFIRMED_CHANGES_MAX));
@@ -204,7 +207,8 @@ pub fn restore(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result
             };
             node.post(&format!("/restore/{}", encoded(path)), &body)
         };
-        // Try `at` as a snapshot name first. A token that is restricted to a directory cannot list snapshots to check this in advance.
+        // Try `at` as a snapshot name first. A token that is restricted to a directory cannot list snapshots
+        // to check this in advance.
         match (ask(at.or(named).map(String::from), None), at) {
             (Err(error), Some(at))
                 if has_error_code(&error, "no_snapshot") || has_error_code(&error, "invalid_name") =>

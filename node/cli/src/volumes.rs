@@ -1,7 +1,9 @@
-//! `quorumfs volume-plugin`: provides volumes to Docker and Podman (`docker`), and to Kubernetes and Nomad (`csi`), each on a Unix socket.
+//! `quorumfs volume-plugin`: provides volumes to Docker and Podman (`docker`), and to Kubernetes and Nomad
+//! (`csi`), each on a Unix socket.
 //!
-//! Both front ends share a core. The cluster knows which volumes exist (`cluster`), and the kernel and the state directory know which are
-//! mounted here (`host`). This process serves no file, so it may be killed at any moment.
+//! Both front ends share a core. The cluster knows which volumes exist (`cluster`), and the kernel and the
+//! state directory know which are mounted here (`host`). This process serves no file, so it may be killed at
+//! any moment.
 
 mod binds;
 mod cluster;
@@ -40,7 +42,8 @@ pub use host::durable_location;
 pub const LEARNING_TIME: Duration = REFRESH_INTERVAL.saturating_add(REPLY_TIMEOUT);
 /// Interval at which the plugin prepares for an outage, and looks after its mounts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
-/// The socket of the CSI driver, below the state directory. Its directory contains nothing else, because pods mount it.
+/// The socket of the CSI driver, below the state directory. Its directory contains nothing else, because pods
+/// mount it.
 pub const CSI_SOCKET: &str = ".csi/csi.sock";
 /// The state of the CSI volumes, below the state directory.
 const CSI_STATE: &str = ".csi-volumes";
@@ -59,7 +62,8 @@ pub fn run(arguments: &'static Arguments, options: &'static VolumePluginArgs) ->
         "the volume plugin mounts filesystems; run it as root"
     );
     host::check_state(&options.state)?;
-    // Report unusable credentials now, instead of with the first request. A file that cannot be read may be on a late disk.
+    // Report unusable credentials now, instead of with the first request. A file that cannot be read may be
+    // on a late disk.
     if let Err(error) = Node::of(arguments)
         && !error.is::<std::io::Error>()
     {
@@ -85,7 +89,8 @@ fn serve(
     let listen =
         |socket: &Path| listen(socket).with_context(|| format!("cannot listen on {}", socket.display()));
     let listener = listen(&options.socket)?;
-    // The path of the state directory may be too long for a socket, which must not take Docker's volumes away.
+    // The path of the state directory may be too long for a socket, which must not take Docker's volumes
+    // away.
     let csi_listener =
         listen(&host.state.join(CSI_SOCKET)).inspect_err(|error| complain!("CSI is off: {error:#}"));
     let location = durable_location(&options.state);

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A leader that has been replaced delays no request, even if it hangs with its connections open.
-//! - A request that a node may already have carried out is repeated only in the form that [`AdminRequest::repeated`] gives it.
+//! - A request that a node may already have carried out is repeated only in the form that
+//!   [`AdminRequest::repeated`] gives it.
 //!
 //! This module does not know how the leader executes a request.
 
@@ -24,7 +25,8 @@ use crate::replication::Context;
 
 pub use self::messages::{AdminError, AdminRequest, AdminResult};
 
-/// Maximum time for a request, with all its attempts. It is long because a removal may have to re-replicate data first.
+/// Maximum time for a request, with all its attempts. It is long because a removal may have to re-replicate
+/// data first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(150);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that is running and does not lead responds within this time.
@@ -32,7 +34,8 @@ const REFUSAL_TIME: Duration = Duration::from_millis(300);
 /// Maximum time for the chosen node to become the leader in a transfer.
 pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Has the leader carry out `request`. `patience` limits the search for a leader that can decide it, not the leader's work.
+/// Has the leader carry out `request`. `patience` limits the search for a leader that can decide it, not the
+/// leader's work.
 ///
 /// # Errors
 /// The leader's refusal, or [`AdminError::Unavailable`], after which the request may still take effect. Never
@@ -85,7 +88,8 @@ async fn repeat_until_decided(context: &Context, request: &AdminRequest, patienc
                 Ok(Err(error)) => return Err(error),
                 Err(status) => {
                     reason = status.message().to_string();
-                    // Only a failed connection has a source. The leader may have died long after the request began.
+                    // Only a failed connection has a source. The leader may have died long after the request
+                    // began.
                     if status.source().is_some() && unreachable.replace(leader.id) != Some(leader.id) {
                         limit += took;
                     }
@@ -102,8 +106,8 @@ async fn repeat_until_decided(context: &Context, request: &AdminRequest, patienc
     }
 }
 
-/// Waits until another node than `leader` leads, and `leader` has had the time to respond to `request`. Returns false instead once
-/// no leader has been known for `patience`.
+/// Waits until another node than `leader` leads, and `leader` has had the time to respond to `request`.
+/// Returns false instead once no leader has been known for `patience`.
 async fn is_replaced(
     consensus: &Consensus,
     leader: NodeId,
@@ -111,7 +115,8 @@ async fn is_replaced(
     patience: Duration,
 ) -> bool {
     let known = || consensus.leader().map(|known| known.id);
-    // A node that is leaderless for a moment may hear from the same leader again, which is then still working on the request.
+    // A node that is leaderless for a moment may hear from the same leader again, which is then still working
+    // on the request.
     while known().is_none_or(|known| known == leader) {
         consensus.until(|| known() != Some(leader)).await;
         if !consensus.within(patience, || known().is_some()).await {
@@ -119,11 +124,13 @@ async fn is_replaced(
         }
     }
     if let AdminRequest::TransferLeadership { to: Some(to) } = request {
-        // If another node has won the election, the former leader reports that failure, which a second transfer would hide.
+        // If another node has won the election, the former leader reports that failure, which a second
+        // transfer would hide.
         let has_taken_over = || known().is_some_and(|known| known.slot == *to);
         consensus.within(TAKEOVER_TIMEOUT, has_taken_over).await;
     }
-    // A request can itself end the leadership. Its response then follows the election, and says more than a repetition would.
+    // A request can itself end the leadership. Its response then follows the election, and says more than a
+    // repetition would.
     tokio::time::sleep(REFUSAL_TIME).await;
     true
 }

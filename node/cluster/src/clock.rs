@@ -1,8 +1,8 @@
 //! Monitors this node's clock against NTP servers, and provides the clock for command timestamps.
 //!
-//! Clocks determine timestamps and lease durations, but never the order of operations. A skewed or unsynchronized clock is therefore
-//! only reported, in [`ClockMonitor::report`] and in the log. The node never sets the system clock; that is left to the host, for
-//! example to chrony.
+//! Clocks determine timestamps and lease durations, but never the order of operations. A skewed or
+//! unsynchronized clock is therefore only reported, in [`ClockMonitor::report`] and in the log. The node
+//! never sets the system clock; that is left to the host, for example to chrony.
 
 mod filter;
 mod ntp;
@@ -44,7 +44,8 @@ pub struct ClockBelief {
 }
 
 impl ClockMonitor {
-    /// Creates a monitor that queries `servers` (each `HOST:PORT`) every `interval` once it [starts](ClockMonitor::start).
+    /// Creates a monitor that queries `servers` (each `HOST:PORT`) every `interval` once it
+    /// [starts](ClockMonitor::start).
     pub fn new(servers: Vec<String>, interval: Duration) -> Arc<ClockMonitor> {
         let filter = Mutex::new(ClockFilter::new(servers.is_empty()));
         Arc::new(ClockMonitor {

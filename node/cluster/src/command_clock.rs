@@ -1,17 +1,18 @@
-//! The clock that a leader uses for command timestamps and sends to mounts. It follows the node's wall clock, unless that is far
-//! ahead of the peers' clocks.
+//! The clock that a leader uses for command timestamps and sends to mounts. It follows the node's wall clock,
+//! unless that is far ahead of the peers' clocks.
 //!
-//! This clock normally never runs backwards. If the wall clock is behind the last applied timestamp, because it was set back or the previous
-//! leader was ahead, time advances slowly until the wall clock catches up ([`SteadyTime`]).
+//! This clock normally never runs backwards. If the wall clock is behind the last applied timestamp, because
+//! it was set back or the previous leader was ahead, time advances slowly until the wall clock catches up
+//! ([`SteadyTime`]).
 //!
-//! The state machine also keeps timestamps monotonic, so one command from a clock that is a year ahead would freeze time for a year.
-//! Forward jumps of the wall clock are therefore ignored until the peers confirm them. Each probe round compares the wall clock with
-//! the median of the peers' clocks. If it is more than [`LEAP_MAX`] ahead, timestamps continue from the median, using the monotonic
-//! clock. If a majority had the wrong date, the leader sets the time back after the correction
-//! ([`CommandClock::return_to_wall_clock`]).
+//! The state machine also keeps timestamps monotonic, so one command from a clock that is a year ahead would
+//! freeze time for a year. Forward jumps of the wall clock are therefore ignored until the peers confirm
+//! them. Each probe round compares the wall clock with the median of the peers' clocks. If it is more than
+//! [`LEAP_MAX`] ahead, timestamps continue from the median, using the monotonic clock. If a majority had the
+//! wrong date, the leader sets the time back after the correction ([`CommandClock::return_to_wall_clock`]).
 //!
-//! A clock may be wrong from the start, and a node may become leader before its first probe round. Its first timestamps therefore
-//! wait briefly for a comparison with a majority ([`CommandClock::stamp`]).
+//! A clock may be wrong from the start, and a node may become leader before its first probe round. Its first
+//! timestamps therefore wait briefly for a comparison with a majority ([`CommandClock::stamp`]).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -23,7 +24,8 @@ use tokio::sync::SetOnce;
 
 /// Maximum amount by which the wall clock may be ahead and still be trusted.
 const LEAP_MAX: Duration = Duration::from_secs(2);
-/// Maximum wait for the first comparison. A majority has just voted for the leader, so it should respond quickly.
+/// Maximum wait for the first comparison. A majority has just voted for the leader, so it should respond
+/// quickly.
 const FIRST_COMPARISON_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns the time since boot, which includes suspension and cannot be set.
@@ -65,7 +67,8 @@ impl Anchor {
         self.wall.checked_add(elapsed).unwrap_or(self.wall)
     }
 
-    /// The monotonic clock stops while a machine is suspended, so the correct date looks like a jump afterwards.
+    /// The monotonic clock stops while a machine is suspended, so the correct date looks like a jump
+    /// afterwards.
     fn is_explained_by_suspension(&self, wall: SystemTime) -> bool {
         wall.duration_since(self.wall)
             .is_ok_and(|passed| passed <= uptime().saturating_sub(self.uptime) + LEAP_MAX)
@@ -81,8 +84,8 @@ impl Anchor {
 }
 
 impl CommandClock {
-    /// Creates a clock that trusts the current wall clock until the first comparison. `applied` returns the last timestamp that was
-    /// applied.
+    /// Creates a clock that trusts the current wall clock until the first comparison. `applied` returns the
+    /// last timestamp that was applied.
     pub fn new(applied: impl Fn() -> Timestamp + Send + Sync + 'static) -> CommandClock {
         CommandClock {
             applied: Box::new(applied),
@@ -123,7 +126,8 @@ impl CommandClock {
         let _ = self.compared.set(());
     }
 
-    /// Returns the current time. A later call may return an earlier time, so the result must not be used as a command timestamp.
+    /// Returns the current time. A later call may return an earlier time, so the result must not be used as a
+    /// command timestamp.
     pub fn now(&self) -> Timestamp {
         let (steady, moment, wall) = self.steady();
         steady.at(moment, wall)
@@ -154,9 +158,9 @@ impl CommandClock {
         (self.applied)() > self.wall().1.plus(SteadyTime::LEAD_MAX)
     }
 
-    /// Checks whether a date in the future was corrected: a majority's clocks are far behind the log, and nearer than the log to the
-    /// time that the cluster has observed. If so, timestamps ignore the log until the returned guard is dropped. The caller must set
-    /// the log's time back meanwhile.
+    /// Checks whether a date in the future was corrected: a majority's clocks are far behind the log, and
+    /// nearer than the log to the time that the cluster has observed. If so, timestamps ignore the log until
+    /// the returned guard is dropped. The caller must set the log's time back meanwhile.
     pub fn return_to_wall_clock(&self, observed_s: i64) -> Option<impl Drop + Send + use<'_>> {
         let (_, wall) = self.wall();
         let anchor = *self.anchor.lock();
@@ -177,13 +181,14 @@ impl CommandClock {
         (now.saturating_duration_since(self.began), Timestamp::from(wall))
     }
 
-    /// Returns how far the wall clock was ahead of the peers' clocks at the last comparison, if it is not trusted.
+    /// Returns how far the wall clock was ahead of the peers' clocks at the last comparison, if it is not
+    /// trusted.
     pub fn ahead(&self) -> Option<Duration> {
         self.anchor.lock().ahead
     }
 
-    /// Compares `wall`, this node's clock at `now`, with the peers' clocks at the same moment. Returns whether the clock changed
-    /// between trusted and untrusted.
+    /// Compares `wall`, this node's clock at `now`, with the peers' clocks at the same moment. Returns
+    /// whether the clock changed between trusted and untrusted.
     pub fn compare(&self, wall: SystemTime, now: Instant, mut others: Vec<SystemTime>) -> bool {
         let mut anchor = self.anchor.lock();
         let before = anchor.ahead.is_some();
@@ -192,7 +197,8 @@ impl CommandClock {
             .filter(|other| **other > wall + SteadyTime::LEAD_MAX / 2);
         let is_shared = later.count() * 2 <= others.len();
         others.sort_unstable();
-        // With an even number of peers the later middle value is used, because this node and half of its peers form a majority.
+        // With an even number of peers the later middle value is used, because this node and half of its
+        // peers form a majority.
         let median = others.get(others.len() / 2).unwrap_or(&wall);
         let ahead = wall
             .duration_since(*median)

@@ -1,9 +1,9 @@
 //! Node configuration. Flags override environment variables, which override a TOML file.
 //!
-//! All settings are validated here, so a [`Config`] is always valid. Errors name the setting and, for parse errors, its line in the
-//! file. `clap` parses flags and the environment, `toml` parses the file, and [`Settings::or`] merges them. A configuration crate
-//! would replace only that function: `figment` loses line numbers, and `confique` needs a second version of `toml` and extra
-//! attributes on every flag.
+//! All settings are validated here, so a [`Config`] is always valid. Errors name the setting and, for parse
+//! errors, its line in the file. `clap` parses flags and the environment, `toml` parses the file, and
+//! [`Settings::or`] merges them. A configuration crate would replace only that function: `figment` loses line
+//! numbers, and `confique` needs a second version of `toml` and extra attributes on every flag.
 
 mod listening;
 mod log_filter;
@@ -42,8 +42,8 @@ pub const MEMBERS_MAX: usize = 64;
 pub const LEADER_PRIORITY_DEFAULT: u32 = 50;
 /// Highest slot number.
 const SLOT_MAX: u16 = 255;
-/// Default log filter. It hides election details and the failed heartbeats to a dead node, which the health monitor
-/// reports once.
+/// Default log filter. It hides election details and the failed heartbeats to a dead node, which the health
+/// monitor reports once.
 const LOG_DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat=error";
 const DAY_S: u64 = 86_400;
 const YEAR_S: u64 = 365 * DAY_S;
@@ -55,8 +55,9 @@ const NTP_SERVERS_MAX: usize = 8;
 
 /// Run one node of a QuorumFS cluster. A node stores replicas of file data and takes part in Raft consensus.
 ///
-/// Start one node on each machine, with the same --members and its own --slot and --data. The nodes bootstrap the cluster once all of
-/// them are running with empty data directories. For disaster recovery, see `quorumfs-node recover --help`.
+/// Start one node on each machine, with the same --members and its own --slot and --data. The nodes bootstrap
+/// the cluster once all of them are running with empty data directories. For disaster recovery, see
+/// `quorumfs-node recover --help`.
 #[derive(Debug, Default, Parser, Deserialize)]
 #[command(name = "quorumfs-node", max_term_width = 110)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
@@ -85,7 +86,8 @@ pub struct Settings {
     /// gRPC address that this node advertises (required with --join; default: its entry in --members)
     #[arg(long, env = "QUORUMFS_GRPC", value_name = "HOST:PORT")]
     grpc: Option<String>,
-    /// Replace the permanently lost member in this slot, even if it had another address and was reachable recently
+    /// Replace the permanently lost member in this slot, even if it had another address and was reachable
+    /// recently
     #[arg(long, env = "QUORUMFS_REPLACE", num_args = 0..=1, default_missing_value = "true")]
     replace: Option<bool>,
     /// Data directory for the log, metadata and file data; created if it does not exist
@@ -98,13 +100,15 @@ pub struct Settings {
     /// Name of the room, rack or site whose nodes may fail together (default: the node is a zone of its own)
     #[arg(long, env = "QUORUMFS_ZONE", value_name = "NAME")]
     zone: Option<String>,
-    /// Give this node the share of the data that suits disks of this size, such as 2TB (default: the size of its disks)
+    /// Give this node the share of the data that suits disks of this size, such as 2TB (default: the size of
+    /// its disks)
     #[arg(long, env = "QUORUMFS_WEIGHT", value_name = "SIZE")]
     weight: Option<Weight>,
     /// Vote, but store file data only while another node is absent
     #[arg(long, env = "QUORUMFS_WITNESS", num_args = 0..=1, default_missing_value = "true")]
     witness: Option<bool>,
-    /// How a new cluster places data: by a table with weights and zones, or hashed evenly over the voters (default: table)
+    /// How a new cluster places data: by a table with weights and zones, or hashed evenly over the voters
+    /// (default: table)
     #[arg(long, env = "QUORUMFS_LAYOUT", value_name = "KIND")]
     layout: Option<LayoutKind>,
     /// HTTP address that this node advertises to clients
@@ -135,23 +139,28 @@ pub struct Settings {
     /// PEM file of this node's private key
     #[arg(long, env = "QUORUMFS_TLS_KEY", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Allow listening on non-loopback addresses without TLS; anyone who can reach the ports can read and modify every file
+    /// Allow listening on non-loopback addresses without TLS; anyone who can reach the ports can read and
+    /// modify every file
     #[arg(long, env = "QUORUMFS_INSECURE_PLAINTEXT", num_args = 0..=1, default_missing_value = "true")]
     insecure_plaintext: Option<bool>,
-    /// Serve HTTP and S3 without requiring tokens; on a non-loopback address, this also needs --insecure-plaintext
+    /// Serve HTTP and S3 without requiring tokens; on a non-loopback address, this also needs
+    /// --insecure-plaintext
     #[arg(long, env = "QUORUMFS_OPEN", num_args = 0..=1, default_missing_value = "true")]
     open: Option<bool>,
-    /// Log level: error, warn, info, debug, trace, or a filter such as `info,quorumfs_consensus=debug` (default: info, with only
-    /// warnings and errors from the Raft library)
+    /// Log level: error, warn, info, debug, trace, or a filter such as `info,quorumfs_consensus=debug`
+    /// (default: info, with only warnings and errors from the Raft library)
     #[arg(long, env = "QUORUMFS_LOG", value_name = "LEVEL")]
     log: Option<String>,
-    /// Time that an HTTP request waits for a quorum before it fails with 503, in milliseconds (default: 10000)
+    /// Time that an HTTP request waits for a quorum before it fails with 503, in milliseconds
+    /// (default: 10000)
     #[arg(long, env = "QUORUMFS_REQUEST_TIMEOUT_MS", value_name = "MS")]
     request_timeout_ms: Option<Number<10_000, 100, 600_000>>,
-    /// Rate limit of the scrub, which verifies stored data, in MiB per second (default: 16, or enough for a pass in a week)
+    /// Rate limit of the scrub, which verifies stored data, in MiB per second (default: 16, or enough for a
+    /// pass in a week)
     #[arg(long, env = "QUORUMFS_SCRUB_MIB_PER_S", value_name = "MIB")]
     scrub_mib_per_s: Option<Number<{ scrub::MIB_PER_S_DEFAULT }, 1, 100_000>>,
-    /// Minimum time between the starts of two scrub passes, in seconds (default: 60, growing with the data to 30 days)
+    /// Minimum time between the starts of two scrub passes, in seconds (default: 60, growing with the data to
+    /// 30 days)
     #[arg(long, env = "QUORUMFS_SCRUB_INTERVAL_S", value_name = "S")]
     scrub_interval_s: Option<Number<60, 1, { YEAR_S + DAY_S }>>,
     /// Interval between sweeps, which free unreferenced data, in seconds (default: 60)
@@ -165,7 +174,8 @@ pub struct Settings {
     #[arg(long, env = "QUORUMFS_RECOVERY_MIB_PER_S", value_name = "MIB")]
     // The default is about the throughput of gigabit Ethernet.
     recovery_mib_per_s: Option<Number<100, 1, 100_000>>,
-    /// NTP servers to check this node's clock against, or `none`; the default port is 123 (default: pool.ntp.org)
+    /// NTP servers to check this node's clock against, or `none`; the default port is 123 (default:
+    /// pool.ntp.org)
     #[arg(
         long,
         env = "QUORUMFS_NTP",
@@ -180,23 +190,28 @@ pub struct Settings {
     /// Interval between health probes of each peer, in milliseconds (default: 5000)
     #[arg(long, env = "QUORUMFS_PROBE_INTERVAL_MS", value_name = "MS")]
     probe_interval_ms: Option<Number<5_000, 100, 600_000>>,
-    /// Preference for this node as leader, from 0 to 100: the healthy voter with the highest priority leads (default: 50)
+    /// Preference for this node as leader, from 0 to 100: the healthy voter with the highest priority leads
+    /// (default: 50)
     #[arg(long, env = "QUORUMFS_LEADER_PRIORITY", value_name = "N")]
     leader_priority: Option<Number<{ LEADER_PRIORITY_DEFAULT as u64 }, 0, 100>>,
-    /// Minimum election timeout, in milliseconds; the maximum is twice that (for tests that need a stable leader on a busy machine)
+    /// Minimum election timeout, in milliseconds; the maximum is twice that (for tests that need a stable
+    /// leader on a busy machine)
     #[arg(long, env = "QUORUMFS_ELECTION_MS", value_name = "MS", hide = true)]
     election_ms: Option<Number<200, 50, 60_000>>,
-    /// Give the default snapshot schedule to a cluster that has none (false in tests that count log entries or space)
+    /// Give the default snapshot schedule to a cluster that has none (false in tests that count log entries
+    /// or space)
     #[arg(long, env = "QUORUMFS_USUAL_SCHEDULE", hide = true)]
     usual_schedule: Option<bool>,
-    /// While this node leads, mounts send all file data to it, even if the cluster has more nodes than replicas [default: false]
+    /// While this node leads, mounts send all file data to it, even if the cluster has more nodes than
+    /// replicas [default: false]
     #[arg(long, env = "QUORUMFS_DATA_THROUGH_LEADER", value_name = "BOOL")]
     data_through_leader: Option<bool>,
-    /// File with the cluster's secret, the same for every node; it is required for /replicate and /delete-content
+    /// File with the cluster's secret, the same for every node; it is required for /replicate and
+    /// /delete-content
     #[arg(long, env = "QUORUMFS_SECRET_FILE", value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Send changes of the cluster's health to this URL, or to the one in the file at this absolute path. A prefix of ntfy+,
-    /// slack+ or json+ selects the format
+    /// Send changes of the cluster's health to this URL, or to the one in the file at this absolute path. A
+    /// prefix of ntfy+, slack+ or json+ selects the format
     #[arg(
         long,
         env = "QUORUMFS_WEBHOOK",
@@ -204,7 +219,8 @@ pub struct Settings {
         hide_env_values = true
     )]
     webhook: Option<String>,
-    /// Interval between activity summaries in the log, in seconds; idle intervals are not logged (default: 300)
+    /// Interval between activity summaries in the log, in seconds; idle intervals are not logged
+    /// (default: 300)
     #[arg(long, env = "QUORUMFS_METRICS_SUMMARY_S", value_name = "S")]
     metrics_summary_s: Option<Number<300, 1, DAY_S>>,
     /// TOML file with any of these settings (the same names, without the leading dashes)
@@ -356,7 +372,8 @@ each_setting!(
 );
 
 impl Settings {
-    /// Adds the file's settings where neither a flag nor the environment gave a value, and checks all settings.
+    /// Adds the file's settings where neither a flag nor the environment gave a value, and checks all
+    /// settings.
     ///
     /// # Errors
     /// [`ConfigError`] for the first invalid setting.
@@ -630,7 +647,8 @@ fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, String> {
     given.into_iter().map(with_port).collect()
 }
 
-/// Returns the path by which a node knows the disk at `text`. It does no I/O, because a disk may be unmounted or hang.
+/// Returns the path by which a node knows the disk at `text`. It does no I/O, because a disk may be unmounted
+/// or hang.
 ///
 /// # Errors
 /// The problem and its remedy.

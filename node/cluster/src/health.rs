@@ -1,13 +1,15 @@
-//! The health monitor: polls the members, and records the results in the [member table](crate::replication::view).
+//! The health monitor: polls the members, and records the results in the
+//! [member table](crate::replication::view).
 //!
 //! The monitor sends three kinds of request:
 //!
-//! - A *probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow the log, even if it responds
-//!   elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency. It also fails if the peer is still starting or a
-//!   different incarnation responds. Probes carry each node's view of its peers in
-//!   both directions ([`merged`]), and the responses carry the peer's time for [`crate::command_clock`].
-//! - A *status request* fetches a member's report on its space, load and recovery. It uses the control connection,
-//!   so it does not delay heartbeats or wait behind log entries.
+//! - A *probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow the
+//!   log, even if it responds elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency.
+//!   It also fails if the peer is still starting or a different incarnation responds. Probes carry each
+//!   node's view of its peers in both directions ([`merged`]), and the responses carry the peer's time for
+//!   [`crate::command_clock`].
+//! - A *status request* fetches a member's report on its space, load and recovery. It uses the control
+//!   connection, so it does not delay heartbeats or wait behind log entries.
 //! - A *large probe* tests whether file data can pass between a voter and the leader ([`bulk`]).
 //!
 //! Readers get the latest results and never wait for the network. Elections do not depend on this module.
@@ -46,9 +48,11 @@ use quorumfs_consensus::transport::Purpose;
 
 pub use self::members::Outage;
 
-/// Timeout of probes and status requests. It is longer than an election timeout and shorter than the timeout of client calls.
+/// Timeout of probes and status requests. It is longer than an election timeout and shorter than the timeout
+/// of client calls.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of a leadership confirmation. It is shorter than the request timeout, so the leader's error reaches the caller.
+/// Timeout of a leadership confirmation. It is shorter than the request timeout, so the leader's error
+/// reaches the caller.
 const CONFIRM_TIMEOUT_MS: u64 = 1_500;
 /// Interval at which a leader whose clock has not been compared asks its peers again.
 const FIRST_COMPARISON_INTERVAL: Duration = Duration::from_millis(50);
@@ -184,8 +188,9 @@ impl HealthMonitor {
         healthy.keys().filter_map(state_of).collect()
     }
 
-    /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a majority, because commands
-    /// wait for the first clock comparison. These extra probes do not affect the peers' health states.
+    /// Fetches the peers' clocks immediately if this node becomes leader before its probes have reached a
+    /// majority, because commands wait for the first clock comparison. These extra probes do not affect the
+    /// peers' health states.
     async fn compare_clocks_before_stamping(self: Arc<Self>) -> StepResult {
         if self.context.stamps.is_compared() {
             return Ok(Step::Done);
@@ -280,7 +285,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Checks within 2 s that the leader (this node or another) is reachable and that a quorum confirms its leadership.
+    /// Checks within 2 s that the leader (this node or another) is reachable and that a quorum confirms its
+    /// leadership.
     async fn request_confirmation(&self) -> Result<(), String> {
         if self.context.consensus.is_leader() {
             return self.confirm_leadership().await;
@@ -305,8 +311,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Returns the shortest recent round trip to each healthy peer. It is zero for a peer at a loopback address, where probes
-    /// measure only the load of this machine.
+    /// Returns the shortest recent round trip to each healthy peer. It is zero for a peer at a loopback
+    /// address, where probes measure only the load of this machine.
     pub fn shortest_round_trips(&self) -> BTreeMap<NodeId, Duration> {
         let mut times = self.probed(|health| {
             let time = health.times.recent_minimum()?;
@@ -377,8 +383,8 @@ impl HealthMonitor {
         heard.chain([(self.own, own)]).collect()
     }
 
-    /// Returns the views to send to `receiver`, omitting those that it is known to get from its own probes. A response to a probe
-    /// always includes this node's view.
+    /// Returns the views to send to `receiver`, omitting those that it is known to get from its own probes. A
+    /// response to a probe always includes this node's view.
     fn views_for(&self, receiver: Option<NodeId>, message: Message) -> Vec<wire::HealthView> {
         let mut views = self.views(Instant::now());
         views.retain(|_, view| view.age <= self.fresh());
@@ -424,7 +430,8 @@ impl HealthMonitor {
         clocks.collect()
     }
 
-    /// Compares this node's clock with its peers'. Returns whether any comparison so far has covered a majority.
+    /// Compares this node's clock with its peers'. Returns whether any comparison so far has covered a
+    /// majority.
     fn compare_clocks(&self) -> bool {
         let (wall, now) = (SystemTime::now(), Instant::now());
         let clocks = self.clocks_of_others(now);

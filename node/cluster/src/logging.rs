@@ -1,8 +1,8 @@
 //! Rate-limits repeated log messages to one per minute.
 //!
-//! openraft logs a warning for every failed attempt: two per second while a peer is down, and more without a leader. [`Limited`]
-//! passes each distinct warning once a minute, and only a few distinct warnings per call site. Other log levels are not limited. The
-//! node's own retry loops use [`RecentMessages`] directly.
+//! openraft logs a warning for every failed attempt: two per second while a peer is down, and more without a
+//! leader. [`Limited`] passes each distinct warning once a minute, and only a few distinct warnings per call
+//! site. Other log levels are not limited. The node's own retry loops use [`RecentMessages`] directly.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,7 +28,8 @@ pub struct RecentMessages {
 }
 
 impl RecentMessages {
-    /// Whether to log `text`: it has not been logged in the current minute, and the limit on distinct messages is not reached.
+    /// Whether to log `text`: it has not been logged in the current minute, and the limit on distinct
+    /// messages is not reached.
     pub fn is_new(&mut self, text: &str) -> bool {
         self.is_new_at(text, Instant::now())
     }
@@ -50,7 +51,8 @@ impl RecentMessages {
     }
 }
 
-/// A layer that suppresses repeated messages. It has one entry for each place in the library that logs a warning.
+/// A layer that suppresses repeated messages. It has one entry for each place in the library that logs a
+/// warning.
 #[derive(Debug, Default)]
 pub struct Limited(Mutex<HashMap<callsite::Identifier, RecentMessages>>);
 

@@ -1,13 +1,13 @@
-//! The read barrier: ReadIndex (Raft dissertation, section 6.4). One round runs at a time, and serves all callers that arrived
-//! before it began.
+//! The read barrier: ReadIndex (Raft dissertation, section 6.4). One round runs at a time, and serves all
+//! callers that arrived before it began.
 //!
-//! A round records the commit index, has a quorum confirm that this node is still the leader, and waits until that index has been
-//! applied. A caller that arrives during a round waits for the next one, because a write that was acknowledged before its call
-//! may be newer than the round's index.
+//! A round records the commit index, has a quorum confirm that this node is still the leader, and waits until
+//! that index has been applied. A caller that arrives during a round waits for the next one, because a write
+//! that was acknowledged before its call may be newer than the round's index.
 //!
-//! The confirmation request is an empty append that belongs to one round, and only the response to that very request counts. The
-//! barrier must not rely on openraft's acknowledgement times or leader lease: on slow links, `heartbeats` reports an earlier
-//! acknowledgement in place of a late one.
+//! The confirmation request is an empty append that belongs to one round, and only the response to that very
+//! request counts. The barrier must not rely on openraft's acknowledgement times or leader lease: on slow
+//! links, `heartbeats` reports an earlier acknowledgement in place of a late one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -86,7 +86,8 @@ impl Barrier {
 struct RoundRole {
     state: ServerState,
     vote: Vote,
-    /// The commit index. Once this leader has committed an entry of its own term, it covers every acknowledged write.
+    /// The commit index. Once this leader has committed an entry of its own term, it covers every
+    /// acknowledged write.
     committed: Option<u64>,
     /// The term of that entry.
     committed_term: Option<u64>,
@@ -102,7 +103,8 @@ enum VoterReply {
     Superseded,
 }
 
-/// A request to confirm the leadership of `vote`, and the channel for the responses. Each voter responds once.
+/// A request to confirm the leadership of `vote`, and the channel for the responses. Each voter responds
+/// once.
 #[derive(Clone)]
 struct Confirmation {
     vote: Vote,
@@ -152,7 +154,8 @@ async fn confirm_with(
     network: PeerNetwork,
     mut questions: watch::Receiver<Option<Confirmation>>,
 ) {
-    // Reused for the next request, because opening and closing a stream costs both nodes more than the request itself.
+    // Reused for the next request, because opening and closing a stream costs both nodes more than the
+    // request itself.
     let mut channel = None;
     loop {
         match timeout(CHANNEL_IDLE_MAX, questions.changed()).await {
@@ -176,7 +179,8 @@ async fn confirm_with(
                 let _ = question.answers.send((peer, reply));
                 break;
             }
-            // A reused stream may have failed only because the peer restarted, so that case is retried without delay.
+            // A reused stream may have failed only because the peer restarted, so that case is retried
+            // without delay.
             if is_new {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -223,8 +227,9 @@ impl Consensus {
         }
     }
 
-    /// When they responded, the voters of the confirming quorum had not voted in a newer term. So no newer leader had been
-    /// elected when the round began, and this node's commit index covered everything acknowledged until then.
+    /// When they responded, the voters of the confirming quorum had not voted in a newer term. So no newer
+    /// leader had been elected when the round began, and this node's commit index covered everything
+    /// acknowledged until then.
     async fn barrier_round(&self, confirmers: &mut Confirmers) -> Result<(), ProposeError> {
         self.recovered()
             .map_err(|reason| ProposeError::Unavailable { reason })?;
@@ -267,8 +272,9 @@ impl Consensus {
         }
     }
 
-    /// Waits until this leader has committed an entry of its term, and returns its role. Before that it does not know what earlier
-    /// leaders acknowledged. Fails at `deadline`, or immediately if this node is not the leader.
+    /// Waits until this leader has committed an entry of its term, and returns its role. Before that it does
+    /// not know what earlier leaders acknowledged. Fails at `deadline`, or immediately if this node is not
+    /// the leader.
     async fn role_as_leader(&self, deadline: Instant) -> Result<RoundRole, ProposeError> {
         loop {
             let role = self.0.raft.with_raft_state(|state| {

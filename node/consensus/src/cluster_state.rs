@@ -26,7 +26,8 @@ impl Consensus {
         self.0.options.cluster
     }
 
-    /// Returns the leader, as far as this node knows. A leader that has not recently heard from a quorum returns `None`.
+    /// Returns the leader, as far as this node knows. A leader that has not recently heard from a quorum
+    /// returns `None`.
     pub fn leader(&self) -> Option<Member> {
         let metrics = self.0.watched.borrow_watched();
         let id = metrics.current_leader?;
@@ -36,8 +37,8 @@ impl Consensus {
         Some(member(id, metrics.membership_config.get_node(&id)?))
     }
 
-    /// Whether this node considers itself the leader and has recently heard from a quorum. Another node may already have been
-    /// elected; only [`Consensus::barrier`] rules that out.
+    /// Whether this node considers itself the leader and has recently heard from a quorum. Another node may
+    /// already have been elected; only [`Consensus::barrier`] rules that out.
     pub fn is_leader(&self) -> bool {
         let metrics = self.0.watched.borrow_watched();
         metrics.current_leader == Some(self.0.id) && self.has_quorum(&metrics)
@@ -48,11 +49,12 @@ impl Consensus {
         self.0.watched.borrow_watched().current_leader == Some(self.0.id)
     }
 
-    /// Whether a quorum has acknowledged this leader within the time in which others could have elected another.
+    /// Whether a quorum has acknowledged this leader within the time in which others could have elected
+    /// another.
     fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {
         let quorum_ms_max = u128::from(2 * self.0.options.timings.election_ms_max);
-        // A single voter records an acknowledgement only with each command, and may be idle for a long time. A newly elected
-        // leader has no acknowledgement yet.
+        // A single voter records an acknowledgement only with each command, and may be idle for a long time.
+        // A newly elected leader has no acknowledgement yet.
         metrics.membership_config.voter_ids().eq([self.0.id])
             || metrics
                 .last_quorum_acked
@@ -76,8 +78,8 @@ impl Consensus {
         self.voter_sets().newest()
     }
 
-    /// Returns the number of committed entries that `member` lacks, or `None` if this node is not the leader or does not
-    /// replicate to it.
+    /// Returns the number of committed entries that `member` lacks, or `None` if this node is not the leader
+    /// or does not replicate to it.
     pub fn lag_of(&self, member: NodeId) -> Option<u64> {
         let committed = self
             .0
@@ -101,8 +103,8 @@ impl Consensus {
         (VoterSets::of(membership.membership()), members)
     }
 
-    /// Whether `node` is certainly not a member. Only a leader with a quorum can tell: any other node may have missed its addition,
-    /// and a removal that is not committed may yet be undone.
+    /// Whether `node` is certainly not a member. Only a leader with a quorum can tell: any other node may
+    /// have missed its addition, and a removal that is not committed may yet be undone.
     pub async fn confirms_removal(&self, node: NodeId) -> bool {
         let is_removed = || {
             let metrics = self.0.watched.borrow_watched();

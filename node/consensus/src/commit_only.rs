@@ -1,12 +1,12 @@
 //! Merges append requests that carry only the commit index.
 //!
-//! openraft sends such a request after every commit, so a single call would cost each follower two requests and two responses.
-//! The second request is not urgent: followers serve no metadata reads, and a new leader determines the commit index itself. It is
-//! therefore delayed briefly, and dropped if a later request supersedes it. openraft treats a response as acknowledging all
-//! earlier requests.
+//! openraft sends such a request after every commit, so a single call would cost each follower two requests
+//! and two responses. The second request is not urgent: followers serve no metadata reads, and a new leader
+//! determines the commit index itself. It is therefore delayed briefly, and dropped if a later request
+//! supersedes it. openraft treats a response as acknowledging all earlier requests.
 //!
-//! Applying entries in batches is also cheaper for a follower. So for up to [`BATCH_TIME`], requests with entries overtake a
-//! delayed request and carry the previous commit index.
+//! Applying entries in batches is also cheaper for a follower. So for up to [`BATCH_TIME`], requests with
+//! entries overtake a delayed request and carry the previous commit index.
 
 use std::time::Duration;
 
@@ -16,15 +16,16 @@ use tokio::time::Instant;
 
 use super::types::TypeConfig;
 
-/// Maximum delay of a request without entries. It is below the heartbeat interval, and far above the time between two commits of
-/// one busy client, also on slow disks. Barriers use their own requests, and nothing else on the leader waits for a follower to apply.
+/// Maximum delay of a request without entries. It is below the heartbeat interval, and far above the time
+/// between two commits of one busy client, also on slow disks. Barriers use their own requests, and nothing
+/// else on the leader waits for a follower to apply.
 const WAIT: Duration = Duration::from_millis(25);
-/// Time for which commits are batched. It is less than [`WAIT`], so that a request with entries usually delivers them before the
-/// timer fires.
+/// Time for which commits are batched. It is less than [`WAIT`], so that a request with entries usually
+/// delivers them before the timer fires.
 const BATCH_TIME: Duration = Duration::from_millis(20);
 
-/// Forwards `requests`, dropping each request without entries that a later request supersedes. No request is delayed by more than
-/// [`WAIT`], and none is lost when `requests` ends.
+/// Forwards `requests`, dropping each request without entries that a later request supersedes. No request is
+/// delayed by more than [`WAIT`], and none is lost when `requests` ends.
 pub fn merged<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -32,10 +33,11 @@ where
     let requests = requests.fuse();
     async_stream::stream! {
         let mut requests = requests;
-        // The newest request without entries, and its deadline, which it inherits from the first request that it replaced.
+        // The newest request without entries, and its deadline, which it inherits from the first request that
+        // it replaced.
         let mut held: Option<(AppendEntriesRequest<TypeConfig>, Instant)> = None;
-        // One timer serves many requests, because setting a timer interrupts the wait for messages. If it fires early, it is
-        // reset.
+        // One timer serves many requests, because setting a timer interrupts the wait for messages. If it
+        // fires early, it is reset.
         let mut timer = Box::pin(tokio::time::sleep(Duration::ZERO));
         let mut told = None;
         loop {

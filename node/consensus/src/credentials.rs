@@ -1,4 +1,5 @@
-//! The header in which the sender of a Raft request describes its history. Older releases neither send nor read it.
+//! The header in which the sender of a Raft request describes its history. Older releases neither send nor
+//! read it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

@@ -1,10 +1,11 @@
 //! Ends replication streams to followers that have blocked a log purge for too long.
 //!
-//! While a stream is open, openraft does not purge entries that its follower still needs, so one slow follower could make the
-//! leader's log grow without bound. When the stream fails, openraft runs the pending purge and sends the follower a snapshot.
+//! While a stream is open, openraft does not purge entries that its follower still needs, so one slow
+//! follower could make the leader's log grow without bound. When the stream fails, openraft runs the pending
+//! purge and sends the follower a snapshot.
 //!
-//! [`maintenance`](super::maintenance) decides when to do this ([`Cutoff::raise`]), and each stream checks whether it is affected
-//! ([`Position`]). This module tracks entry indexes only.
+//! [`maintenance`](super::maintenance) decides when to do this ([`Cutoff::raise`]), and each stream checks
+//! whether it is affected ([`Position`]). This module tracks entry indexes only.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +17,8 @@ use tokio::time::Instant;
 
 use super::types::TypeConfig;
 
-/// Timeout for an empty append to a follower that is behind the cutoff. Waiting longer would delay the pending purge.
+/// Timeout for an empty append to a follower that is behind the cutoff. Waiting longer would delay the
+/// pending purge.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The log index that a follower must have reached to keep its replication stream. Clones share the value.
@@ -58,7 +60,8 @@ pub struct Overtaken {
 /// The progress of one stream.
 #[derive(Debug)]
 pub struct Position {
-    /// The follower is known to have all entries up to this index. It starts at the entry before the stream's first request.
+    /// The follower is known to have all entries up to this index. It starts at the entry before the stream's
+    /// first request.
     acknowledged: AtomicU64,
     /// Whether any request on this stream has carried entries.
     has_entries: AtomicBool,
@@ -77,7 +80,8 @@ impl Position {
             // The request refers to no log position, so it says nothing about the follower's progress.
             None => return,
         };
-        // Only the first request shows which entries the follower has. Later requests follow entries that may still be in flight.
+        // Only the first request shows which entries the follower has. Later requests follow entries that may
+        // still be in flight.
         let first = |current| (current == u64::MAX).then_some(previous);
         let _ = self
             .acknowledged
@@ -95,8 +99,8 @@ impl Position {
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, further);
     }
 
-    /// Resolves when the cutoff exceeds the follower's last acknowledged index. A stream that has carried no entries first gets
-    /// `QUERY_TIMEOUT` to receive its response. Must be called again after each response.
+    /// Resolves when the cutoff exceeds the follower's last acknowledged index. A stream that has carried no
+    /// entries first gets `QUERY_TIMEOUT` to receive its response. Must be called again after each response.
     pub async fn overtaken(&self) -> Overtaken {
         let mut cutoff = self.cutoff.clone();
         let is_beyond = |upto: &u64| *upto > self.acknowledged.load(Ordering::Relaxed);

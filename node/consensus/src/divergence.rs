@@ -1,15 +1,17 @@
 //! Keeps a node from giving up entries that it has committed, if the cluster has gone on without them.
 //!
-//! That happens when a majority has forgotten entries, as when one node lags and another is restored from an image of its machine.
-//! Raft would overwrite the only node that still has them, whose sweep would then free their data.
+//! That happens when a majority has forgotten entries, as when one node lags and another is restored from an
+//! image of its machine. Raft would overwrite the only node that still has them, whose sweep would then free
+//! their data.
 //!
-//! Two checks precede openraft. The header of each append stream, vote request and snapshot has the sender's lineage, which
-//! reveals a fork even if the logs were purged or use the same terms. The log IDs in each request reveal a fork that its sender has
-//! not committed yet, also if the sender is an older release.
+//! Two checks precede openraft. The header of each append stream, vote request and snapshot has the sender's
+//! lineage, which reveals a fork even if the logs were purged or use the same terms. The log IDs in each
+//! request reveal a fork that its sender has not committed yet, also if the sender is an older release.
 //!
 //! Invariants:
 //! - No request is accepted across a fork, in either direction.
-//! - Only the side without a quorum leaves Raft. It changes nothing on its disk, and finds the fork again after a restart.
+//! - Only the side without a quorum leaves Raft. It changes nothing on its disk, and finds the fork again
+//!   after a restart.
 
 use std::sync::atomic::Ordering;
 
@@ -42,8 +44,9 @@ impl Consensus {
                 Status::failed_precondition("the two nodes have committed different histories")
             });
         }
-        // A restored node may win a term for the second time, with the same log IDs. Only the term's first command tells the two apart.
-        // The true leader has committed that command, so it applies it without this node and then opens another stream.
+        // A restored node may win a term for the second time, with the same log IDs. Only the term's first
+        // command tells the two apart. The true leader has committed that command, so it applies it without
+        // this node and then opens another stream.
         if sender
             .appends_in
             .is_some_and(|term| sender.lineage.lacks_start_of(term, &own))
@@ -55,7 +58,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Checks that the leader with this `vote` has this node's committed entries, as far as its ascending log `ids` tell.
+    /// Checks that the leader with this `vote` has this node's committed entries, as far as its ascending log
+    /// `ids` tell.
     pub(super) fn check_log_ids(&self, vote: &Vote, ids: impl Iterator<Item = LogId>) -> Result<(), Status> {
         if self.has_diverged() {
             return Err(Status::failed_precondition(DIVERGED));

@@ -1,12 +1,13 @@
 //! Decides when this node may campaign.
 //!
-//! A voter responds only after saving its vote. A candidate without responses campaigns again after 200 to 400 ms, in a new term in
-//! which the earlier responses do not count. If a flush takes that long, no leader would ever be elected. So after saving a vote
-//! for any candidate, a node pauses for a multiple of the time that the save took. After several failed elections it also backs off
-//! exponentially, because other nodes may have slower disks.
+//! A voter responds only after saving its vote. A candidate without responses campaigns again after 200 to
+//! 400 ms, in a new term in which the earlier responses do not count. If a flush takes that long, no leader
+//! would ever be elected. So after saving a vote for any candidate, a node pauses for a multiple of the time
+//! that the save took. After several failed elections it also backs off exponentially, because other nodes
+//! may have slower disks.
 //!
-//! A node whose log is waiting for disk space does not campaign either. Its vote would queue behind the waiting entries and block
-//! openraft's only task, which must purge the log to free that space.
+//! A node whose log is waiting for disk space does not campaign either. Its vote would queue behind the
+//! waiting entries and block openraft's only task, which must purge the log to free that space.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,8 @@ use super::Consensus;
 use super::log::VoteStep;
 use super::types::Vote;
 
-/// The pause, as a multiple of the flush time: one flush for the candidate, one for the voters, and one as a margin.
+/// The pause, as a multiple of the flush time: one flush for the candidate, one for the voters, and one as a
+/// margin.
 const FLUSHES: u32 = 3;
 /// Number of failed elections before the backoff starts. A split vote between two candidates is normal.
 const ELECTIONS_USUAL: u32 = 2;
@@ -76,7 +78,8 @@ impl Elections {
     }
 }
 
-/// Returns the pause after a vote, given the time that saving it `took` and the number of votes since there was a leader.
+/// Returns the pause after a vote, given the time that saving it `took` and the number of votes since there
+/// was a leader.
 fn pause(took: Duration, without_leader: u32) -> Duration {
     let futile = without_leader.saturating_sub(ELECTIONS_USUAL);
     let longer = match futile.checked_sub(1) {

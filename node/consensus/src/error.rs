@@ -9,18 +9,20 @@ use super::fatal::FatalError;
 use super::types::TypeConfig;
 use super::wal::WalError;
 
-/// Why consensus cannot start on this node, create a cluster or transfer leadership. Each message includes its cause.
+/// Why consensus cannot start on this node, create a cluster or transfer leadership. Each message includes
+/// its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsensusError {
-    /// The log and the metadata are gone, and with them the node's vote. The node must rejoin under a new incarnation.
+    /// The log and the metadata are gone, and with them the node's vote. The node must rejoin under a new
+    /// incarnation.
     #[error("the log and the metadata are gone")]
     AllLost,
-    /// The log cannot be opened. After [`WalError::CorruptBelowWatermark`], `Missing` or `Inconsistent`, the node must rejoin under
-    /// a new incarnation.
+    /// The log cannot be opened. After [`WalError::CorruptBelowWatermark`], `Missing` or `Inconsistent`, the
+    /// node must rejoin under a new incarnation.
     #[error(transparent)]
     Log(#[from] WalError),
-    /// The metadata shows that entries were applied, but the log is empty, so the node's vote is lost. The node must rejoin under
-    /// a new incarnation.
+    /// The metadata shows that entries were applied, but the log is empty, so the node's vote is lost. The
+    /// node must rejoin under a new incarnation.
     #[error("the log is empty although the metadata goes up to entry {index}")]
     LogLost {
         /// The last applied entry.
@@ -45,7 +47,8 @@ pub enum ConsensusError {
     /// The log could not be truncated to match a snapshot.
     #[error("cannot truncate the log to match the snapshot: {0}")]
     Fit(std::io::Error),
-    /// The metadata is corrupt: entries of the log could not be applied again. The node must rejoin under a new incarnation.
+    /// The metadata is corrupt: entries of the log could not be applied again. The node must rejoin under a
+    /// new incarnation.
     #[error(transparent)]
     Metadata(FatalError),
     /// The position stored in the metadata cannot be decoded.
@@ -88,7 +91,8 @@ from_cause!(
 );
 
 impl ConsensusError {
-    /// Whether the node's votes or acknowledged entries are lost or inconsistent, so that it must rejoin under a new incarnation.
+    /// Whether the node's votes or acknowledged entries are lost or inconsistent, so that it must rejoin
+    /// under a new incarnation.
     pub fn costs_incarnation(&self) -> bool {
         match self {
             ConsensusError::LogLost { .. }

@@ -14,8 +14,8 @@ use super::Consensus;
 use super::types::Vote;
 
 impl Consensus {
-    /// Waits until `holds`, which may depend on the leader, the members, their logs and the metadata. It is evaluated for every
-    /// entry and heartbeat, so this suits short waits.
+    /// Waits until `holds`, which may depend on the leader, the members, their logs and the metadata. It is
+    /// evaluated for every entry and heartbeat, so this suits short waits.
     pub async fn until(&self, mut holds: impl FnMut() -> bool) {
         let mut metrics = self.0.watched.clone();
         while !holds() {

@@ -1,8 +1,8 @@
 //! The one way in which this layer reports that the node must stop.
 //!
-//! A failed flush is never retried (the kernel may have dropped the pages and would report success the next time), and
-//! a state machine that could not apply an entry has no next state. The code that runs the node waits for
-//! [`FatalSignal::wait`] and exits with its message.
+//! A failed flush is never retried (the kernel may have dropped the pages and would report success the next
+//! time), and a state machine that could not apply an entry has no next state. The code that runs the node
+//! waits for [`FatalSignal::wait`] and exits with its message.
 
 use std::error::Error;
 use std::fmt;
@@ -19,13 +19,14 @@ pub struct FatalError {
     pub doing: &'static str,
     /// The error that caused it.
     pub source: Arc<dyn Error + Send + Sync>,
-    /// The log entry that could not be applied, if that is the cause. `None` if it failed because of local corruption.
+    /// The log entry that could not be applied, if that is the cause. `None` if it failed because of local
+    /// corruption.
     pub entry: Option<u64>,
 }
 
 impl FatalError {
-    /// Whether only the metadata is lost, because it is corrupt or an entry cannot be applied to it. The log and the vote are
-    /// intact, so the node can rebuild the metadata from its peers.
+    /// Whether only the metadata is lost, because it is corrupt or an entry cannot be applied to it. The log
+    /// and the vote are intact, so the node can rebuild the metadata from its peers.
     pub fn costs_state(&self) -> bool {
         let fault = self.source.downcast_ref::<StorageFault>();
         fault.is_some_and(|fault| fault.is_corruption() || matches!(fault, StorageFault::Inconsistent { .. }))
@@ -36,7 +37,8 @@ impl FatalError {
         self.source.is::<Rebuild>() || self.lacks_descriptors()
     }
 
-    /// Whether the process or the machine has too many open files. The stores and openraft pass on the cause only as text.
+    /// Whether the process or the machine has too many open files. The stores and openraft pass on the cause
+    /// only as text.
     fn lacks_descriptors(&self) -> bool {
         let text = self.source.to_string();
         [libc::EMFILE, libc::ENFILE]
@@ -63,8 +65,8 @@ impl fmt::Display for FatalError {
 // `Error::source` is not implemented: the message already includes the cause, which would be printed twice.
 impl Error for FatalError {}
 
-/// Holds the first fatal error. If that error affects only the metadata, a later, more severe one replaces it. Clones share the
-/// signal.
+/// Holds the first fatal error. If that error affects only the metadata, a later, more severe one replaces
+/// it. Clones share the signal.
 #[derive(Clone, Debug, Default)]
 pub struct FatalSignal(watch::Sender<Option<FatalError>>);
 
@@ -93,7 +95,8 @@ impl FatalSignal {
 
     /// Raises the signal because entry `entry` cannot be applied.
     pub fn raise_at(&self, entry: u64, fault: StorageFault) -> FatalError {
-        // Corruption is local to this node. An inconsistency may be a bug that affects all nodes at this entry.
+        // Corruption is local to this node. An inconsistency may be a bug that affects all nodes at this
+        // entry.
         let is_corruption = fault.is_corruption();
         self.raise_error(FatalError {
             doing: "apply a command",

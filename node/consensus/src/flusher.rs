@@ -1,18 +1,21 @@
-//! Writes applied changes to disk in the order that crash recovery needs: the log, then the chunk store, then redb. Only then may
-//! the log be purged.
+//! Writes applied changes to disk in the order that crash recovery needs: the log, then the chunk store, then
+//! redb. Only then may the log be purged.
 //!
-//! A flush starts when the overlay is half full, when a change has waited for a few seconds, or when a snapshot is needed. On a nearly
-//! full disk it starts earlier, and applying waits for it: an overlay that has outgrown the free space cannot be flushed at all.
+//! A flush starts when the overlay is half full, when a change has waited for a few seconds, or when a
+//! snapshot is needed. On a nearly full disk it starts earlier, and applying waits for it: an overlay that
+//! has outgrown the free space cannot be flushed at all.
 //!
-//! **On a full disk**, neither applying nor flushing waits for space for inline chunks, because the deletes that would free space
-//! come later in the log. A chunk that does not fit into the chunk store is recorded in [`Unstored`]. It remains durable in the
-//! log, so this node still counts as one of its f + 1 holders. redb may advance past such a chunk, but a purge must not
-//! ([`Flusher::purge_limit`]). Once there is space, the chunk is copied from the log.
+//! **On a full disk**, neither applying nor flushing waits for space for inline chunks, because the deletes
+//! that would free space come later in the log. A chunk that does not fit into the chunk store is recorded in
+//! [`Unstored`]. It remains durable in the log, so this node still counts as one of its f + 1 holders. redb
+//! may advance past such a chunk, but a purge must not ([`Flusher::purge_limit`]). Once there is space, the
+//! chunk is copied from the log.
 //!
-//! A chunk leaves the record when it is stored, when it is no longer referenced, or when `replication::recovery` finds that f + 1
-//! other voters have it on disk. The record is in memory. A marker file is written before redb advances past a recorded chunk; a
-//! node that finds the marker at startup rebuilds the record from the log. Installing a snapshot clears the record, after
-//! [`rescue`](super::rescue) has stored the chunks that the snapshot references.
+//! A chunk leaves the record when it is stored, when it is no longer referenced, or when
+//! `replication::recovery` finds that f + 1 other voters have it on disk. The record is in memory. A marker
+//! file is written before redb advances past a recorded chunk; a node that finds the marker at startup
+//! rebuilds the record from the log. Installing a snapshot clears the record, after [`rescue`](super::rescue)
+//! has stored the chunks that the snapshot references.
 //!
 //! The log itself may have to wait for space that only a purge can free (see [`Flusher::wait_for_space`] and
 //! [`intake`](super::intake)). In that state, applied changes are flushed without delay.
@@ -37,10 +40,11 @@ use quorumfs_metadata::{MetadataStore, Position, StorageFault};
 
 /// Interval at which the thread checks whether a flush is due, while there is anything to flush.
 const TICK: Duration = Duration::from_millis(250);
-/// While the disk is full, the overlay may grow to this many times its bound: the deletes that free space must be
-/// applied.
+/// While the disk is full, the overlay may grow to this many times its bound: the deletes that free space
+/// must be applied.
 const FULL_DISK_OVERLAYS: u64 = 4;
-/// The free space must hold the pages of this many overlays: the frozen one, the active one, and the last entry of each.
+/// The free space must hold the pages of this many overlays: the frozen one, the active one, and the last
+/// entry of each.
 const OVERLAYS_IN_FREE_SPACE: u64 = 4;
 /// An overlay may always change pages of this total size, so that not every entry needs its own flush.
 const PAGE_BYTES_MIN: u64 = 1 << 20;
@@ -223,7 +227,8 @@ impl Flusher {
             self.done.notify_all();
             match result {
                 Ok(_) => oldest = None,
-                // The fatal signal was raised where the error occurred; the code that runs the node logs it and exits.
+                // The fatal signal was raised where the error occurred; the code that runs the node logs it
+                // and exits.
                 Err(FlushError::Fatal(_)) => return,
                 // `flush` has logged the error. Wait before the next attempt.
                 Err(FlushError::NoSpace(_)) => std::thread::sleep(TICK),
@@ -250,8 +255,8 @@ impl Flusher {
         let Some(frozen) = self.metadata.freeze() else {
             return Ok(self.metadata.durable_position());
         };
-        // The frozen entries were appended to the log before they were committed, but perhaps not flushed by this node.
-        // Later entries may have to wait for space, which this flush may help to free.
+        // The frozen entries were appended to the log before they were committed, but perhaps not flushed by
+        // this node. Later entries may have to wait for space, which this flush may help to free.
         self.log
             .wait_flushed(frozen.index)
             .map_err(self.fatal.raising("wait for the log"))?;
@@ -266,7 +271,8 @@ impl Flusher {
         }
     }
 
-    /// Stores an inline chunk of the applied entry `index`. If there is no space, records that only the log has it.
+    /// Stores an inline chunk of the applied entry `index`. If there is no space, records that only the log
+    /// has it.
     pub fn store(&self, index: u64, chunk: &Chunk) -> Result<(), FatalError> {
         // A store keeps the first data under an ID, and a modified client may have put some. The log decides.
         if self.content.differs(chunk.id(), chunk.sha256(), chunk.length()) {
@@ -300,7 +306,8 @@ impl Flusher {
         std::mem::take(&mut self.work.lock().has_stored_late)
     }
 
-    /// Returns up to `max` chunks after `after` that exist only in this node's log, each with the index of its log entry.
+    /// Returns up to `max` chunks after `after` that exist only in this node's log, each with the index of
+    /// its log entry.
     pub fn unstored_after(&self, after: Option<(u64, ChunkId)>, max: usize) -> Vec<(u64, ChunkId)> {
         self.work.lock().unstored.after(after, max)
     }
@@ -356,7 +363,8 @@ impl Flusher {
         }
     }
 
-    /// Writes the marker file before redb advances past a chunk recorded in [`Unstored`], and removes the file when none is left.
+    /// Writes the marker file before redb advances past a chunk recorded in [`Unstored`], and removes the
+    /// file when none is left.
     fn mark_unstored(&self) -> Result<(), FlushError> {
         let wanted = self.work.lock().unstored.count() > 0;
         let marked = self.unstored_mark.exists();
@@ -380,16 +388,17 @@ impl Flusher {
         }
     }
 
-    /// Whether the overlay is small and the log has its reserve, so that [`Flusher::wait_for_space`] cannot block.
+    /// Whether the overlay is small and the log has its reserve, so that [`Flusher::wait_for_space`] cannot
+    /// block.
     pub fn has_room(&self) -> bool {
         self.metadata.overlay_bytes() < self.overlay_bytes_max / 2
             && !self.outgrows_free_space()
             && !self.log.is_out_of_reserve()
     }
 
-    /// Waits until the overlay has space. If the log's reserve is used up, also waits until entry `last` is on disk: a change
-    /// that is applied but not yet logged cannot be flushed, so nothing could be purged and the log would wait for space forever.
-    /// Other tasks, including the log writer, keep running meanwhile.
+    /// Waits until the overlay has space. If the log's reserve is used up, also waits until entry `last` is
+    /// on disk: a change that is applied but not yet logged cannot be flushed, so nothing could be purged and
+    /// the log would wait for space forever. Other tasks, including the log writer, keep running meanwhile.
     pub fn wait_for_space(&self, last: u64) -> Result<(), FatalError> {
         if self.has_room() && self.fatal.raised().is_none() {
             return Ok(());
@@ -423,7 +432,8 @@ impl Flusher {
         }
     }
 
-    /// Calls `install` while nothing is being flushed, and clears [`Unstored`], which describes the old state.
+    /// Calls `install` while nothing is being flushed, and clears [`Unstored`], which describes the old
+    /// state.
     pub fn instead_of_flushing<T>(&self, install: impl FnOnce() -> T) -> T {
         let _serial = self.serial.lock();
         let result = install();

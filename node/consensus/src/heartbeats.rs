@@ -1,12 +1,13 @@
 //! Heartbeats over links whose round trip is longer than the heartbeat interval.
 //!
-//! openraft sends each peer one heartbeat at a time, and dates an acknowledgement from when the heartbeat was sent. As the round
-//! trip approaches half the leader lease, it would consider its quorum lost, stop sending, and cause repeated elections. So on a
-//! link that has recently been slow, a late heartbeat stays in flight, and an earlier acknowledgement is reported in its place.
+//! openraft sends each peer one heartbeat at a time, and dates an acknowledgement from when the heartbeat was
+//! sent. As the round trip approaches half the leader lease, it would consider its quorum lost, stop sending,
+//! and cause repeated elections. So on a link that has recently been slow, a late heartbeat stays in flight,
+//! and an earlier acknowledgement is reported in its place.
 //!
-//! This makes openraft's acknowledgement time too recent by at most [`ROUND_TRIP_MAX`] plus [`FRESH_FOR`]. No read or commit
-//! depends on that time, because the read barrier counts only responses to its own requests. A caller that needs proof that a
-//! peer is alive uses [`LivenessEpoch`].
+//! This makes openraft's acknowledgement time too recent by at most [`ROUND_TRIP_MAX`] plus [`FRESH_FOR`]. No
+//! read or commit depends on that time, because the read barrier counts only responses to its own requests. A
+//! caller that needs proof that a peer is alive uses [`LivenessEpoch`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,8 @@ use super::types::{TypeConfig, Vote};
 
 /// Maximum round trip of a heartbeat whose acknowledgement counts.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
-/// How long an acknowledgement may substitute for later ones. TCP needs this long to recover from losing the same packet twice.
+/// How long an acknowledgement may substitute for later ones. TCP needs this long to recover from losing the
+/// same packet twice.
 const FRESH_FOR: Duration = Duration::from_millis(600);
 /// The time after a late acknowledgement for which a link counts as slow.
 const SLOW_FOR: Duration = Duration::from_secs(10);
@@ -37,7 +39,8 @@ fn unanswered() -> Reply {
 pub struct LivenessEpoch(Arc<Mutex<Option<Instant>>>);
 
 impl LivenessEpoch {
-    /// From now on a peer is reported as alive only after it has responded to a heartbeat that is sent after this call.
+    /// From now on a peer is reported as alive only after it has responded to a heartbeat that is sent after
+    /// this call.
     pub fn raise(&self) {
         *self.0.lock() = Some(Instant::now());
     }
@@ -48,8 +51,9 @@ impl LivenessEpoch {
 pub struct SlowLinks(Arc<Mutex<Option<Instant>>>);
 
 impl SlowLinks {
-    /// Returns the timeout for the responses of a quorum, given the `usual` timeout for fast links. It must match the tolerance
-    /// for heartbeats; otherwise a node could remain leader over slow links while serving nothing.
+    /// Returns the timeout for the responses of a quorum, given the `usual` timeout for fast links. It must
+    /// match the tolerance for heartbeats; otherwise a node could remain leader over slow links while serving
+    /// nothing.
     pub fn timeout(&self, usual: Duration) -> Duration {
         if *self.0.lock() > Some(Instant::now()) {
             usual.max(ROUND_TRIP_MAX)
@@ -90,8 +94,8 @@ impl Heartbeats {
         }
     }
 
-    /// Runs `exchange`, which sends a heartbeat with `vote`, and returns its response. After `patience`, the acknowledgement of
-    /// an earlier heartbeat may be returned instead.
+    /// Runs `exchange`, which sends a heartbeat with `vote`, and returns its response. After `patience`, the
+    /// acknowledgement of an earlier heartbeat may be returned instead.
     pub async fn send(
         self,
         vote: Vote,
@@ -109,7 +113,8 @@ impl Heartbeats {
                 && arrived - sent <= ROUND_TRIP_MAX
             {
                 let mut link = link.lock();
-                // After a refusal the next heartbeat waits for its own response, from which openraft learns the reason.
+                // After a refusal the next heartbeat waits for its own response, from which openraft learns
+                // the reason.
                 link.latest = matches!(answer, Ok(Ok(_))).then_some(Acknowledgement { vote, sent, arrived });
                 if arrived - sent > patience {
                     link.slow_until = Some(arrived + SLOW_FOR);
@@ -146,7 +151,8 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_millis(60);
 
-    /// Sends a heartbeat that is acknowledged after `round_trip_ms`. Returns whether openraft is told so, and after how many milliseconds.
+    /// Sends a heartbeat that is acknowledged after `round_trip_ms`. Returns whether openraft is told so, and
+    /// after how many milliseconds.
     async fn beat(heartbeats: &Heartbeats, round_trip_ms: u64) -> (bool, u128) {
         let exchange = async move {
             tokio::time::sleep(Duration::from_millis(round_trip_ms)).await;

@@ -1,17 +1,18 @@
 //! Admission control for the entries that a follower receives from its leader.
 //!
-//! The bytes that are admitted but not yet on disk are bounded. Only the streams wait, so other work continues and may free
-//! space.
+//! The bytes that are admitted but not yet on disk are bounded. Only the streams wait, so other work
+//! continues and may free space.
 //!
-//! **While the log has no reserve** ([`LogStore::is_out_of_reserve`]), a deadlock must be avoided: the log may wait for a purge,
-//! the purge needs a snapshot from the state machine, and the state machine waits for the log
-//! ([`Flusher::wait_for_space`](super::flusher::Flusher::wait_for_space)). In this state, a request with entries is admitted only
-//! when all earlier entries are on disk, and its commit index is lowered to those entries ([`Stream::defer`]). So no entry is
-//! applied while it waits for space. The next request or heartbeat delivers the full commit index. Empty requests, which confirm
-//! leadership, do not wait unless they carry a new vote.
+//! **While the log has no reserve** ([`LogStore::is_out_of_reserve`]), a deadlock must be avoided: the log
+//! may wait for a purge, the purge needs a snapshot from the state machine, and the state machine waits for
+//! the log ([`Flusher::wait_for_space`](super::flusher::Flusher::wait_for_space)). In this state, a request
+//! with entries is admitted only when all earlier entries are on disk, and its commit index is lowered to
+//! those entries ([`Stream::defer`]). So no entry is applied while it waits for space. The next request or
+//! heartbeat delivers the full commit index. Empty requests, which confirm leadership, do not wait unless
+//! they carry a new vote.
 //!
-//! openraft does nothing else while it saves a vote, not even a purge. So in this state, a request with a new vote waits until no
-//! other write is waiting for space.
+//! openraft does nothing else while it saves a vote, not even a purge. So in this state, a request with a new
+//! vote waits until no other write is waiting for space.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,7 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone)]
 pub struct Intake {
     log: LogStore,
-    /// Requests are admitted while at most this many bytes await the disk, provided that the log has its reserve.
+    /// Requests are admitted while at most this many bytes await the disk, provided that the log has its
+    /// reserve.
     waiting_bytes_max: u64,
     /// The total size of the admitted entries that still await a response, across all streams.
     taken_bytes: Arc<AtomicU64>,
@@ -54,8 +56,8 @@ pub struct Stream {
 }
 
 impl Intake {
-    /// Creates the intake for `log`, whose files are `file_bytes` long. Requests are admitted while at most half that many bytes
-    /// wait for the disk, so that they fit into the reserve, which is one file.
+    /// Creates the intake for `log`, whose files are `file_bytes` long. Requests are admitted while at most
+    /// half that many bytes wait for the disk, so that they fit into the reserve, which is one file.
     pub fn new(log: LogStore, file_bytes: u64) -> Intake {
         Intake {
             log,
@@ -78,12 +80,14 @@ impl Intake {
         (stream, answers)
     }
 
-    /// Returns the bytes of entries on their way to the disk. Entries between their append and their response count twice.
+    /// Returns the bytes of entries on their way to the disk. Entries between their append and their response
+    /// count twice.
     fn waiting_bytes(&self) -> u64 {
         self.taken_bytes.load(Ordering::Relaxed) + self.log.index().unflushed_bytes
     }
 
-    /// Waits until a vote for a candidate can be saved without waiting for disk space, or until the log has failed.
+    /// Waits until a vote for a candidate can be saved without waiting for disk space, or until the log has
+    /// failed.
     pub async fn admit_vote(&self) {
         while self.log.is_out_of_reserve() && self.waiting_bytes() > 0 && self.log.is_healthy() {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -134,7 +138,8 @@ impl Stream {
         }
     }
 
-    /// Lowers the commit index of an admitted `request`, so that no entry is applied while it may be waiting for disk space.
+    /// Lowers the commit index of an admitted `request`, so that no entry is applied while it may be waiting
+    /// for disk space.
     pub fn defer(&self, request: &mut AppendEntriesRequest<TypeConfig>) {
         if !self.intake.log.is_out_of_reserve() {
             return;

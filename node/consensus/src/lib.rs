@@ -1,19 +1,22 @@
-//! Raft consensus, built on openraft: a durable, replicated log that every node applies to its metadata in the same order.
+//! Raft consensus, built on openraft: a durable, replicated log that every node applies to its metadata in
+//! the same order.
 //!
 //! A write takes these steps:
 //!
 //! 1. [`Consensus::propose`] admits the command by its size and passes it to openraft.
-//! 2. [`log::LogStore`] queues the entry for the next flush of the [`wal`], while [`network::PeerNetwork`] sends it to the
-//!    followers.
-//! 3. Once a quorum has flushed it, [`state_machine::StateMachine`] applies it in a batch, publishes the new state and responds
-//!    to the proposer.
-//! 4. Later, the [`flusher`] writes the applied changes to disk. A [`snapshot`] then allows the log to be purged.
+//! 2. [`log::LogStore`] queues the entry for the next flush of the [`wal`], while [`network::PeerNetwork`]
+//!    sends it to the followers.
+//! 3. Once a quorum has flushed it, [`state_machine::StateMachine`] applies it in a batch, publishes the new
+//!    state and responds to the proposer.
+//! 4. Later, the [`flusher`] writes the applied changes to disk. A [`snapshot`] then allows the log to be
+//!    purged.
 //!
-//! A linearizable read calls [`Consensus::barrier`] and then takes a view of the metadata. One ReadIndex round serves all callers
-//! that arrived before it began.
+//! A linearizable read calls [`Consensus::barrier`] and then takes a view of the metadata. One ReadIndex
+//! round serves all callers that arrived before it began.
 //!
-//! No acknowledged entry is lost (see [`wal`]). A node that cannot guarantee this stops ([`Consensus::fatal`]) or refuses to
-//! start ([`ConsensusError`]). Admitted commands, unflushed log entries and the metadata overlay are each bounded in bytes.
+//! No acknowledged entry is lost (see [`wal`]). A node that cannot guarantee this stops
+//! ([`Consensus::fatal`]) or refuses to start ([`ConsensusError`]). Admitted commands, unflushed log entries
+//! and the metadata overlay are each bounded in bytes.
 //!
 //! This crate does not interpret file operations, and handles only those chunks that are inline in commands.
 
@@ -156,7 +159,8 @@ struct Inner {
 impl Consensus {
     /// Opens the log, applies the entries that it records as committed, and starts Raft.
     ///
-    /// `effects` receives the work for the chunk store; messages are dropped while it is full (see [`AppliedEffects`]).
+    /// `effects` receives the work for the chunk store; messages are dropped while it is full (see
+    /// [`AppliedEffects`]).
     ///
     /// # Errors
     /// [`ConsensusError`].
@@ -302,8 +306,9 @@ impl Consensus {
         }
     }
 
-    /// Detects that openraft has stopped, which it does after a storage failure or a panic. This task polls, because waking on
-    /// every change of openraft's metrics would add work to each call, and a panic does not change the metrics.
+    /// Detects that openraft has stopped, which it does after a storage failure or a panic. This task polls,
+    /// because waking on every change of openraft's metrics would add work to each call, and a panic does not
+    /// change the metrics.
     async fn note_stop(self) -> StepResult {
         match self.0.raft.with_raft_state(|_| ()).await {
             Ok(()) => return Ok(Step::Idle),
@@ -343,8 +348,8 @@ impl Consensus {
         self.propose_if(command, false, || true).await
     }
 
-    /// Proposes a command if `holds` returns true after admission: a condition of the command may have changed while it
-    /// waited. With `uses_reserve`, it may use as much of the metadata reserve as a restore.
+    /// Proposes a command if `holds` returns true after admission: a condition of the command may have
+    /// changed while it waited. With `uses_reserve`, it may use as much of the metadata reserve as a restore.
     pub async fn propose_if(
         &self,
         command: LogCommand,
@@ -379,7 +384,8 @@ impl Consensus {
         });
         let decided = tokio::select! {
             decided = decided => decided,
-            // The command may be committed, but is not applied here: a retry gets the result from another leader.
+            // The command may be committed, but is not applied here: a retry gets the result from another
+            // leader.
             fatal = self.0.fatal.wait() => {
                 return Err(ProposeError::Unavailable {
                     reason: format!("this node must stop: {fatal}"),
@@ -399,8 +405,8 @@ impl Consensus {
         }
     }
 
-    /// Returns when this node has applied everything that had been acknowledged by any node before the call. Only the
-    /// leader can do this.
+    /// Returns when this node has applied everything that had been acknowledged by any node before the call.
+    /// Only the leader can do this.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -413,7 +419,8 @@ impl Consensus {
         self.0.barrier.wait().await
     }
 
-    /// Returns the numbers of [`AppliedEffects`] that were sent, and that were dropped because their receiver was slow.
+    /// Returns the numbers of [`AppliedEffects`] that were sent, and that were dropped because their receiver
+    /// was slow.
     pub fn effects_sent_and_dropped(&self) -> (u64, u64) {
         let counts = &self.0.applied;
         (
@@ -427,7 +434,8 @@ impl Consensus {
         self.0.applied.effects_through.load(Ordering::Acquire)
     }
 
-    /// Takes the state at the last [`quorumfs_metadata::LogBody::Audit`]. The caller should drop it soon, since it keeps old pages in use.
+    /// Takes the state at the last [`quorumfs_metadata::LogBody::Audit`]. The caller should drop it soon,
+    /// since it keeps old pages in use.
     pub fn take_audited(&self) -> Option<View> {
         self.0.applied.audited.lock().take()
     }
@@ -437,8 +445,8 @@ impl Consensus {
         self.0.applied.audited.lock().is_some()
     }
 
-    /// Returns up to `max` inline chunks after `after` that did not fit into the chunk store, each with the index of its log entry.
-    /// On this node they exist only in the log, so those entries must not be purged.
+    /// Returns up to `max` inline chunks after `after` that did not fit into the chunk store, each with the
+    /// index of its log entry. On this node they exist only in the log, so those entries must not be purged.
     pub fn kept_by_log(&self, after: Option<(u64, ChunkId)>, max: usize) -> Vec<(u64, ChunkId)> {
         self.0.flusher.unstored_after(after, max)
     }
@@ -448,8 +456,8 @@ impl Consensus {
         self.0.flusher.settle_unstored(ids);
     }
 
-    /// Returns whether any chunks were copied from the log to the chunk store since the last call. Such chunks arrive after their
-    /// [`AppliedEffects`].
+    /// Returns whether any chunks were copied from the log to the chunk store since the last call. Such
+    /// chunks arrive after their [`AppliedEffects`].
     pub fn take_stored_late(&self) -> bool {
         self.0.flusher.take_stored_late()
     }
@@ -465,9 +473,9 @@ impl Consensus {
         async move { fatal.wait().await }
     }
 
-    /// Reports a failed metadata read. Inconsistent rows trigger an audit rather than a rebuild: a bug would affect all nodes
-    /// alike, and then no node should discard its state. Corruption needs no action here, because the store itself raises the
-    /// fatal signal.
+    /// Reports a failed metadata read. Inconsistent rows trigger an audit rather than a rebuild: a bug would
+    /// affect all nodes alike, and then no node should discard its state. Corruption needs no action here,
+    /// because the store itself raises the fatal signal.
     pub fn unreadable(&self, fault: &StorageFault) {
         if matches!(fault, StorageFault::Inconsistent { .. }) {
             self.0.suspects.store(true, Ordering::Release);

@@ -1,7 +1,7 @@
 //! The log of openraft, stored by the [`wal`](super::wal).
 //!
-//! Appended entries can be read from memory when `append` returns; `IOFlushed` is notified when they are durable. The
-//! newest entries are read from memory, older ones from the files on a blocking thread.
+//! Appended entries can be read from memory when `append` returns; `IOFlushed` is notified when they are
+//! durable. The newest entries are read from memory, older ones from the files on a blocking thread.
 
 use std::convert::Infallible;
 use std::fmt::{self, Debug};
@@ -33,8 +33,8 @@ use super::wal::memory::{Appended, EntryLocation, LogMemory, StoredEntry};
 use super::wal::writer::{Operation, Queued, Shared, WalWriter};
 use super::wal::{WalError, WalOptions, WriterContext};
 
-/// Maximum size of the entries in one message to a follower. It takes a second at 2 Mbit/s, far less than the timeout of an
-/// append; several messages are in flight concurrently.
+/// Maximum size of the entries in one message to a follower. It takes a second at 2 Mbit/s, far less than the
+/// timeout of an append; several messages are in flight concurrently.
 const REPLICATION_BYTES_MAX: u64 = 256 << 10;
 /// Maximum size of one piece of a streamed read.
 const READ_BYTES_MAX: u64 = 4 << 20;
@@ -166,7 +166,8 @@ fn start(mut writer: WalWriter, place: WriterContext, fatal: FatalSignal) -> io:
 }
 
 impl LogStore {
-    /// Opens the log in `directory`, or creates it. Blocking; with [`WriterContext::Runtime`] it must not be called by a task.
+    /// Opens the log in `directory`, or creates it. Blocking; with [`WriterContext::Runtime`] it must not be
+    /// called by a task.
     ///
     /// # Errors
     /// [`WalError`].
@@ -277,8 +278,8 @@ impl LogStore {
         self.healthy().is_ok()
     }
 
-    /// Whether the reserve for a full disk is used up: from now on every purge matters, and a write may wait long for
-    /// space.
+    /// Whether the reserve for a full disk is used up: from now on every purge matters, and a write may wait
+    /// long for space.
     pub fn is_out_of_reserve(&self) -> bool {
         let counters = &self.0.shared.counters;
         counters.disk_full.load(Ordering::Relaxed) || !counters.reserve_held.load(Ordering::Relaxed)
@@ -289,7 +290,8 @@ impl LogStore {
         self.0.shared.try_ensure_reserve(&self.0.directory);
     }
 
-    /// Waits until entry `index`, which has been appended, and all entries before it are on stable storage. Blocking.
+    /// Waits until entry `index`, which has been appended, and all entries before it are on stable storage.
+    /// Blocking.
     pub fn wait_flushed(&self, index: u64) -> io::Result<()> {
         let shared = &self.0.shared;
         let mut memory = shared.memory.lock();
@@ -314,8 +316,8 @@ impl LogStore {
         }
     }
 
-    /// Fails if the node must stop. A node that has lost only its metadata continues to vote and to keep the log: without this
-    /// node, there may be no majority from which the metadata can be rebuilt.
+    /// Fails if the node must stop. A node that has lost only its metadata continues to vote and to keep the
+    /// log: without this node, there may be no majority from which the metadata can be rebuilt.
     fn healthy(&self) -> io::Result<()> {
         match self.0.shared.fatal.raised() {
             Some(fatal) if !fatal.costs_state() => Err(fatal.into()),
@@ -323,7 +325,8 @@ impl LogStore {
         }
     }
 
-    /// Queues `operation` and updates memory with `change` as one step, so that queue and memory have the same order.
+    /// Queues `operation` and updates memory with `change` as one step, so that queue and memory have the
+    /// same order.
     fn queue(
         &self,
         bytes: u64,
@@ -443,8 +446,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(self.index().vote)
     }
 
-    /// Returns no entries if entry `start` was purged, because entries after a gap must never be sent. openraft retries after an
-    /// empty result.
+    /// Returns no entries if entry `start` was purged, because entries after a gap must never be sent.
+    /// openraft retries after an empty result.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.read(start..end, REPLICATION_BYTES_MAX).await?;
         if entries.first().is_some_and(|first| first.log_id.index != start) {
@@ -511,8 +514,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let memory = self.index();
-        // Ignore a commit mark whose entry is not in the log. The mark may have been written before a snapshot delivered that
-        // entry.
+        // Ignore a commit mark whose entry is not in the log. The mark may have been written before a
+        // snapshot delivered that entry.
         Ok(memory
             .committed
             .filter(|mark| memory.log_id(mark.index) == Some(*mark)))

@@ -1,19 +1,23 @@
-//! Periodic maintenance: bounds the log's length, checks free disk space, and transfers leadership away from a slow disk.
+//! Periodic maintenance: bounds the log's length, checks free disk space, and transfers leadership away from
+//! a slow disk.
 //!
-//! The free space below [`reserve::needed_for_commands`] is the metadata reserve. Deletions may use all of it. Restores may use
-//! it while a new log file and a flush of the metadata would still fit, so that deletions can always become durable.
+//! The free space below [`reserve::needed_for_commands`] is the metadata reserve. Deletions may use all of
+//! it. Restores may use it while a new log file and a flush of the metadata would still fit, so that
+//! deletions can always become durable.
 //!
-//! The log is purged in whole files: a `Purge` record is flushed, and then the files that contain only purged entries are removed,
-//! oldest first and never the newest. The bounds are multiples of a unit, which is 1/64 of the disk, from 8 to 64 MiB.
+//! The log is purged in whole files: a `Purge` record is flushed, and then the files that contain only purged
+//! entries are removed, oldest first and never the newest. The bounds are multiples of a unit, which is 1/64
+//! of the disk, from 8 to 64 MiB.
 //!
-//! - A snapshot is built after 50,000 entries, or when the log has grown by more than 4 units plus one file since the last snapshot.
+//! - A snapshot is built after 50,000 entries, or when the log has grown by more than 4 units plus one file
+//!   since the last snapshot.
 //! - One unit is kept before a snapshot, so that a follower can catch up from the log after a short outage.
-//! - A log of more than 32 MiB that has hardly grown for 10 s is shortened: a snapshot is built, and the log that is kept before it
-//!   is limited to a quarter of the size of the metadata database.
-//! - If a purge has waited 1 s for a follower, and the log has reached 16 units or its reserve is used up, the leader sends that
-//!   follower a snapshot instead.
-//! - While the log's reserve or the metadata reserve is used up, or the log is larger than the space that is left for file data, every
-//!   file that the snapshot covers may be purged.
+//! - A log of more than 32 MiB that has hardly grown for 10 s is shortened: a snapshot is built, and the log
+//!   that is kept before it is limited to a quarter of the size of the metadata database.
+//! - If a purge has waited 1 s for a follower, and the log has reached 16 units or its reserve is used up,
+//!   the leader sends that follower a snapshot instead.
+//! - While the log's reserve or the metadata reserve is used up, or the log is larger than the space that is
+//!   left for file data, every file that the snapshot covers may be purged.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +30,8 @@ use quorumfs_runtime::{Step, StepResult};
 
 use super::{Consensus, Ordering};
 
-/// Interval of the maintenance while the log is in use. It also bounds the delay until a hanging flush is noticed.
+/// Interval of the maintenance while the log is in use. It also bounds the delay until a hanging flush is
+/// noticed.
 const TICK: Duration = Duration::from_millis(200);
 
 /// Interval while it is not. Other programs may still fill the disk.
@@ -35,11 +40,13 @@ pub(super) const IDLE_TICK: Duration = Duration::from_secs(1);
 const REQUEST_INTERVAL: Duration = Duration::from_secs(5);
 /// Replaces [`REQUEST_INTERVAL`] while the log's reserve is used up and a snapshot would free space.
 const PRESSED_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time that a purge may wait for a follower that streams from the log, if the log is too long or its disk too full.
+/// Maximum time that a purge may wait for a follower that streams from the log, if the log is too long or its
+/// disk too full.
 const PURGE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Minimum time between two leadership transfers: if all disks are slow, leadership would move in circles.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
-/// A log is shortened if it has grown by less than [`QUIET_GROWTH_BYTES`] in this time, and exceeds [`QUIET_LOG_BYTES`].
+/// A log is shortened if it has grown by less than [`QUIET_GROWTH_BYTES`] in this time, and exceeds
+/// [`QUIET_LOG_BYTES`].
 const QUIET_INTERVAL: Duration = Duration::from_secs(10);
 const QUIET_GROWTH_BYTES: u64 = 256 << 10;
 const QUIET_LOG_BYTES: u64 = 32 << 20;
@@ -72,7 +79,8 @@ struct LogRequests {
     checked_bytes: u64,
     /// While the log is quiet and long: the bytes to keep behind the snapshot.
     quiet_keep_bytes: Option<u64>,
-    /// Whether the log is larger than the space that is left for file data, so that writes may soon fail because of it.
+    /// Whether the log is larger than the space that is left for file data, so that writes may soon fail
+    /// because of it.
     displaces_data: bool,
 }
 
@@ -140,7 +148,8 @@ impl Consensus {
     async fn check_free_space(&self, disk: Option<Arc<Disk>>) -> u64 {
         let status = self.0.log.status();
         if !status.reserve_held {
-            // Not awaited: creating the reserve can take a long time on a slow disk, and must not delay the check below.
+            // Not awaited: creating the reserve can take a long time on a slow disk, and must not delay the
+            // check below.
             let log = self.0.log.clone();
             drop(quorumfs_runtime::blocking(move || log.ensure_reserve()));
         }
@@ -150,8 +159,8 @@ impl Consensus {
         let file_bytes = self.0.options.wal.file_bytes;
         let needed_bytes = reserve::needed_for_commands(file_bytes, self.0.metadata.overlay_bytes());
         let free = quorumfs_runtime::blocking(move || disk?.space().ok());
-        // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the reserve covers that
-        // case.
+        // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the
+        // reserve covers that case.
         let (free_bytes, reserved_bytes) = match free.await {
             Ok(Some(space)) => (
                 space.available_bytes,
@@ -181,7 +190,8 @@ impl Consensus {
         free_bytes.saturating_sub(reserved_bytes)
     }
 
-    /// Notices when a burst of writes has ended, so that its entries do not occupy the disk until the next burst.
+    /// Notices when a burst of writes has ended, so that its entries do not occupy the disk until the next
+    /// burst.
     async fn check_quiet(&self, requests: &mut LogRequests) {
         if !requests.quiet_check.due(QUIET_INTERVAL) {
             return;
@@ -192,14 +202,15 @@ impl Consensus {
         if bytes > QUIET_LOG_BYTES && bytes.abs_diff(before) < QUIET_GROWTH_BYTES {
             let metadata = self.0.metadata.clone();
             if let Ok(Ok(file_bytes)) = quorumfs_runtime::blocking(move || metadata.file_bytes()).await {
-                // A follower gains nothing from a log that is larger than a snapshot, which is a fraction of the database file.
+                // A follower gains nothing from a log that is larger than a snapshot, which is a fraction of
+                // the database file.
                 requests.quiet_keep_bytes = Some(self.0.options.keep_log_bytes.min(file_bytes / 4));
             }
         }
     }
 
-    /// Requests a snapshot when the log has grown enough since the last one, and purges the files that a snapshot covers. If the
-    /// disk is nearly full, does both as soon as they can free any space.
+    /// Requests a snapshot when the log has grown enough since the last one, and purges the files that a
+    /// snapshot covers. If the disk is nearly full, does both as soon as they can free any space.
     async fn bound_log(&self, requests: &mut LogRequests) {
         let raft = &self.0.raft;
         let taken = self.0.watched.borrow_watched().snapshot;
@@ -233,8 +244,9 @@ impl Consensus {
         }
     }
 
-    /// openraft does not purge entries that it is still sending to a follower, so a lagging follower delays the purge. If the log
-    /// becomes too long or the disk too full, this ends the follower's stream, and the follower gets a snapshot instead.
+    /// openraft does not purge entries that it is still sending to a follower, so a lagging follower delays
+    /// the purge. If the log becomes too long or the disk too full, this ends the follower's stream, and the
+    /// follower gets a snapshot instead.
     fn end_streams_that_block_purge(&self, requests: &mut LogRequests) {
         let purged = self.metrics().purged.map_or(0, |log_id| log_id.index);
         if purged >= requests.purge_upto || !self.is_leader() {
@@ -248,15 +260,16 @@ impl Consensus {
         }
     }
 
-    /// Returns the index up to which whole files can be purged, given a snapshot at `index`; 0 if there are none. Keeps
-    /// `keep_bytes` of log, and all entries whose chunks did not fit into the chunk store.
+    /// Returns the index up to which whole files can be purged, given a snapshot at `index`; 0 if there are
+    /// none. Keeps `keep_bytes` of log, and all entries whose chunks did not fit into the chunk store.
     fn purgeable_behind(&self, index: u64, keep_bytes: u64) -> u64 {
         let limit = self.0.flusher.purge_limit(index);
         let upto = limit.and_then(|limit| self.0.log.index().purgeable(limit, keep_bytes));
         upto.unwrap_or(0)
     }
 
-    /// Transfers leadership if this leader's disk is slow, since every call waits for it, and another voter has all entries.
+    /// Transfers leadership if this leader's disk is slow, since every call waits for it, and another voter
+    /// has all entries.
     async fn transfer_if_slow(&self, last_transfer: &mut Last) {
         let slowest_ms = self.0.log.counters().take_slowest_flush_ms();
         if slowest_ms < self.0.options.slow_flush_ms {

@@ -20,7 +20,8 @@ pub enum FormerVoters {
 }
 
 impl Consensus {
-    /// Adds a node that gets the log but does not vote. Returns when the node is a learner, not when it has caught up.
+    /// Adds a node that gets the log but does not vote. Returns when the node is a learner, not when it has
+    /// caught up.
     pub async fn add_learner(&self, member: Member) -> Result<(), ProposeError> {
         let added = self
             .0
@@ -36,8 +37,9 @@ impl Consensus {
         former: FormerVoters,
     ) -> Result<(), ProposeError> {
         let voters: BTreeSet<VoterId> = voters.into_iter().map(VoterId).collect();
-        // openraft would skip the joint configuration if the old and new majorities always overlap. That protects the log, but
-        // chunk quorums and placement also follow the voter sets, and must cover the old voters until the change is committed.
+        // openraft would skip the joint configuration if the old and new majorities always overlap. That
+        // protects the log, but chunk quorums and placement also follow the voter sets, and must cover the
+        // old voters until the change is committed.
         let current = self.metrics().membership_config;
         let mut nodes = BTreeMap::from_iter(current.nodes().map(|(id, node)| (*id, node.clone())));
         let mut last = *current.log_id();
@@ -82,8 +84,8 @@ impl Consensus {
         Ok(appended.await.map_err(membership_error)?.log_id)
     }
 
-    /// Completes an interrupted change of the voters, if there is one. A change takes two log entries, and a leader that fails
-    /// between them leaves the cluster in the joint configuration.
+    /// Completes an interrupted change of the voters, if there is one. A change takes two log entries, and a
+    /// leader that fails between them leaves the cluster in the joint configuration.
     pub async fn finish_change(&self, former: FormerVoters) -> Result<(), ProposeError> {
         let sets = self.voter_sets();
         if sets.are_changing() {
@@ -93,15 +95,16 @@ impl Consensus {
         }
     }
 
-    /// Waits until every command that was admitted before the call has been applied or has failed. New commands wait meanwhile.
+    /// Waits until every command that was admitted before the call has been applied or has failed. New
+    /// commands wait meanwhile.
     pub async fn drain_proposals(&self) {
         drop(self.0.admission.acquire_many(self.0.admission_units).await);
     }
 
     /// Records new addresses for these members.
     pub async fn set_addresses(&self, members: Vec<Member>) -> Result<(), ProposeError> {
-        // openraft warns against `SetNodes` because a different node may be at the new address. It is safe here: each message
-        // names its receiver, and other nodes reject it.
+        // openraft warns against `SetNodes` because a different node may be at the new address. It is safe
+        // here: each message names its receiver, and other nodes reject it.
         self.change_members(ChangeMembers::SetNodes(nodes_of(members)), true)
             .await
     }

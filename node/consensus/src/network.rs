@@ -1,11 +1,11 @@
 //! openraft's messages between nodes.
 //!
-//! Each message is addressed: it names the node it is for by slot and incarnation. A node that was wiped has a new
-//! incarnation at the old address and refuses messages for the old one; otherwise it would vote and acknowledge for
-//! entries that it has lost.
+//! Each message is addressed: it names the node it is for by slot and incarnation. A node that was wiped has
+//! a new incarnation at the old address and refuses messages for the old one; otherwise it would vote and
+//! acknowledge for entries that it has lost.
 //!
-//! Appends use one long bidirectional stream with many requests in flight, on a connection of their own, so that no heartbeat waits
-//! behind them. Snapshots use the bulk connection.
+//! Appends use one long bidirectional stream with many requests in flight, on a connection of their own, so
+//! that no heartbeat waits behind them. Snapshots use the bulk connection.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -41,15 +41,16 @@ use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
 use crate::transport::{Peer, Purpose, Transport};
 
-/// Timeout of an append. It is generous because the follower flushes before it responds, and a slow disk should not cause
-/// retransmission. It also applies to opening a stream, which may queue behind the entries of the previous stream.
+/// Timeout of an append. It is generous because the follower flushes before it responds, and a slow disk
+/// should not cause retransmission. It also applies to opening a stream, which may queue behind the entries
+/// of the previous stream.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for checking whether a node can lead.
 const HELLO_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Timeout of a vote request; openraft accepts late responses. It exceeds the maximum pause between two elections (see
-/// `elections`), so that a voter with a slow disk has that whole pause to save its vote.
+/// Timeout of a vote request; openraft accepts late responses. It exceeds the maximum pause between two
+/// elections (see `elections`), so that a voter with a slow disk has that whole pause to save its vote.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -205,8 +206,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Sends a heartbeat in one of the `idle` channels, or in a new one. A stream for each heartbeat would add headers and
-    /// trailers, which matters on a slow link.
+    /// Sends a heartbeat in one of the `idle` channels, or in a new one. A stream for each heartbeat would
+    /// add headers and trailers, which matters on a slow link.
     async fn heartbeat(
         self,
         idle: Arc<Mutex<Vec<AppendChannel>>>,
@@ -243,10 +244,11 @@ impl PeerNetwork {
         )
     }
 
-    /// Sends `request` on `channel`, or on a new one. Returns the response and the channel, or `None` on failure. The channel is
-    /// reusable only if the peer accepted the request.
+    /// Sends `request` on `channel`, or on a new one. Returns the response and the channel, or `None` on
+    /// failure. The channel is reusable only if the peer accepted the request.
     ///
-    /// Cancelling the call drops the channel, so a late response is never mistaken for the response to another request.
+    /// Cancelling the call drops the channel, so a late response is never mistaken for the response to
+    /// another request.
     pub async fn append_in(
         &self,
         channel: Option<AppendChannel>,
@@ -288,7 +290,8 @@ impl PeerNetwork {
     }
 }
 
-/// An append stream to one peer, separate from openraft's replication stream, with one request in flight at a time.
+/// An append stream to one peer, separate from openraft's replication stream, with one request in flight at a
+/// time.
 pub struct AppendChannel {
     requests: mpsc::Sender<wire::RaftMessage>,
     answers: tonic::Streaming<wire::RaftMessage>,
@@ -356,8 +359,8 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             let slow_to_reply = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let answers: BoxStream<'s, _> = Box::pin(async_stream::stream! {
                 let mut input = input.peekable();
-                // openraft may delay the first request, for example while it has no quorum. Connect only when there is something
-                // to send.
+                // openraft may delay the first request, for example while it has no quorum. Connect only when
+                // there is something to send.
                 match Pin::new(&mut input).peek().await {
                     Some(first) => position.sends(first),
                     None => return,
@@ -382,8 +385,8 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                         answer = next_reply(&mut incoming, &in_flight, &mut silence) => answer,
                         overtaken = position.overtaken() => Some(Err(too_far_behind(to, overtaken))),
                     };
-                    // A stream that ends with unanswered requests must fail. After a normal end, openraft would resend those
-                    // requests instead of releasing their entries for a purge.
+                    // A stream that ends with unanswered requests must fail. After a normal end, openraft
+                    // would resend those requests instead of releasing their entries for a purge.
                     let is_over = is_answered && in_flight.load(Ordering::Relaxed) == 0;
                     let Some(answer) = answer.or_else(|| (!is_over).then(unanswered)) else { return };
                     is_answered = true;
@@ -540,7 +543,8 @@ impl Silence {
     }
 }
 
-/// Returns the next response of an append stream; `None` at its end. While requests are unanswered, a response must come in time.
+/// Returns the next response of an append stream; `None` at its end. While requests are unanswered, a
+/// response must come in time.
 async fn next_reply(
     incoming: &mut tonic::Streaming<wire::RaftMessage>,
     in_flight: &AtomicU64,
@@ -559,8 +563,8 @@ async fn next_reply(
     Some(decode(message))
 }
 
-/// Resolves when sending a snapshot stalls for `PROGRESS_TIMEOUT`, or `INSTALL_TIMEOUT` after reading it has ended. Returns the
-/// timeout that expired. A read failure is fatal.
+/// Resolves when sending a snapshot stalls for `PROGRESS_TIMEOUT`, or `INSTALL_TIMEOUT` after reading it has
+/// ended. Returns the timeout that expired. A read failure is fatal.
 async fn stalled(
     sent: Arc<AtomicU64>,
     reading: &mut quorumfs_runtime::Blocking<Result<(), quorumfs_metadata::StorageFault>>,

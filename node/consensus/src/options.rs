@@ -1,7 +1,7 @@
 //! A node's consensus options and their defaults.
 //!
-//! Pre-vote is enabled. A restarted leader must be elected again, and a restarted follower neither votes nor campaigns for 400 ms. A
-//! node serves nothing until it has recovered its state.
+//! Pre-vote is enabled. A restarted leader must be elected again, and a restarted follower neither votes nor
+//! campaigns for 400 ms. A node serves nothing until it has recovered its state.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -21,14 +21,14 @@ const REPLICATION_ENTRIES_MAX: u64 = 1024;
 
 /// Heartbeat and election timeouts.
 ///
-/// A follower waits for the leader's lease (`election_ms_max`), then for a random time between the two bounds, and for another
-/// two `election_ms_max` if it has seen a longer log. A failover therefore takes up to five times `election_ms_max`: with 1,000
-/// ms, 4.7 s was measured, while P6 allows 3 s. A follower that is merely starved of CPU causes no election, because voters that
-/// hear the leader reject its pre-vote.
+/// A follower waits for the leader's lease (`election_ms_max`), then for a random time between the two
+/// bounds, and for another two `election_ms_max` if it has seen a longer log. A failover therefore takes up
+/// to five times `election_ms_max`: with 1,000 ms, 4.7 s was measured, while P6 allows 3 s. A follower that
+/// is merely starved of CPU causes no election, because voters that hear the leader reject its pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
-    /// Interval of a leader's heartbeats, which cause most of the wake-ups of an idle node. Four fit into the shortest silence that
-    /// starts an election, and two into the lease.
+    /// Interval of a leader's heartbeats, which cause most of the wake-ups of an idle node. Four fit into the
+    /// shortest silence that starts an election, and two into the lease.
     pub heartbeat_ms: u64,
     /// Lower bound of the random time without a heartbeat after which a follower campaigns.
     pub election_ms_min: u64,
@@ -48,8 +48,8 @@ impl Default for Timings {
 
 /// Receives notifications of applied changes. Must not block.
 pub trait Observer: fmt::Debug + Send + Sync {
-    /// Reports that an entry has changed these inodes, before readers can see the change. The session `by` learns of the change
-    /// from its command's outcome, which has the `touched` attributes.
+    /// Reports that an entry has changed these inodes, before readers can see the change. The session `by`
+    /// learns of the change from its command's outcome, which has the `touched` attributes.
     fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode], touched: &[Attributes]);
 
     /// The locks on these files have changed, and these sessions must recheck them.
@@ -84,8 +84,9 @@ pub struct ConsensusOptions {
     pub directory: PathBuf,
     /// Whether this incarnation has had a log before. If so, an empty log means that it was lost.
     pub had_log: bool,
-    /// Set if this node's metadata is lost or unusable. The node then keeps its log and votes, but applies nothing. The value is
-    /// the last known position of the lost metadata, which an empty placeholder store takes over.
+    /// Set if this node's metadata is lost or unusable. The node then keeps its log and votes, but applies
+    /// nothing. The value is the last known position of the lost metadata, which an empty placeholder store
+    /// takes over.
     pub log_only: Option<Position>,
     /// Options of the log.
     pub wal: WalOptions,
@@ -101,8 +102,8 @@ pub struct ConsensusOptions {
     pub snapshot_log_bytes: u64,
     /// Bytes of log kept behind a snapshot, so that a follower that was away briefly needs no snapshot.
     pub keep_log_bytes: u64,
-    /// The log weight (disk bytes plus a cost per entry for memory) up to which followers may delay a purge. They delay it while
-    /// they receive a snapshot, or while they still stream the entries to be purged.
+    /// The log weight (disk bytes plus a cost per entry for memory) up to which followers may delay a purge.
+    /// They delay it while they receive a snapshot, or while they still stream the entries to be purged.
     pub hold_log_bytes_max: u64,
     /// A leader transfers leadership if its log flush takes longer than this.
     pub slow_flush_ms: u64,
@@ -142,8 +143,8 @@ impl ConsensusOptions {
         options
     }
 
-    /// Sets the election timeout to between `ms` and twice `ms`, and adjusts the heartbeat interval and `slow_flush_ms` if
-    /// necessary.
+    /// Sets the election timeout to between `ms` and twice `ms`, and adjusts the heartbeat interval and
+    /// `slow_flush_ms` if necessary.
     pub fn set_elections_after(&mut self, ms: u64) {
         self.timings.heartbeat_ms = self.timings.heartbeat_ms.min(ms * 3 / 4);
         self.timings.election_ms_min = ms;
@@ -157,7 +158,8 @@ impl ConsensusOptions {
         self.scale_log(log_unit_bytes(capacity_bytes));
     }
 
-    /// Sets all bounds of the log in proportion to `unit_bytes`: a small disk gets a small log, so that it has space for data.
+    /// Sets all bounds of the log in proportion to `unit_bytes`: a small disk gets a small log, so that it
+    /// has space for data.
     fn scale_log(&mut self, unit_bytes: u64) {
         self.wal.file_bytes = unit_bytes.min(LOG_FILE_BYTES_MAX);
         self.keep_log_bytes = unit_bytes;
@@ -176,8 +178,8 @@ impl ConsensusOptions {
             enable_elect: self.log_only.is_none(),
             // A restarted leader has not committed the entries in its log; it campaigns like every voter.
             enable_leader_restore: Some(false),
-            // A leader that cannot reach a quorum pauses its heartbeats, so that the followers it still reaches can elect a new
-            // leader.
+            // A leader that cannot reach a quorum pauses its heartbeats, so that the followers it still
+            // reaches can elect a new leader.
             quorum_loss_probe_interval: Some(2 * self.timings.election_ms_max),
             // A follower whose disk lost acknowledged entries must not stop the leader.
             allow_log_reversion: Some(true),

@@ -1,5 +1,5 @@
-//! Disaster recovery: reads the log and metadata of a stopped node, and makes it the only voter after a majority is permanently
-//! lost.
+//! Disaster recovery: reads the log and metadata of a stopped node, and makes it the only voter after a
+//! majority is permanently lost.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,8 @@ use super::wal::WalError;
 use super::wal::files::WalDirectory;
 use quorumfs_metadata::{LogPoint, Position};
 
-/// Refuses the log in `directory` if a newer version wrote it. Changes nothing; other problems are detected when it is opened.
+/// Refuses the log in `directory` if a newer version wrote it. Changes nothing; other problems are detected
+/// when it is opened.
 ///
 /// # Errors
 /// [`WalError::UnknownVersion`].
@@ -46,7 +47,8 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// Returns the last entry that the log in `directory` marks as committed, and its last entry. Needs no metadata. Blocking.
+    /// Returns the last entry that the log in `directory` marks as committed, and its last entry. Needs no
+    /// metadata. Blocking.
     pub fn committed_and_last(
         directory: &std::path::Path,
     ) -> Result<(Option<LogPoint>, Option<LogPoint>), WalError> {
@@ -55,8 +57,8 @@ impl Remains {
     }
 
     /// Reads the log that belongs to the metadata at `state`, without modifying it. Blocking. If
-    /// [`ConsensusError::costs_incarnation`] is true of the error, this node has lost entries or votes, and the cluster must not
-    /// be recovered from it.
+    /// [`ConsensusError::costs_incarnation`] is true of the error, this node has lost entries or votes, and
+    /// the cluster must not be recovered from it.
     pub fn read(options: ConsensusOptions, state: Position) -> Result<Remains, ConsensusError> {
         let mut log = WalDirectory::inspect(&options.directory)?;
         if log.is_empty() {
@@ -90,7 +92,8 @@ impl Remains {
         })
     }
 
-    /// Makes `own` the only member by appending a membership entry and marking it as committed. The change is durable on return.
+    /// Makes `own` the only member by appending a membership entry and marking it as committed. The change is
+    /// durable on return.
     pub async fn make_only_voter(self, own: &Member) -> Result<(), ConsensusError> {
         type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
         let mut log = self.options.open_log(FatalSignal::default()).await?;

@@ -1,17 +1,19 @@
 //! Abbreviates the messages of an append stream that repeat the previous one.
 //!
-//! While nothing is committed, all heartbeats to a peer are equal, and so are their acknowledgements. They are most of the traffic of an
-//! idle cluster. An empty payload, which is not a valid encoding of anything, stands for the previous payload in the same direction.
+//! While nothing is committed, all heartbeats to a peer are equal, and so are their acknowledgements. They
+//! are most of the traffic of an idle cluster. An empty payload, which is not a valid encoding of anything,
+//! stands for the previous payload in the same direction.
 //!
-//! Older versions do not understand abbreviations. So a client abbreviates only if the server has set [`REPEATS_KEY`], and a
-//! server only after its client has done so.
+//! Older versions do not understand abbreviations. So a client abbreviates only if the server has set
+//! [`REPEATS_KEY`], and a server only after its client has done so.
 
 use bytes::Bytes;
 use quorumfs_wire::RaftMessage;
 
 /// The key in the metadata of a response with which a server says that it understands abbreviations.
 pub const REPEATS_KEY: &str = "quorumfs-repeats";
-/// The maximum size of a payload that is remembered, so that an idle stream does not keep a batch of entries in memory.
+/// The maximum size of a payload that is remembered, so that an idle stream does not keep a batch of entries
+/// in memory.
 const PAYLOAD_BYTES_MAX: usize = 512;
 
 /// The previous payload in one direction of a stream.
@@ -28,7 +30,8 @@ impl Previous {
         message
     }
 
-    /// Returns the message that `received` stands for. Without a previous one it stays empty, and cannot be decoded.
+    /// Returns the message that `received` stands for. Without a previous one it stays empty, and cannot be
+    /// decoded.
     pub fn expand(&mut self, received: RaftMessage) -> RaftMessage {
         if received.payload.is_empty() {
             return RaftMessage {

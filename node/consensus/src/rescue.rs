@@ -1,9 +1,9 @@
 //! Saves inline chunks from the log before a snapshot replaces it.
 //!
-//! A snapshot references chunks but does not contain them, and installing it drops the log. An acknowledged replica that exists
-//! only in the log would be lost. So the chunks that the snapshot references are saved to the chunk store in two passes: before
-//! openraft sees the snapshot, because it may truncate a diverging log immediately, and again before installation, because more
-//! entries may have arrived.
+//! A snapshot references chunks but does not contain them, and installing it drops the log. An acknowledged
+//! replica that exists only in the log would be lost. So the chunks that the snapshot references are saved to
+//! the chunk store in two passes: before openraft sees the snapshot, because it may truncate a diverging log
+//! immediately, and again before installation, because more entries may have arrived.
 //!
 //! The entries need not be committed: a chunk is stored only if its SHA-256 matches the snapshot.
 
@@ -16,12 +16,12 @@ use super::types::inline_chunks;
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{Failure, View};
 
-/// After a snapshot is rejected for lack of space, further snapshots are rejected unread for this long, because transferring a
-/// snapshot is expensive.
+/// After a snapshot is rejected for lack of space, further snapshots are rejected unread for this long,
+/// because transferring a snapshot is expensive.
 const NEXT_ATTEMPT: Duration = Duration::from_secs(15);
-/// How long snapshots are rejected if installing them would drop chunks that do not fit on the disk. This gives the other holders
-/// time to create new replicas. It is limited because the node needs the snapshot to learn of the deletes that would free its
-/// space.
+/// How long snapshots are rejected if installing them would drop chunks that do not fit on the disk. This
+/// gives the other holders time to create new replicas. It is limited because the node needs the snapshot to
+/// learn of the deletes that would free its space.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Why the data could not be saved.
@@ -35,8 +35,8 @@ pub enum RescueError {
     Content(#[from] ContentError),
 }
 
-/// Copies the inline chunks that `state` references from `log` to the chunk store, starting at entry `first`, and flushes the
-/// store. Returns the number of chunks that did not fit on the disk. Blocking.
+/// Copies the inline chunks that `state` references from `log` to the chunk store, starting at entry `first`,
+/// and flushes the store. Returns the number of chunks that did not fit on the disk. Blocking.
 pub fn rescue_content(
     content: &ContentStore,
     log: &LogStore,
@@ -91,7 +91,8 @@ impl SpaceRefusals {
             .is_some_and(|(_, last)| last.elapsed() < NEXT_ATTEMPT)
     }
 
-    /// Records a refusal. Returns whether snapshots have been refused for so long that this one must be accepted.
+    /// Records a refusal. Returns whether snapshots have been refused for so long that this one must be
+    /// accepted.
     pub fn note(&mut self) -> bool {
         let now = Instant::now();
         // Old refusals say nothing about what other nodes hold now.

@@ -42,7 +42,8 @@ fn stopped(error: impl ToString) -> Status {
 }
 
 impl Consensus {
-    /// Handles `AppendEntries`: a stream of requests, with responses in the same order. Ends after the first refused request.
+    /// Handles `AppendEntries`: a stream of requests, with responses in the same order. Ends after the first
+    /// refused request.
     pub fn append_stream<S>(
         &self,
         incoming: S,
@@ -143,8 +144,8 @@ impl Consensus {
         Ok(request.for_voter(self.0.watched.borrow_watched().vote))
     }
 
-    /// Handles `TransferLeader`. A node whose state is unreliable refuses: openraft would campaign immediately, even if elections
-    /// are disabled ([`Consensus::step_down`]).
+    /// Handles `TransferLeader`. A node whose state is unreliable refuses: openraft would campaign
+    /// immediately, even if elections are disabled ([`Consensus::step_down`]).
     pub async fn transfer_leader(&self, message: wire::RaftMessage) -> Result<wire::RaftMessage, Status> {
         let request: TransferLeaderRequest<TypeConfig> = body(self.0.id, &message)?;
         if *request.to_node_id() == self.0.id
@@ -159,8 +160,8 @@ impl Consensus {
         Ok(to_wire(&answer.map_err(stopped)?))
     }
 
-    /// Handles `InstallSnapshot`: receives the snapshot into a separate file, saves the inline chunks that it references, and
-    /// installs it.
+    /// Handles `InstallSnapshot`: receives the snapshot into a separate file, saves the inline chunks that it
+    /// references, and installs it.
     pub async fn install_snapshot<S>(&self, mut incoming: S) -> Result<wire::RaftMessage, Status>
     where
         S: Stream<Item = Result<wire::SnapshotPart, Status>> + Send + Unpin,

@@ -1,8 +1,8 @@
-//! Raft snapshots. A snapshot is a durable state of the metadata, taken while applying continues. It is sent as batches of rows
-//! and received into a separate file.
+//! Raft snapshots. A snapshot is a durable state of the metadata, taken while applying continues. It is sent
+//! as batches of rows and received into a separate file.
 //!
-//! A snapshot contains no file data; recovery fetches that. Only one is sent at a time, because each reads the whole database.
-//! Large snapshots take long, so the timeout applies to a lack of progress.
+//! A snapshot contains no file data; recovery fetches that. Only one is sent at a time, because each reads
+//! the whole database. Large snapshots take long, so the timeout applies to a lack of progress.
 
 use std::io;
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use super::position::decode_position;
 use super::types::{SnapshotMeta, TypeConfig};
 use quorumfs_metadata::{MetadataStore, RaftSnapshot, Received, Row, StorageFault};
 
-/// Bytes of rows in one part: large enough to make the cost of a message negligible, and small enough to arrive within
-/// [`PROGRESS_TIMEOUT`] over a link of 2 Mbit/s that a dozen other transfers share.
+/// Bytes of rows in one part: large enough to make the cost of a message negligible, and small enough to
+/// arrive within [`PROGRESS_TIMEOUT`] over a link of 2 Mbit/s that a dozen other transfers share.
 const PIECE_BYTES: usize = 256 << 10;
 /// Pieces read ahead of the network.
 const PIECES_AHEAD: usize = 4;
@@ -102,7 +102,8 @@ impl SnapshotTraffic {
         self.gate.acquire().await.expect("the gate is never closed")
     }
 
-    /// Whether building a new snapshot must be postponed, because it would allow the log to be purged during a transfer.
+    /// Whether building a new snapshot must be postponed, because it would allow the log to be purged during
+    /// a transfer.
     pub fn must_wait(&self, log_bytes: u64) -> bool {
         self.gate.available_permits() == 0 && log_bytes < self.hold_log_bytes_max
     }

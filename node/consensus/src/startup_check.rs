@@ -1,10 +1,12 @@
 //! Checks at startup that the log and the metadata match, before anything is applied.
 //!
-//! The log must begin no later than the first unapplied entry. After a gap, for example when the metadata is gone and the log was
-//! purged, entries would be applied to the wrong state, so the node needs a new incarnation. If the node crashed after installing
-//! a snapshot but before truncating its log, the log is truncated now.
+//! The log must begin no later than the first unapplied entry. After a gap, for example when the metadata is
+//! gone and the log was purged, entries would be applied to the wrong state, so the node needs a new
+//! incarnation. If the node crashed after installing a snapshot but before truncating its log, the log is
+//! truncated now.
 //!
-//! If only the metadata is lost, an empty placeholder replaces it, so that the node can still vote with its log.
+//! If only the metadata is lost, an empty placeholder replaces it, so that the node can still vote with its
+//! log.
 
 use openraft::storage::RaftLogStorage as _;
 use quorumfs_proto::codec;
@@ -33,7 +35,8 @@ pub async fn reconcile_log(log: &LogStore, state: &Position) -> Result<(), Conse
     cut.await.map_err(ConsensusError::Fit)
 }
 
-/// Checks that `log` and `state` belong together. Returns the last applied entry if the log must be truncated to end there.
+/// Checks that `log` and `state` belong together. Returns the last applied entry if the log must be truncated
+/// to end there.
 pub fn missed_truncation(log: &LogMemory, state: &Position) -> Result<Option<LogId>, ConsensusError> {
     let (applied, _) = decode_position(state)?;
     let held = log.range();
@@ -52,11 +55,13 @@ pub fn missed_truncation(log: &LogMemory, state: &Position) -> Result<Option<Log
         applied: applied.to_string(),
     };
     match log.log_id(applied.index) {
-        // A newer leader committed a different entry at this index, so the logged entry and all later ones were never committed.
+        // A newer leader committed a different entry at this index, so the logged entry and all later ones
+        // were never committed.
         Some(logged) if logged < applied => Ok(Some(applied)),
         Some(logged) if logged > applied => Err(contradiction(logged.to_string())),
         Some(_) => Ok(None),
-        // The log lacks the applied entry. That is harmless unless the log ends earlier with an entry of a newer term.
+        // The log lacks the applied entry. That is harmless unless the log ends earlier with an entry of a
+        // newer term.
         None => match log.last_log_id() {
             Some(last) if last.index < applied.index && last > applied => {
                 Err(contradiction(last.to_string()))
@@ -66,8 +71,8 @@ pub fn missed_truncation(log: &LogMemory, state: &Position) -> Result<Option<Log
     }
 }
 
-/// Makes the empty `metadata` a placeholder at position `known`, or at the log's purge mark if that is higher (only applied
-/// entries are purged). Blocks for a flush.
+/// Makes the empty `metadata` a placeholder at position `known`, or at the log's purge mark if that is higher
+/// (only applied entries are purged). Blocks for a flush.
 pub fn stand_in(metadata: &MetadataStore, log: &LogStore, known: &Position) -> Result<(), ConsensusError> {
     let (applied, _) = decode_position(known)?;
     let position = match log.purged() {

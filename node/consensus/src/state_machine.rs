@@ -3,8 +3,8 @@
 //! Each [`Batch`] of entries is published atomically, and only then do the proposers get their results.
 //! An inline chunk goes to the chunk store before its entry becomes visible.
 //!
-//! Applying is synchronous. A batch that is large, or may have to wait for the disk, first moves the runtime's other tasks off
-//! its thread.
+//! Applying is synchronous. A batch that is large, or may have to wait for the disk, first moves the
+//! runtime's other tasks off its thread.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,7 +31,8 @@ use super::snapshot::{Builder, Snapshot, SnapshotData, SnapshotTraffic, held_sna
 use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, body_of, command_of, point_of};
 use quorumfs_metadata::{ApplyResult, Batch, EntryKind, LogBody, MetadataStore, Position, RaftSnapshot};
 
-/// Maximum number of entries in a batch. It bounds latency, because no result is sent until the last entry is applied.
+/// Maximum number of entries in a batch. It bounds latency, because no result is sent until the last entry is
+/// applied.
 const BATCH_ENTRIES_MAX: usize = 1024;
 /// A batch ends with the entry that brings its inline data to this size or beyond.
 const BATCH_CONTENT_BYTES_MAX: usize = 8 << 20;
@@ -40,15 +41,17 @@ const QUICK_ENTRIES_MAX: usize = 16;
 /// … if they have no more bytes of data than this.
 const QUICK_CONTENT_BYTES_MAX: usize = 128 << 10;
 
-/// The work for the chunk store. Sent after the change is visible in the metadata. Messages may be lost when the node stops or the
-/// receiver is slow. In both cases, recovery then compares all stored chunks with the metadata.
+/// The work for the chunk store. Sent after the change is visible in the metadata. Messages may be lost when
+/// the node stops or the receiver is slow. In both cases, recovery then compares all stored chunks with the
+/// metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppliedEffects {
     /// Effects of entries up to `index`.
     Entries {
         /// The last entry.
         index: u64,
-        /// Chunks that files now reference, including those inside commands (which are held, unless the disk is full).
+        /// Chunks that files now reference, including those inside commands (which are held, unless the disk
+        /// is full).
         named: Vec<ChunkId>,
         /// Chunks that no file references any more.
         dead: Vec<ChunkId>,
@@ -109,8 +112,8 @@ impl StateMachine {
         })
     }
 
-    /// Applies `entries`. On a full disk, the entries already flushed to the log are applied first as a separate batch, because the
-    /// rest may be waiting for the space that purging the flushed entries frees.
+    /// Applies `entries`. On a full disk, the entries already flushed to the log are applied first as a
+    /// separate batch, because the rest may be waiting for the space that purging the flushed entries frees.
     fn apply_some(&mut self, mut entries: Vec<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
         if self.log.is_out_of_reserve() {
             let flushed =
@@ -132,7 +135,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Applies and removes the first of `entries`: all of them, unless the disk is too full to flush their changes at once.
+    /// Applies and removes the first of `entries`: all of them, unless the disk is too full to flush their
+    /// changes at once.
     fn apply_batch(&mut self, entries: &mut VecDeque<EntryResponder<TypeConfig>>) -> Result<(), FatalError> {
         let began = Instant::now();
         let entries_count = entries.len() as u64;
@@ -229,8 +233,9 @@ impl StateMachine {
         self.outlets.applied.set_effects_through(index);
     }
 
-    /// Runs `work`, and lets other tasks continue meanwhile if it `is_slow`. A panic in it would only end openraft's task for the state
-    /// machine; it is made fatal, because a node that no longer applies entries must stop.
+    /// Runs `work`, and lets other tasks continue meanwhile if it `is_slow`. A panic in it would only end
+    /// openraft's task for the state machine; it is made fatal, because a node that no longer applies entries
+    /// must stop.
     async fn or_stop(
         &mut self,
         is_slow: bool,
@@ -245,9 +250,9 @@ impl StateMachine {
         }
     }
 
-    /// Handles a failed step. If only the metadata is lost, applying stalls and openraft sees no error. The node thus keeps
-    /// voting and replicating until it may leave, which lets other nodes that failed at the same time recover. [`FatalSignal`]
-    /// notifies the server, which keeps the node from leading.
+    /// Handles a failed step. If only the metadata is lost, applying stalls and openraft sees no error. The
+    /// node thus keeps voting and replicating until it may leave, which lets other nodes that failed at the
+    /// same time recover. [`FatalSignal`] notifies the server, which keeps the node from leading.
     async fn stall_or_fail<T>(&self, error: FatalError) -> io::Result<T> {
         // The first failure shows what is lost; later ones may be its consequences.
         let error = self.fatal.raised().unwrap_or(error);
@@ -273,8 +278,8 @@ impl StateMachine {
             }
         };
         let installed = self.flusher.instead_of_flushing(|| {
-            // The chunks of entries that redb has flushed are durable, unless they did not fit on the disk. Later chunks may not
-            // be durable yet.
+            // The chunks of entries that redb has flushed are durable, unless they did not fit on the disk.
+            // Later chunks may not be durable yet.
             let beyond = self.metadata.durable_position().index + 1;
             let unstored = self.flusher.unstored_after(None, 1);
             let first = unstored.first().map_or(beyond, |(oldest, _)| beyond.min(*oldest));
@@ -398,8 +403,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        // A new snapshot leads to a purge, after which a follower that is receiving the old snapshot would need another one. So
-        // postpone it, unless the log has grown too long.
+        // A new snapshot leads to a purge, after which a follower that is receiving the old snapshot would
+        // need another one. So postpone it, unless the log has grown too long.
         if self.outlets.log_only || !force && self.outlets.traffic.must_wait(self.log.index().weight_bytes())
         {
             return None;

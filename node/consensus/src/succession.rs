@@ -12,8 +12,8 @@ use super::Consensus;
 
 /// Maximum time to wait for a voter to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A voter is current if it is at most this far behind. A successor has only the minimum election timeout to flush the
-/// leader's last entries; after that, any node may win the election.
+/// A voter is current if it is at most this far behind. A successor has only the minimum election timeout to
+/// flush the leader's last entries; after that, any node may win the election.
 pub const LAG_MAX: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
@@ -38,7 +38,8 @@ impl Succession {
 }
 
 impl Consensus {
-    /// Sets the order in which [`Consensus::transfer_to_any`] tries its candidates: the lowest rank first, unranked nodes last.
+    /// Sets the order in which [`Consensus::transfer_to_any`] tries its candidates: the lowest rank first,
+    /// unranked nodes last.
     pub fn rank_successors(&self, ranks: BTreeMap<NodeId, usize>) {
         *self.0.succession.ranks.lock() = ranks;
     }
@@ -54,7 +55,8 @@ impl Consensus {
         *self.0.transfer_term.lock() == Some(term)
     }
 
-    /// Waits briefly until `voter` is current enough to take over from this leader, and returns whether it is.
+    /// Waits briefly until `voter` is current enough to take over from this leader, and returns whether it
+    /// is.
     pub async fn wait_until_current(&self, voter: NodeId) -> bool {
         let began = Instant::now();
         while self.is_leader() && began.elapsed() < CATCH_UP_TIMEOUT {

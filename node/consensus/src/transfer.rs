@@ -1,8 +1,8 @@
 //! Leadership transfer, stepping down, and checking that a quorum remains without a given node.
 //!
-//! Once a transfer begins, the leader accepts no more commands in its term. If the target does not take over within an election
-//! timeout, an ordinary election follows, in which the old leader may campaign too. To avoid that pause, the leader first checks
-//! that the target can lead.
+//! Once a transfer begins, the leader accepts no more commands in its term. If the target does not take over
+//! within an election timeout, an ordinary election follows, in which the old leader may campaign too. To
+//! avoid that pause, the leader first checks that the target can lead.
 
 use std::time::{Duration, Instant};
 
@@ -75,14 +75,14 @@ impl Consensus {
         }))
     }
 
-    /// Transfers leadership to another voter before this node shuts down, so that no caller waits for an election. If a voter can
-    /// take over, waits up to [`RESIGN_TIMEOUT`] for another node to lead.
+    /// Transfers leadership to another voter before this node shuts down, so that no caller waits for an
+    /// election. If a voter can take over, waits up to [`RESIGN_TIMEOUT`] for another node to lead.
     pub async fn resign(&self) {
         if !self.claims_to_lead() {
             return;
         }
-        // Give the preferred successor a moment to flush the latest entry, so that it does not lose to a voter that responded
-        // first.
+        // Give the preferred successor a moment to flush the latest entry, so that it does not lose to a
+        // voter that responded first.
         let preferred = self
             .0
             .succession
@@ -100,8 +100,8 @@ impl Consensus {
         }
     }
 
-    /// Returns the voters other than this node that have flushed all committed entries, the one with the most entries
-    /// first.
+    /// Returns the voters other than this node that have flushed all committed entries, the one with the most
+    /// entries first.
     pub(super) fn voters_up_to_date(&self) -> Vec<NodeId> {
         let metrics = self.metrics();
         let committed = metrics.cluster_committed;
@@ -123,8 +123,8 @@ impl Consensus {
         self.update_election_switch();
     }
 
-    /// Stops serving and campaigning, and transfers leadership to a voter for which `may_lead` returns true. Returns when this
-    /// node does not lead, or after [`STEP_DOWN_TIMEOUT`].
+    /// Stops serving and campaigning, and transfers leadership to a voter for which `may_lead` returns true.
+    /// Returns when this node does not lead, or after [`STEP_DOWN_TIMEOUT`].
     pub async fn step_down(&self, may_lead: impl Fn(NodeId) -> bool) -> SteppedDown {
         self.stand_down();
         let began = Instant::now();
@@ -152,12 +152,13 @@ impl Consensus {
         }
     }
 
-    /// Checks that this node leads a quorum that does not include `node`, as it would have to if `node` were gone. A voter counts
-    /// if it responds to a request sent from now on and has flushed all entries that are committed now, which include everything
-    /// acknowledged before. A response to a heartbeat alone only shows that a voter is alive, however far behind it is.
+    /// Checks that this node leads a quorum that does not include `node`, as it would have to if `node` were
+    /// gone. A voter counts if it responds to a request sent from now on and has flushed all entries that are
+    /// committed now, which include everything acknowledged before. A response to a heartbeat alone only
+    /// shows that a voter is alive, however far behind it is.
     ///
-    /// A voter whose metadata is corrupt counts with its log, as in every other vote; a voter whose log is corrupt has stopped
-    /// and does not respond.
+    /// A voter whose metadata is corrupt counts with its log, as in every other vote; a voter whose log is
+    /// corrupt has stopped and does not respond.
     ///
     /// # Errors
     /// The reason why there is no such quorum.
@@ -180,7 +181,8 @@ impl Consensus {
         verdict
     }
 
-    /// Checks whether a quorum without `node` has responded since `asked`, and has the entry `must_hold`, which this sets once.
+    /// Checks whether a quorum without `node` has responded since `asked`, and has the entry `must_hold`,
+    /// which this sets once.
     fn count_without(
         &self,
         node: NodeId,
@@ -188,7 +190,8 @@ impl Consensus {
         must_hold: &mut Option<LogId>,
     ) -> Result<(), String> {
         let metrics = self.metrics();
-        // Everything that earlier leaders acknowledged is committed together with the first entry of this leader.
+        // Everything that earlier leaders acknowledged is committed together with the first entry of this
+        // leader.
         let committed = metrics.cluster_committed;
         *must_hold =
             must_hold.or(committed.filter(|id| id.committed_leader_id().term == metrics.current_term));

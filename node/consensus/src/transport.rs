@@ -1,7 +1,8 @@
 //! Connections to the other nodes.
 //!
-//! There is one connection for each purpose, because a connection shares one flow-control window and one driver task: a
-//! gigabyte of chunks must not delay a heartbeat. Connections are made on first use and reconnect automatically.
+//! There is one connection for each purpose, because a connection shares one flow-control window and one
+//! driver task: a gigabyte of chunks must not delay a heartbeat. Connections are made on first use and
+//! reconnect automatically.
 //!
 //! This module does not know the messages.
 
@@ -27,15 +28,17 @@ use tonic::transport::{Error, Uri};
 /// The gRPC metadata key that carries the cluster ID in every request between nodes.
 pub const CLUSTER_KEY: &str = "quorumfs-cluster";
 
-/// The metadata key that names the intended receiver, so that any other node rejects the request. It is set when the identity of
-/// the responder matters, because a wiped node has a new incarnation at the same address.
+/// The metadata key that names the intended receiver, so that any other node rejects the request. It is set
+/// when the identity of the responder matters, because a wiped node has a new incarnation at the same
+/// address.
 pub const NODE_KEY: &str = "quorumfs-node";
 
-/// The interval of pings on an idle connection, and the silence after which a connection is closed. Nodes poll each other every
-/// two to four seconds, and a connection that carries those polls should need no pings.
+/// The interval of pings on an idle connection, and the silence after which a connection is closed. Nodes
+/// poll each other every two to four seconds, and a connection that carries those polls should need no pings.
 const PING_INTERVAL: Duration = Duration::from_millis(3_900);
 const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// The same for bulk connections, which are many and mostly idle. A transfer notices a stall by itself, and sooner.
+/// The same for bulk connections, which are many and mostly idle. A transfer notices a stall by itself, and
+/// sooner.
 const BULK_PING_INTERVAL: Duration = Duration::from_millis(4_500);
 const BULK_SILENCE_MAX: Duration = Duration::from_secs(8);
 
@@ -73,7 +76,8 @@ impl Interceptor for AddressHeaders {
     }
 }
 
-/// A member's gRPC address as recorded in the membership at the last check, and the address at which it was actually found.
+/// A member's gRPC address as recorded in the membership at the last check, and the address at which it was
+/// actually found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberAddress {
     /// The recorded address.
@@ -141,7 +145,8 @@ impl Transport {
         Ok(self.channel(&self.place_of(member), purpose)?.1)
     }
 
-    /// Like [`Transport::member`], for requests that identify their receiver in the body, or that any node may handle.
+    /// Like [`Transport::member`], for requests that identify their receiver in the body, or that any node
+    /// may handle.
     ///
     /// # Errors
     /// If the address is not valid.
@@ -219,7 +224,8 @@ impl ClusterSecret {
     /// Minimum number of bytes; a shorter secret can be guessed.
     pub const BYTES_MIN: usize = 16;
 
-    /// Creates a secret from a file's contents, ignoring surrounding whitespace. Returns `None` if it is too short.
+    /// Creates a secret from a file's contents, ignoring surrounding whitespace. Returns `None` if it is too
+    /// short.
     pub fn new(content: &[u8]) -> Option<ClusterSecret> {
         let content = content.trim_ascii();
         (content.len() >= ClusterSecret::BYTES_MIN).then(|| ClusterSecret(Sha256::of(content)))

@@ -1,6 +1,8 @@
-//! The types with which openraft is instantiated. Their encodings are released formats, pinned by `tests/encodings.rs`.
+//! The types with which openraft is instantiated. Their encodings are released formats, pinned by
+//! `tests/encodings.rs`.
 //!
-//! Leader IDs follow standard Raft, so each term has at most one leader, as [`super::Consensus::term`] guarantees.
+//! Leader IDs follow standard Raft, so each term has at most one leader, as [`super::Consensus::term`]
+//! guarantees.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, LogPoint, level};
 
-/// [`NodeId`] for openraft. It is a separate type because openraft's storage suite makes ids from numbers, which only
-/// tests may do.
+/// [`NodeId`] for openraft. It is a separate type because openraft's storage suite makes ids from numbers,
+/// which only tests may do.
 #[derive(
     Clone, Copy, Debug, Default, Display, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -92,7 +94,8 @@ pub fn unknown_feature_level(entry: &Entry) -> Option<u32> {
     }
 }
 
-/// Returns the inline chunks of a client's command with their data. Those of `Rewrite` and `Relocate` are not returned.
+/// Returns the inline chunks of a client's command with their data. Those of `Rewrite` and `Relocate` are not
+/// returned.
 pub fn inline_chunks(entry: &Entry) -> impl Iterator<Item = (&NewChunk, &Bytes)> {
     let chunks = command_of(entry).into_iter().flat_map(|command| &command.chunks);
     chunks.filter_map(|chunk| match &chunk.body {

@@ -1,7 +1,8 @@
-//! Tracks inline chunks that did not fit into the chunk store, and so exist only in this node's log. Does no I/O.
+//! Tracks inline chunks that did not fit into the chunk store, and so exist only in this node's log. Does no
+//! I/O.
 //!
-//! Invariant: the oldest recorded entry is never purged (see [`flusher`](super::flusher)). There is thus at most one record per
-//! chunk in the log, which takes less memory than the log's own index.
+//! Invariant: the oldest recorded entry is never purged (see [`flusher`](super::flusher)). There is thus at
+//! most one record per chunk in the log, which takes less memory than the log's own index.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
@@ -48,7 +49,8 @@ impl Unstored {
         range.take(max).copied().collect()
     }
 
-    /// Lowers the purge target `upto` to before the oldest recorded entry. Returns `None` if nothing may be purged.
+    /// Lowers the purge target `upto` to before the oldest recorded entry. Returns `None` if nothing may be
+    /// purged.
     pub fn purge_limit(&self, upto: u64) -> Option<u64> {
         match self.in_order.first() {
             Some((oldest, _)) => oldest.checked_sub(1).map(|before| before.min(upto)),

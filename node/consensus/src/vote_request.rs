@@ -1,7 +1,8 @@
-//! The wire format of a vote request. It is independent of openraft's type, so that nodes of all releases can elect each other.
+//! The wire format of a vote request. It is independent of openraft's type, so that nodes of all releases can
+//! elect each other.
 //!
-//! It has a flag for a leadership transfer. The only other Raft payload that differs from openraft's type is a rejected append, which
-//! has no conflict hint.
+//! It has a flag for a leadership transfer. The only other Raft payload that differs from openraft's type is
+//! a rejected append, which has no conflict hint.
 
 use openraft::raft::VoteRequest;
 use serde::{Deserialize, Serialize};
@@ -13,8 +14,8 @@ use crate::types::{LogId, TypeConfig, Vote};
 pub struct WireVoteRequest {
     vote: Vote,
     last_log_id: Option<LogId>,
-    /// Whether the leader of the preceding term told the candidate to take over. If so, that leader's lease does not prevent the
-    /// vote.
+    /// Whether the leader of the preceding term told the candidate to take over. If so, that leader's lease
+    /// does not prevent the vote.
     is_transfer: bool,
 }
 
@@ -29,8 +30,9 @@ impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
 }
 
 impl WireVoteRequest {
-    /// Converts the request for a voter whose vote is `own_vote`. openraft needs the vote of the leader that authorized a transfer.
-    /// A term has at most one leader, so that is `own_vote` if the voter follows the leader of the preceding term.
+    /// Converts the request for a voter whose vote is `own_vote`. openraft needs the vote of the leader that
+    /// authorized a transfer. A term has at most one leader, so that is `own_vote` if the voter follows the
+    /// leader of the preceding term.
     pub fn for_voter(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
         let is_authorized = self.is_transfer && own_vote.leader_id.term + 1 == self.vote.leader_id.term;
         VoteRequest {

@@ -1,7 +1,7 @@
 //! Voter sets and quorum checks.
 //!
-//! During a change of the voters there are two configurations, and a quorum is a majority of each (joint consensus, Raft
-//! dissertation section 4.3).
+//! During a change of the voters there are two configurations, and a quorum is a majority of each (joint
+//! consensus, Raft dissertation section 4.3).
 
 use std::collections::BTreeSet;
 

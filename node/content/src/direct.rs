@@ -1,7 +1,8 @@
 //! Writes full-size chunks with `O_DIRECT`, bypassing the page cache.
 //!
-//! A large file arrives as chunks of [`CHUNK_BYTES_MAX`]. Caching them would cost more CPU time than all other work on them, and
-//! would evict more useful pages. Their records consist of whole pages, which allows direct writes.
+//! A large file arrives as chunks of [`CHUNK_BYTES_MAX`]. Caching them would cost more CPU time than all
+//! other work on them, and would evict more useful pages. Their records consist of whole pages, which allows
+//! direct writes.
 //!
 //! A direct write is not durable until the caller flushes the file.
 
@@ -25,7 +26,8 @@ const BUFFER_BYTES: usize = RECORDS_TOGETHER_MAX * (PAGE + CHUNK_BYTES_MAX as us
 #[derive(Debug)]
 pub struct DirectFile {
     file: File,
-    /// Never grows beyond its capacity, so it does not move. The bytes of a write begin at `start`, which is page-aligned.
+    /// Never grows beyond its capacity, so it does not move. The bytes of a write begin at `start`, which is
+    /// page-aligned.
     buffer: Vec<u8>,
     start: usize,
 }
@@ -43,8 +45,9 @@ impl DirectFile {
         Ok(DirectFile { file, buffer, start })
     }
 
-    /// Writes `parts`, one after the other, at `at`. They are the pages of at most [`RECORDS_TOGETHER_MAX`] records. A part that
-    /// consists of whole pages, in memory and in the file, is written from where it is; the others are copied.
+    /// Writes `parts`, one after the other, at `at`. They are the pages of at most [`RECORDS_TOGETHER_MAX`]
+    /// records. A part that consists of whole pages, in memory and in the file, is written from where it is;
+    /// the others are copied.
     pub fn write<'a>(&mut self, at: u64, parts: impl Iterator<Item = &'a [u8]>) -> io::Result<()> {
         self.buffer.resize(self.start, 0);
         // The parts that are written without copying, each with the buffer position at which it belongs.

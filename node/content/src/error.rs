@@ -1,7 +1,7 @@
 //! The errors of the chunk store, as its callers must distinguish them.
 //!
-//! Callers handle a full disk ([`ContentError::NoSpace`]) and a failed read. A failed flush ([`ContentError::Fatal`]) stops the
-//! store: it is unknown which bytes the disk holds.
+//! Callers handle a full disk ([`ContentError::NoSpace`]) and a failed read. A failed flush
+//! ([`ContentError::Fatal`]) stops the store: it is unknown which bytes the disk holds.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -80,7 +80,8 @@ pub enum ContentError {
         /// Path of the directory.
         path: PathBuf,
     },
-    /// A flush failed, or files were removed from under the store. A flush is not retried, and nothing is acknowledged any more.
+    /// A flush failed, or files were removed from under the store. A flush is not retried, and nothing is
+    /// acknowledged any more.
     #[error("the chunk store has stopped: {reason}")]
     Fatal {
         /// The first failure.
@@ -94,8 +95,8 @@ pub enum ContentError {
 pub struct Stopped {
     /// The first failure.
     pub reason: Arc<str>,
-    /// Whether files were removed from under the running store. The disk may be intact: if the store is opened again,
-    /// it holds the chunks that are left.
+    /// Whether files were removed from under the running store. The disk may be intact: if the store is
+    /// opened again, it holds the chunks that are left.
     pub files_gone: bool,
 }
 
@@ -116,8 +117,8 @@ impl From<Stopped> for ContentError {
 }
 
 impl ContentError {
-    /// Whether the error says that the replica is bad. Any other failure to read it (too many open files, no memory, no
-    /// permission) says nothing about the replica, which may be the last good one.
+    /// Whether the error says that the replica is bad. Any other failure to read it (too many open files, no
+    /// memory, no permission) says nothing about the replica, which may be the last good one.
     pub fn is_corruption(&self) -> bool {
         match self {
             ContentError::Corrupt { .. } => true,
@@ -126,7 +127,8 @@ impl ContentError {
         }
     }
 
-    /// Creates an I/O error with its context. A full disk is [`ContentError::NoSpace`] wherever it is reported.
+    /// Creates an I/O error with its context. A full disk is [`ContentError::NoSpace`] wherever it is
+    /// reported.
     pub(super) fn io(action: &'static str, path: &Path, error: io::Error) -> ContentError {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ContentError::NoSpace,

@@ -1,8 +1,9 @@
 //! The first failed flush, or the first file found to be missing, remembered until the process ends.
 //!
-//! Invariant: after a failure no flush is retried and none is reported as successful. The kernel may have dropped the pages that
-//! it could not write, and would report success the second time. The data of an unlinked file is lost when this process
-//! ends, so a flush of such a file is not reported as successful either.
+//! Invariant: after a failure no flush is retried and none is reported as successful. The kernel may have
+//! dropped the pages that it could not write, and would report success the second time. The data of an
+//! unlinked file is lost when this process ends, so a flush of such a file is not reported as successful
+//! either.
 //!
 //! A store on its own disk also stops when its filesystem becomes read-only, but then only for writing.
 
@@ -18,7 +19,8 @@ use mea::latch::Latch;
 use super::error::Stopped;
 use super::segment::drop_cached;
 
-/// Flushes files, and remembers the first failure. Also counts progress, by which a slow disk differs from a hanging one.
+/// Flushes files, and remembers the first failure. Also counts progress, by which a slow disk differs from a
+/// hanging one.
 #[derive(Debug)]
 pub struct Fault {
     first: OnceLock<Stopped>,
@@ -26,7 +28,8 @@ pub struct Fault {
     failed: Latch,
     /// The file for [`Fault::detect_read_only`]; `None` if the store is useless without writes.
     marker: Option<PathBuf>,
-    /// Keeps the marker's inode and path in the kernel's memory, so that opening it never wakes a sleeping disk.
+    /// Keeps the marker's inode and path in the kernel's memory, so that opening it never wakes a sleeping
+    /// disk.
     _pinned_marker: Option<File>,
     is_read_only: AtomicBool,
     steps: AtomicU64,
@@ -69,7 +72,8 @@ impl Fault {
         self.is_read_only.load(Ordering::SeqCst)
     }
 
-    /// Stops all writing if the filesystem has become read-only. Returns whether the store is read-only. Blocks, but writes nothing.
+    /// Stops all writing if the filesystem has become read-only. Returns whether the store is read-only.
+    /// Blocks, but writes nothing.
     pub fn detect_read_only(&self) -> bool {
         let Some(marker) = &self.marker else {
             return false;
@@ -80,7 +84,8 @@ impl Fault {
         {
             self.is_read_only.store(true, Ordering::SeqCst);
             self.stop(|| Stopped::because("write to", marker, &error));
-            // A filesystem also becomes read-only when its device is gone. The next read of the marker must reveal that.
+            // A filesystem also becomes read-only when its device is gone. The next read of the marker must
+            // reveal that.
             if let Ok(file) = File::open(marker) {
                 drop_cached(&file, 0, 0);
             }

@@ -1,12 +1,13 @@
 //! The index: where each chunk is stored. It is a cache of what the segments contain.
 //!
-//! A sorted map of 28 bytes for each chunk (about 50 with the tree around them). It is sorted because recovery walks it in order.
+//! A sorted map of 28 bytes for each chunk (about 50 with the tree around them). It is sorted because
+//! recovery walks it in order.
 //!
-//! A replica that failed its check is quarantined: it is not served and does not count as held, but its record stays in place,
-//! because the disk may read it again later.
+//! A replica that failed its check is quarantined: it is not served and does not count as held, but its
+//! record stays in place, because the disk may read it again later.
 //!
-//! Invariants: a segment's count of live records is the number of locations in it, quarantined or not; both change under the same
-//! lock. The segment of every location is in `segments`.
+//! Invariants: a segment's count of live records is the number of locations in it, quarantined or not; both
+//! change under the same lock. The segment of every location is in `segments`.
 //!
 //! This module does no I/O.
 
@@ -80,8 +81,8 @@ pub struct Index {
 }
 
 impl Index {
-    /// Fills the empty index with `entries`, the live records of its segments in the order in which they were written. If a
-    /// chunk has several records, the last counts; the others are returned.
+    /// Fills the empty index with `entries`, the live records of its segments in the order in which they were
+    /// written. If a chunk has several records, the last counts; the others are returned.
     pub fn rebuild(&self, mut entries: Vec<(ChunkId, RecordLocation)>) -> Vec<Removed> {
         let mut inner = self.inner.write();
         // The sort is stable: records of one chunk stay in the order in which they were written.
@@ -227,8 +228,8 @@ impl Index {
         self.remove(&ids);
     }
 
-    /// Quarantines the replica of `id` at `place`, which failed verification. Returns the record of an older bad replica to free,
-    /// which this one, verified on its arrival, has replaced.
+    /// Quarantines the replica of `id` at `place`, which failed verification. Returns the record of an older
+    /// bad replica to free, which this one, verified on its arrival, has replaced.
     pub fn quarantine(&self, id: ChunkId, place: RecordLocation) -> Vec<Removed> {
         let mut inner = self.inner.write();
         if inner.places.get(&id) != Some(&place) {
@@ -247,7 +248,8 @@ impl Index {
         Some((place, Arc::clone(inner.segments.get(&place.segment)?)))
     }
 
-    /// Returns the quarantined replica of `id` to service, unless it has been replaced. Returns whether it has done so.
+    /// Returns the quarantined replica of `id` to service, unless it has been replaced. Returns whether it
+    /// has done so.
     pub fn reinstate(&self, id: ChunkId) -> bool {
         let mut inner = self.inner.write();
         if inner.places.contains_key(&id) {

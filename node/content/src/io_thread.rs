@@ -1,4 +1,5 @@
-//! The thread that writes and flushes for its callers. One flush serves all puts that arrived during the previous one.
+//! The thread that writes and flushes for its callers. One flush serves all puts that arrived during the
+//! previous one.
 //!
 //! Puts are admitted by bytes ([`PUT_QUEUE_BYTES_MAX`]) before they enter the queue, so it is bounded.
 
@@ -14,9 +15,11 @@ use super::error::ContentError;
 use super::writer::SegmentWriter;
 use quorumfs_proto::Chunk;
 
-/// Maximum total size of chunks in the queue: about a second of work for a slow disk, and more than one flush can use.
+/// Maximum total size of chunks in the queue: about a second of work for a slow disk, and more than one flush
+/// can use.
 const PUT_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// A flush starts once this many bytes have been written, so that the first of many puts does not wait for all of them.
+/// A flush starts once this many bytes have been written, so that the first of many puts does not wait for
+/// all of them.
 const FLUSH_BYTES_MAX: usize = 16 << 20;
 
 struct Put {

@@ -33,7 +33,8 @@ impl Default for ContentOptions {
 /// Maximum number of files kept open for reading; others are opened when needed.
 const OPEN_FILES_MAX: usize = 256;
 
-/// Returns one store's share of the file descriptors, so that many disks fit into the half that connections leave.
+/// Returns one store's share of the file descriptors, so that many disks fit into the half that connections
+/// leave.
 pub(crate) fn open_files_max() -> usize {
     let limits = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE);
     limits.map_or(OPEN_FILES_MAX, |(_, hard)| {

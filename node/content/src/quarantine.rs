@@ -36,7 +36,8 @@ pub(super) fn quarantined_files(directory: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Returns the path and the salt of each quarantined segment of the store in `directory`, also in its quarantined predecessors.
+/// Returns the path and the salt of each quarantined segment of the store in `directory`, also in its
+/// quarantined predecessors.
 pub(super) fn quarantined_segments(directory: &Path) -> Vec<(PathBuf, u64)> {
     let mut files = quarantined_files(directory);
     for predecessor in directory.parent().map(quarantined_files).unwrap_or_default() {
@@ -51,7 +52,8 @@ pub(super) fn quarantined_segments(directory: &Path) -> Vec<(PathBuf, u64)> {
     files.into_iter().filter_map(with_salt).collect()
 }
 
-/// Quarantines a directory that cannot be listed, so that the store starts with an empty one. Returns the new path.
+/// Quarantines a directory that cannot be listed, so that the store starts with an empty one. Returns the new
+/// path.
 pub(super) fn quarantine_directory(directory: &Path) -> Result<PathBuf, ContentError> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy();
     let aside = (1..=u32::MAX)

@@ -1,8 +1,10 @@
 //! A store on a read-only filesystem, whose chunks may exist nowhere else.
 //!
 //! Invariants:
-//! - It serves every chunk that was acknowledged and can still be read, even from a segment that is unsealed or has bad sectors.
-//! - It accepts no chunk and changes no file until it is opened again. Discards only remove chunks from the index.
+//! - It serves every chunk that was acknowledged and can still be read, even from a segment that is unsealed
+//!   or has bad sectors.
+//! - It accepts no chunk and changes no file until it is opened again. Discards only remove chunks from the
+//!   index.
 
 use std::fs::File;
 use std::io;
@@ -22,7 +24,8 @@ pub fn open_for_marks(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Like `scan::open_segment`, but repairs nothing. It also returns an empty segment, which could not be removed.
+/// Like `scan::open_segment`, but repairs nothing. It also returns an empty segment, which could not be
+/// removed.
 pub fn inspect_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Found>, ContentError> {
     let failed = |error| {
         tracing::error!(%error, path = %path.display(), "cannot read a segment on a read-only disk");

@@ -1,19 +1,23 @@
-//! Discarding: chunks are removed from the index, their records are marked dead in place, the marks are flushed, and only then
-//! are holes punched. A segment without a live record is unlinked; `rewrite` empties sparse ones.
+//! Discarding: chunks are removed from the index, their records are marked dead in place, the marks are
+//! flushed, and only then are holes punched. A segment without a live record is unlinked; `rewrite` empties
+//! sparse ones.
 //!
-//! Small records in the active segment are not punched out until it is sealed, unless the disk is short of space: each hole
-//! delays the appends and flushes of its file, and most often the whole segment is soon dead or sparse.
+//! Small records in the active segment are not punched out until it is sealed, unless the disk is short of
+//! space: each hole delays the appends and flushes of its file, and most often the whole segment is soon dead
+//! or sparse.
 //!
 //! Discarding allocates no space, so a full disk can be emptied.
 //!
-//! After a crash a discarded chunk may reappear if its mark had not been flushed, but never without its bytes; the caller that
-//! decides which chunks are dead finds it again. A chunk whose mark was flushed and whose hole was not yet punched stays
-//! discarded, and its space is freed when the store is opened, or with its segment.
+//! After a crash a discarded chunk may reappear if its mark had not been flushed, but never without its
+//! bytes; the caller that decides which chunks are dead finds it again. A chunk whose mark was flushed and
+//! whose hole was not yet punched stays discarded, and its space is freed when the store is opened, or with
+//! its segment.
 //!
-//! Invariants: no hole is punched under a record whose mark is not on disk. One discard, quarantine or rewriting runs at a time.
+//! Invariants: no hole is punched under a record whose mark is not on disk. One discard, quarantine or
+//! rewriting runs at a time.
 //!
-//! A page that a live record shares is not punched. Payloads below 64 KiB count as small, and are also punched when the store is
-//! quiet. The disk is short of space if four segments do not fit.
+//! A page that a live record shares is not punched. Payloads below 64 KiB count as small, and are also
+//! punched when the store is quiet. The disk is short of space if four segments do not fit.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -51,7 +55,8 @@ struct Marked {
 }
 
 impl Marked {
-    /// Splits the positions into two lists: records whose space is freed now, and records that wait until the segment is sealed.
+    /// Splits the positions into two lists: records whose space is freed now, and records that wait until the
+    /// segment is sealed.
     fn split(&self, short_of_space: bool) -> (Vec<u32>, Vec<u32>) {
         let frees_all = self.sealing == Sealing::Sealed || short_of_space;
         let is_large = |index: usize| self.table.entries[index].length >= PAGE_ALIGNED_FROM_BYTES;
@@ -62,15 +67,16 @@ impl Marked {
 }
 
 impl ContentStore {
-    /// Discards chunks and frees their space, now or after the sealing of their segment; ids that are not held are
-    /// ignored. Blocks. Returns the number of bytes freed on disk. Even if it fails, this process no longer serves the
-    /// chunks.
+    /// Discards chunks and frees their space, now or after the sealing of their segment; ids that are not
+    /// held are ignored. Blocks. Returns the number of bytes freed on disk. Even if it fails, this process no
+    /// longer serves the chunks.
     pub fn discard(&self, permit: &Discard) -> Result<u64, ContentError> {
         self.discard_pending(&Mutex::new(Some(permit.clone())))
     }
 
-    /// Like [`ContentStore::discard`], but takes the permit out of `pending` at the moment when the chunks stop being held. A caller
-    /// that cannot wait any longer empties `pending`, and then knows that no chunk will vanish later. It is never locked during I/O.
+    /// Like [`ContentStore::discard`], but takes the permit out of `pending` at the moment when the chunks
+    /// stop being held. A caller that cannot wait any longer empties `pending`, and then knows that no chunk
+    /// will vanish later. It is never locked during I/O.
     pub fn discard_pending(&self, pending: &Mutex<Option<Discard>>) -> Result<u64, ContentError> {
         self.writer.fault.check_readable()?;
         let _one_at_a_time = self.reclaim.lock();
@@ -86,9 +92,9 @@ impl ContentStore {
         self.release(removed)
     }
 
-    /// Rechecks a replica that failed verification. If the replica is bad, or does not have the digest `named`, it is no longer
-    /// held, so that recovery fetches the chunk. Its record is kept until it is discarded, or until the store is opened and has a
-    /// newer one. Blocks.
+    /// Rechecks a replica that failed verification. If the replica is bad, or does not have the digest
+    /// `named`, it is no longer held, so that recovery fetches the chunk. Its record is kept until it is
+    /// discarded, or until the store is opened and has a newer one. Blocks.
     pub fn quarantine(&self, id: ChunkId, named: Option<Sha256>) -> Result<Quarantined, ContentError> {
         self.writer.fault.check_readable()?;
         // The lock prevents a different replica of the chunk from being removed meanwhile.
@@ -116,8 +122,8 @@ impl ContentStore {
         self.index.quarantined_count()
     }
 
-    /// Reads the quarantined replica of `id` again, and returns it to service if it is intact and has the digest `named`. Returns
-    /// whether it has done so. Blocks.
+    /// Reads the quarantined replica of `id` again, and returns it to service if it is intact and has the
+    /// digest `named`. Returns whether it has done so. Blocks.
     pub fn reinstate(&self, id: ChunkId, named: Option<Sha256>) -> Result<bool, ContentError> {
         self.writer.fault.check_readable()?;
         let _one_at_a_time = self.reclaim.lock();
@@ -138,8 +144,8 @@ impl ContentStore {
         self.punch_all(segment, &file, &table, &segment.take_unpunched())
     }
 
-    /// Completes opening, after the index has been rebuilt: frees records that a later one supersedes, and removes
-    /// empty segments. Returns the number of segments removed.
+    /// Completes opening, after the index has been rebuilt: frees records that a later one supersedes, and
+    /// removes empty segments. Returns the number of segments removed.
     pub(super) fn tidy_after_open(&self, superseded: Vec<Removed>) -> Result<u64, ContentError> {
         match self.release(superseded) {
             Err(error @ ContentError::Fatal { .. }) => return Err(error),
@@ -152,8 +158,8 @@ impl ContentStore {
         Ok(self.remove_empty_segments()?.segments)
     }
 
-    /// Marks records that the index no longer references, and frees their space. In a read-only store the records stay, so their
-    /// chunks reappear when it is opened again.
+    /// Marks records that the index no longer references, and frees their space. In a read-only store the
+    /// records stay, so their chunks reappear when it is opened again.
     pub(super) fn release(&self, removed: Vec<Removed>) -> Result<u64, ContentError> {
         if self.is_read_only() {
             return Ok(0);
@@ -196,8 +202,8 @@ impl ContentStore {
         failure.map_or(Ok(freed_bytes), Err)
     }
 
-    /// Marks records dead. If the segment is sealed, the marks are on disk when this returns; else after the next group
-    /// flush.
+    /// Marks records dead. If the segment is sealed, the marks are on disk when this returns; else after the
+    /// next group flush.
     fn mark(&self, segment: Arc<Segment>, positions: Vec<u32>) -> Result<Marked, ContentError> {
         let file = self.file(&segment)?;
         let (table, sealing) = segment.mark_dead(&file, &positions)?;

@@ -8,19 +8,22 @@
 //! footer   = entry* (24 bytes each)  state* (one byte each)  [zeros up to 8 bytes]  trailer (64 bytes)
 //! ```
 //!
-//! All numbers are little-endian; positions are counted in units of 8 bytes, to which records are aligned. Small
-//! records are packed closely (a payload of 1 KiB costs 84 bytes more, not a page). A large payload begins on a page,
-//! so that reading a block touches one page and a dead payload can be punched out completely; that costs at most one page in
-//! 16.
+//! All numbers are little-endian; positions are counted in units of 8 bytes, to which records are aligned.
+//! Small records are packed closely (a payload of 1 KiB costs 84 bytes more, not a page). A large payload
+//! begins on a page, so that reading a block touches one page and a dead payload can be punched out
+//! completely; that costs at most one page in 16.
 //!
 //! Invariants:
-//! - A record is recognised by its salt (random, in the segment's file name), its own position and a CRC over header
-//!   and block CRCs. So bytes of a payload that look like a record, even a copy of a segment, are never taken for one.
-//! - Only the mark is outside the CRC: it changes in place when the chunk is discarded. It is eight aligned bytes in
-//!   one sector, so it is always one of the two marks. Discarding therefore needs no space on the disk.
-//! - `flushed` is the length of the segment that was known to be on disk when the record was written: only records
-//!   above the highest such value may be torn.
-//! - Like the mark, a footer's states change in place when a chunk is discarded, so they are outside the footer's CRC.
+//! - A record is recognised by its salt (random, in the segment's file name), its own position and a CRC over
+//!   header and block CRCs. So bytes of a payload that look like a record, even a copy of a segment, are
+//!   never taken for one.
+//! - Only the mark is outside the CRC: it changes in place when the chunk is discarded. It is eight aligned
+//!   bytes in one sector, so it is always one of the two marks. Discarding therefore needs no space on the
+//!   disk.
+//! - `flushed` is the length of the segment that was known to be on disk when the record was written: only
+//!   records above the highest such value may be torn.
+//! - Like the mark, a footer's states change in place when a chunk is discarded, so they are outside the
+//!   footer's CRC.
 //!
 //! This module does no I/O.
 
@@ -57,7 +60,8 @@ pub const DEAD_STATE: u8 = 0xDD;
 const MARK_BYTES: usize = 8;
 const CRC_AT: usize = 44;
 
-/// The positions of the parts of a record in its segment. They follow from its position and its payload's length.
+/// The positions of the parts of a record in its segment. They follow from its position and its payload's
+/// length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     /// Position of the record's header, in bytes.
@@ -163,8 +167,8 @@ impl RecordHeader {
         out
     }
 
-    /// Decodes the first [`RECORD_HEADER_BYTES`] of a record at `position`, without a check of the CRC: that needs the
-    /// length that is stated here.
+    /// Decodes the first [`RECORD_HEADER_BYTES`] of a record at `position`, without a check of the CRC: that
+    /// needs the length that is stated here.
     pub fn claimed(bytes: &[u8], salt: u64, position: u64) -> Option<RecordHeader> {
         if bytes.len() < RECORD_HEADER_BYTES || u64_at(bytes, 8) != salt {
             return None;
@@ -190,8 +194,8 @@ impl RecordHeader {
         })
     }
 
-    /// Decodes the header and block CRCs in `head`, which has [`Layout::head_bytes`] bytes; `None` if they are not
-    /// valid.
+    /// Decodes the header and block CRCs in `head`, which has [`Layout::head_bytes`] bytes; `None` if they
+    /// are not valid.
     pub fn decode(head: &[u8], salt: u64, position: u64) -> Option<(RecordHeader, Vec<u32>)> {
         let header = RecordHeader::claimed(head, salt, position)?;
         let head = head.get(..header.layout.head_bytes())?;

@@ -1,17 +1,19 @@
 //! Frees the space that punching holes cannot free, by moving the live records out of a segment.
 //!
-//! A segment's waste is its length less its live bytes, both from the index. `st_blocks` lowers that figure only on filesystems
-//! where it is known to be true, so that nothing is copied where the holes have already freed the space.
+//! A segment's waste is its length less its live bytes, both from the index. `st_blocks` lowers that figure
+//! only on filesystems where it is known to be true, so that nothing is copied where the holes have already
+//! freed the space.
 //!
-//! Invariants: a record is discarded only after its copy is on disk. A step copies a bounded number of bytes, and discards their
-//! originals, so that a nearly full disk needs space for one step only.
+//! Invariants: a record is discarded only after its copy is on disk. A step copies a bounded number of bytes,
+//! and discards their originals, so that a nearly full disk needs space for one step only.
 //!
-//! `st_blocks` is trusted on ext4, XFS, F2FS, ZFS and tmpfs. On other filesystems except btrfs, a segment is rewritten only if there
-//! is space to copy all its live records.
+//! `st_blocks` is trusted on ext4, XFS, F2FS, ZFS and tmpfs. On other filesystems except btrfs, a segment is
+//! rewritten only if there is space to copy all its live records.
 //!
-//! The store is checked every 10 s, and is *quiet* if less than 1 MiB was stored or discarded in that time. The sparsest segment
-//! comes first. A step copies 8 MiB, and at most 16 MiB are copied per second. If the store is quiet or has more waste than free
-//! space, an open segment with enough waste is sealed so that it can be rewritten.
+//! The store is checked every 10 s, and is *quiet* if less than 1 MiB was stored or discarded in that time.
+//! The sparsest segment comes first. A step copies 8 MiB, and at most 16 MiB are copied per second. If the
+//! store is quiet or has more waste than free space, an open segment with enough waste is sealed so that it
+//! can be rewritten.
 
 use std::sync::Arc;
 
@@ -25,7 +27,8 @@ use super::record::{Entry, Footer};
 use super::segment::Segment;
 use super::store::ContentStore;
 
-/// A segment is always rewritten if 1/2 of it is waste. A busy store waits for that, because more records may soon be dead.
+/// A segment is always rewritten if 1/2 of it is waste. A busy store waits for that, because more records may
+/// soon be dead.
 const WASTE_PART_WHEN_BUSY: u64 = 2;
 /// A quiet store rewrites segments until at most 1/16 of all of them together is waste.
 const WASTE_PART_WHEN_QUIET: u64 = 16;
@@ -73,13 +76,15 @@ impl Usage {
 }
 
 impl ContentStore {
-    /// Returns the bytes of all chunks that were stored or discarded since the store was opened. Rewriting does not count.
+    /// Returns the bytes of all chunks that were stored or discarded since the store was opened. Rewriting
+    /// does not count.
     pub fn turnover_bytes(&self) -> u64 {
         self.index.turnover_bytes()
     }
 
-    /// Moves about `budget_bytes` of records out of the segments with the largest share of waste. Also punches the holes that were
-    /// postponed, and in a quiet store frees most of the preallocated space. Blocks.
+    /// Moves about `budget_bytes` of records out of the segments with the largest share of waste. Also
+    /// punches the holes that were postponed, and in a quiet store frees most of the preallocated space.
+    /// Blocks.
     pub fn rewrite_sparse(&self, budget_bytes: u64, activity: Activity) -> Result<Rewritten, ContentError> {
         self.writer.fault.check()?;
         let _one_at_a_time = self.reclaim.lock();
@@ -117,13 +122,15 @@ impl ContentStore {
         Ok(done)
     }
 
-    /// Returns the sealed segments to rewrite, the sparsest first, and whether there is more waste than free space.
+    /// Returns the sealed segments to rewrite, the sparsest first, and whether there is more waste than free
+    /// space.
     fn sparse_segments(&self, activity: Activity) -> Result<(Vec<Usage>, bool), ContentError> {
         let short_of_space = self.writer.is_short_of_space()?;
         let mut all = Vec::new();
         for segment in self.index.segments() {
             let mut usage = self.usage(&segment)?;
-            // Holes are not worth their cost in a segment that is about to be rewritten, unless the copies need the space.
+            // Holes are not worth their cost in a segment that is about to be rewritten, unless the copies
+            // need the space.
             let stays = segment.is_sealed() && !usage.wastes(WASTE_PART_WHEN_BUSY);
             if segment.has_unpunched() && (short_of_space || stays || activity == Activity::Quiet) {
                 self.punch_waiting(&segment)?;
@@ -173,7 +180,8 @@ impl ContentStore {
         })
     }
 
-    /// Moves live records out of `segment` until `done` reaches the budget. Those copied before a failure stay moved.
+    /// Moves live records out of `segment` until `done` reaches the budget. Those copied before a failure
+    /// stay moved.
     fn rewrite(
         &self,
         segment: &Arc<Segment>,

@@ -1,16 +1,17 @@
-//! Salvages partly unreadable segments: copies their readable records to other segments, and quarantines the files.
+//! Salvages partly unreadable segments: copies their readable records to other segments, and quarantines the
+//! files.
 //!
-//! A quarantined file is renamed but kept, so that its bad sectors are not reused. Unreadable records are missing from the index,
-//! so recovery fetches their chunks from other nodes. A file is quarantined only after its readable records are durable
-//! elsewhere. If that fails, the next startup tries again.
+//! A quarantined file is renamed but kept, so that its bad sectors are not reused. Unreadable records are
+//! missing from the index, so recovery fetches their chunks from other nodes. A file is quarantined only
+//! after its readable records are durable elsewhere. If that fails, the next startup tries again.
 //!
-//! The scan gives up after too many unreadable pages, and a disk may read a page later that it cannot read now. So quarantined files
-//! are searched again for the chunks that no node has.
+//! The scan gives up after too many unreadable pages, and a disk may read a page later that it cannot read
+//! now. So quarantined files are searched again for the chunks that no node has.
 //!
-//! The errors EIO, EUCLEAN, EBADMSG, ENODATA, EILSEQ and EREMOTEIO mean that the medium does not have the data. Quarantined files
-//! stay until an administrator removes them, and `/repair/status` lists them. A chunk directory that cannot be listed in five
-//! attempts is renamed to `unreadable-content-N` and replaced by an empty one; if there is no other node to fetch the data from, the
-//! node refuses to start instead.
+//! The errors EIO, EUCLEAN, EBADMSG, ENODATA, EILSEQ and EREMOTEIO mean that the medium does not have the
+//! data. Quarantined files stay until an administrator removes them, and `/repair/status` lists them. A chunk
+//! directory that cannot be listed in five attempts is renamed to `unreadable-content-N` and replaced by an
+//! empty one; if there is no other node to fetch the data from, the node refuses to start instead.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -34,7 +35,8 @@ struct Salvaged {
 }
 
 impl ContentStore {
-    /// Searches the quarantined files for the `lost` chunks, and stores those that are readable now. Returns their number. Blocks.
+    /// Searches the quarantined files for the `lost` chunks, and stores those that are readable now. Returns
+    /// their number. Blocks.
     pub fn salvage_again(&self, lost: &BTreeSet<ChunkId>) -> Result<u64, ContentError> {
         let mut chunks = 0;
         for (path, salt) in quarantined_segments(self.directory()) {

@@ -1,13 +1,14 @@
 //! Opening a segment that an earlier process left.
 //!
-//! A sealed segment is described by its footer: one read suffices, and all of the segment is known to be on disk (see
-//! `Segment::seal`). An unsealed one is read from record header to record header; payloads are skipped. Records above
-//! the segment's highest flushed watermark are not known to be on disk, so the payloads of the live ones are verified. Those that
-//! do not match are dropped as torn. The others are written again and flushed, because a failed flush leaves pages marked clean in
-//! the page cache, and another flush alone would not write them. Then the segment is sealed.
+//! A sealed segment is described by its footer: one read suffices, and all of the segment is known to be on
+//! disk (see `Segment::seal`). An unsealed one is read from record header to record header; payloads are
+//! skipped. Records above the segment's highest flushed watermark are not known to be on disk, so the
+//! payloads of the live ones are verified. Those that do not match are dropped as torn. The others are
+//! written again and flushed, because a failed flush leaves pages marked clean in the page cache, and another
+//! flush alone would not write them. Then the segment is sealed.
 //!
-//! A corrupt record costs only that record: the scan looks for the next one. Records are independent, so it is correct to keep
-//! those after a torn one. An I/O error, however, makes opening the segment fail.
+//! A corrupt record costs only that record: the scan looks for the next one. Records are independent, so it
+//! is correct to keep those after a torn one. An I/O error, however, makes opening the segment fail.
 //!
 //! Invariant: every record that is returned as live is durable.
 
@@ -28,12 +29,14 @@ use super::record::{
 };
 use super::segment::{Segment, SegmentState, punch_leftovers, read_exact_at, read_table, write_record};
 
-/// Maximum number of unreadable pages of a file before the rest of it is skipped: a failing disk takes seconds for each.
+/// Maximum number of unreadable pages of a file before the rest of it is skipped: a failing disk takes
+/// seconds for each.
 pub(super) const UNREADABLE_PAGES_MAX: u64 = 256;
 
 /// An opened segment.
 pub struct Found {
-    /// The segment, open for reading and for updating record marks in place. Its live records are not counted yet.
+    /// The segment, open for reading and for updating record marks in place. Its live records are not counted
+    /// yet.
     pub segment: Segment,
     pub file: File,
     /// The segment's records.
@@ -76,7 +79,8 @@ pub fn has_intact_header(file: &File, path: &Path) -> Result<bool, ContentError>
     }
 }
 
-/// Opens the segment at `path`. Returns `Ok(None)` if it is unsealed and has no intact record, so that it can be removed.
+/// Opens the segment at `path`. Returns `Ok(None)` if it is unsealed and has no intact record, so that it can
+/// be removed.
 pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Found>, ContentError> {
     let file = OpenOptions::new()
         .read(true)
@@ -112,8 +116,8 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
         (SegmentState::Open(table.clone()), last.layout().end(), table)
     };
     let segment = Segment::new(path, sequence, salt, state, 0);
-    // This does nothing to a sealed segment. If there is no space for a footer (space is reserved, except on a filesystem that
-    // cannot preallocate), the segment stays open and is sealed later.
+    // This does nothing to a sealed segment. If there is no space for a footer (space is reserved, except on
+    // a filesystem that cannot preallocate), the segment stays open and is sealed later.
     segment.seal(&file, end, || {
         file.sync_data()
             .map_err(|source| Stopped::because("flush", &segment.path, &source))
@@ -160,7 +164,8 @@ pub struct Readable {
 }
 
 impl Readable {
-    /// Returns the table of the records. A live record that is not known to be on disk is included only if it passes `verify`.
+    /// Returns the table of the records. A live record that is not known to be on disk is included only if it
+    /// passes `verify`.
     pub fn table(&self, mut verify: impl FnMut(Layout) -> io::Result<bool>) -> io::Result<Table> {
         let watermark = self
             .records
@@ -179,7 +184,8 @@ impl Readable {
     }
 }
 
-/// Scans a segment, and gives up after `unreadable_pages_max` unreadable pages. If that is 0, an unreadable page is an error.
+/// Scans a segment, and gives up after `unreadable_pages_max` unreadable pages. If that is 0, an unreadable
+/// page is an error.
 pub fn readable_records(
     file: &File,
     salt: u64,
@@ -305,8 +311,8 @@ impl Window<'_> {
         Ok(RecordHeader::decode(head, salt, at).map(|(header, _)| header))
     }
 
-    /// Returns the next position after `at` where a record may begin: skips pages of zeros, and holes without reading
-    /// them.
+    /// Returns the next position after `at` where a record may begin: skips pages of zeros, and holes without
+    /// reading them.
     fn next_candidate(&mut self, at: u64) -> io::Result<Option<u64>> {
         let next = at + UNIT_BYTES;
         let page_end = ((at / PAGE_BYTES) + 1) * PAGE_BYTES;
@@ -325,8 +331,8 @@ impl Window<'_> {
 
 /// Returns the ranges of `file` that are not holes, or the whole file if the filesystem cannot tell.
 ///
-/// The ranges are determined before the scan. Preallocated space counts as data once it has been read or read ahead, so a scan
-/// that looked for holes as it went would read to the end.
+/// The ranges are determined before the scan. Preallocated space counts as data once it has been read or read
+/// ahead, so a scan that looked for holes as it went would read to the end.
 fn data_ranges(file: &File, file_bytes: u64) -> Vec<Range<u64>> {
     let (mut ranges, mut at) = (Vec::new(), 0);
     loop {
@@ -345,7 +351,8 @@ fn data_ranges(file: &File, file_bytes: u64) -> Vec<Range<u64>> {
     }
 }
 
-/// Returns the bytes of a record before its payload, and its chunk; `None` if it is truncated or does not match its checksums.
+/// Returns the bytes of a record before its payload, and its chunk; `None` if it is truncated or does not
+/// match its checksums.
 pub(super) fn intact_record(file: &File, layout: Layout, salt: u64) -> io::Result<Option<(Vec<u8>, Chunk)>> {
     let mut head = vec![0; (layout.payload_at() - layout.position) as usize];
     let mut payload = vec![0; layout.length as usize];

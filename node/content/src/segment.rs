@@ -1,16 +1,19 @@
-//! One segment: a preallocated file of records. Records are appended until it is full; then it is sealed with a footer.
+//! One segment: a preallocated file of records. Records are appended until it is full; then it is sealed with
+//! a footer.
 //!
 //! Invariants:
-//! - Records are only appended. Only the mark of a discarded record and its state in the footer change in place.
-//! - While a segment is open, its table is in memory and space for its footer is reserved in the file, so that sealing needs no
-//!   new space. Sealing frees the unused part of the preallocation.
+//! - Records are only appended. Only the mark of a discarded record and its state in the footer change in
+//!   place.
+//! - While a segment is open, its table is in memory and space for its footer is reserved in the file, so
+//!   that sealing needs no new space. Sealing frees the unused part of the preallocation.
 //! - `flushed` never exceeds what a successful flush covered.
 //!
 //! This module does not know the index or threads.
 //!
-//! A segment is 256 MiB by default. On a nearly full disk, it is limited to a quarter of the free space above the reserve, but gets
-//! at least 4 MiB if that much is free. It is sparse if the filesystem cannot preallocate. On btrfs it is preallocated in extents of
-//! 1 MiB, because btrfs frees an extent only when no part of it is in use; the end, which sealing cuts off, has extents of 16 KiB.
+//! A segment is 256 MiB by default. On a nearly full disk, it is limited to a quarter of the free space above
+//! the reserve, but gets at least 4 MiB if that much is free. It is sparse if the filesystem cannot
+//! preallocate. On btrfs it is preallocated in extents of 1 MiB, because btrfs frees an extent only when no
+//! part of it is in use; the end, which sealing cuts off, has extents of 16 KiB.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
@@ -32,15 +35,15 @@ use super::record::{
     encode_segment_header,
 };
 
-/// Maximum number of records of a segment. It bounds the table that an open segment keeps in memory (25 bytes each) and the bytes
-/// that a discard reads of a sealed one. This many chunks of 4 KiB fill 256 MiB.
+/// Maximum number of records of a segment. It bounds the table that an open segment keeps in memory (25 bytes
+/// each) and the bytes that a discard reads of a sealed one. This many chunks of 4 KiB fill 256 MiB.
 pub const SEGMENT_RECORDS_MAX: usize = 1 << 16;
 
 /// Preallocations are multiples of this.
 pub const SEGMENT_STEP_BYTES: u64 = 64 << 10;
 
-/// A full segment has less than one record of unused space, which sealing cuts off. If that space stayed occupied, moving records
-/// to the small segments of a full disk could take more space than it frees.
+/// A full segment has less than one record of unused space, which sealing cuts off. If that space stayed
+/// occupied, moving records to the small segments of a full disk could take more space than it frees.
 const UNUSED_TAIL_BYTES: u64 = CHUNK_BYTES_MAX as u64 + SEGMENT_STEP_BYTES;
 
 /// `flushed` of a sealed segment: the whole file.
@@ -108,8 +111,9 @@ impl Segment {
         }
     }
 
-    /// Creates an empty segment of `wanted` bytes, or of fewer if the disk has less space, but at least `least`. It is not
-    /// durable: the caller flushes file and directory before it acknowledges anything in it.
+    /// Creates an empty segment of `wanted` bytes, or of fewer if the disk has less space, but at least
+    /// `least`. It is not durable: the caller flushes file and directory before it acknowledges anything in
+    /// it.
     pub fn create(
         disk: &Disk,
         directory: &Path,
@@ -123,8 +127,8 @@ impl Segment {
         options.read(true).write(true).create_new(true).mode(0o600);
         let file = within_quota(|| options.open(&path)).map_err(cannot("create", &path))?;
         let failed = |source| {
-            // Nothing references the file yet. If it cannot be removed, the next opening of the store finds it empty and
-            // removes it.
+            // Nothing references the file yet. If it cannot be removed, the next opening of the store finds
+            // it empty and removes it.
             let _ = std::fs::remove_file(&path);
             ContentError::io("preallocate", &path, source)
         };
@@ -206,9 +210,10 @@ impl Segment {
 
     /// Flushes the segment, which ends at `end`, and seals it if its footer can be written now.
     ///
-    /// The footer's trailer is written last, after the flush, and only if the flush succeeded. So a reader that finds
-    /// the trailer, even in the page cache that a killed process left, knows that everything before it is on disk. If
-    /// the trailer is lost, the segment is scanned. Discards in this segment wait meanwhile.
+    /// The footer's trailer is written last, after the flush, and only if the flush succeeded. So a reader
+    /// that finds the trailer, even in the page cache that a killed process left, knows that everything
+    /// before it is on disk. If the trailer is lost, the segment is scanned. Discards in this segment wait
+    /// meanwhile.
     pub fn seal<E>(
         &self,
         file: &File,
@@ -241,8 +246,8 @@ impl Segment {
         }
     }
 
-    /// Marks the records at `positions` (in units) dead in place. Returns the new table and whether the segment is
-    /// sealed. The marks are not durable yet.
+    /// Marks the records at `positions` (in units) dead in place. Returns the new table and whether the
+    /// segment is sealed. The marks are not durable yet.
     pub fn mark_dead(&self, file: &File, positions: &[u32]) -> Result<(Table, Sealing), ContentError> {
         let failed = cannot("mark discarded chunks in", &self.path);
         let mut state = self.state.lock();
@@ -295,7 +300,8 @@ pub fn read_exact_at(file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
     file.read_exact_at(bytes, at)
 }
 
-/// Reads exactly `bytes` at `at` from the page cache. Fails if any are not there, or if the filesystem cannot tell.
+/// Reads exactly `bytes` at `at` from the page cache. Fails if any are not there, or if the filesystem cannot
+/// tell.
 pub fn read_cached_at(file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
     let part = libc::iovec {
         iov_base: bytes.as_mut_ptr().cast(),
@@ -326,7 +332,8 @@ pub fn write_record(file: &File, layout: Layout, head: &[u8], payload: &[u8]) ->
     within_quota(|| write_parts(file, layout.position, &[head, payload, &ZEROS[..padding]]))
 }
 
-/// Writes `parts`, one after the other, at `at`; with one system call, unless that writes only some of the bytes.
+/// Writes `parts`, one after the other, at `at`; with one system call, unless that writes only some of the
+/// bytes.
 pub fn write_parts(file: &File, mut at: u64, parts: &[&[u8]]) -> io::Result<()> {
     let mut slices: Vec<IoSlice> = parts
         .iter()
@@ -348,8 +355,8 @@ pub fn write_parts(file: &File, mut at: u64, parts: &[&[u8]]) -> io::Result<()> 
     Ok(())
 }
 
-/// Starts write-out of the bytes just written, so that the disk works while the next records are copied and the flush
-/// has less to do. This is a hint: failures are reported by the flush.
+/// Starts write-out of the bytes just written, so that the disk works while the next records are copied and
+/// the flush has less to do. This is a hint: failures are reported by the flush.
 pub fn begin_writing_out(file: &File, from: u64, bytes: u64) {
     // SAFETY: the descriptor is open for as long as `file` is borrowed, and no memory is handed over.
     unsafe {
@@ -362,8 +369,8 @@ pub fn begin_writing_out(file: &File, from: u64, bytes: u64) {
     }
 }
 
-/// Drops the cached pages of this range, so that the next read goes to the disk. Pages not yet written stay. This is a
-/// hint.
+/// Drops the cached pages of this range, so that the next read goes to the disk. Pages not yet written stay.
+/// This is a hint.
 pub fn drop_cached(file: &File, from: u64, bytes: u64) {
     let _ = posix_fadvise(
         file,
@@ -379,7 +386,8 @@ fn preallocate(disk: &Disk, file: &File, wanted: u64, least: u64) -> io::Result<
     let mut size = wanted.next_multiple_of(SEGMENT_STEP_BYTES).max(least);
     loop {
         match disk.allocate_with_tail(file, size, UNUSED_TAIL_BYTES) {
-            // After EDQUOT the caller chooses the size again, because only now does it know what it must leave free.
+            // After EDQUOT the caller chooses the size again, because only now does it know what it must
+            // leave free.
             Err(error) if error.raw_os_error() == Some(libc::ENOSPC) && size > least => {
                 size = (size / 2).next_multiple_of(SEGMENT_STEP_BYTES).max(least);
             }
@@ -388,8 +396,8 @@ fn preallocate(disk: &Disk, file: &File, wanted: u64, least: u64) -> io::Result<
     }
 }
 
-/// Frees the whole pages between `from` and `to`; returns the number of bytes freed. If the filesystem cannot punch
-/// holes, that is 0, and the space is freed when the segment is removed.
+/// Frees the whole pages between `from` and `to`; returns the number of bytes freed. If the filesystem cannot
+/// punch holes, that is 0, and the space is freed when the segment is removed.
 pub fn punch(file: &File, from: u64, to: u64) -> io::Result<u64> {
     let from = from.max(SEGMENT_HEADER_BYTES).next_multiple_of(PAGE_BYTES);
     let to = to & !(PAGE_BYTES - 1);
@@ -407,8 +415,9 @@ pub fn punch(file: &File, from: u64, to: u64) -> io::Result<u64> {
     }
 }
 
-/// Punches the space that dead records of a sealed segment still occupy, which happens if a process exited between marking and
-/// punching. Amounts that allocation granularity could explain are ignored. The marks are flushed first.
+/// Punches the space that dead records of a sealed segment still occupy, which happens if a process exited
+/// between marking and punching. Amounts that allocation granularity could explain are ignored. The marks are
+/// flushed first.
 pub fn punch_leftovers(file: &File, table: &Table) -> io::Result<()> {
     const SLACK_BYTES: u64 = 256 << 10;
     let dead: Vec<u32> = table
@@ -433,8 +442,8 @@ pub fn punch_leftovers(file: &File, table: &Table) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the ranges that become free when the records at `newly_dead` (ascending positions, in units) are discarded.
-/// They are whole pages: a page that dead records share with a live one stays.
+/// Returns the ranges that become free when the records at `newly_dead` (ascending positions, in units) are
+/// discarded. They are whole pages: a page that dead records share with a live one stays.
 pub fn holes(table: &Table, newly_dead: &[u32]) -> Vec<(u64, u64)> {
     let mut holes: Vec<(u64, u64)> = Vec::new();
     for index in newly_dead.iter().filter_map(|position| table.find(*position)) {

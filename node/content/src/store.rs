@@ -1,8 +1,8 @@
 //! The chunk store: its public interface.
 //!
 //! Invariants:
-//! - [`ContentStore::put`] and [`ContentStore::sync`] return when the data is on disk, and [`ContentStore::holds`] reports only
-//!   what is on disk.
+//! - [`ContentStore::put`] and [`ContentStore::sync`] return when the data is on disk, and
+//!   [`ContentStore::holds`] reports only what is on disk.
 //! - Every byte that is returned was verified against its CRC, and against a header with the chunk's id.
 //! - Only a failed flush, or files removed from under the store, make it unusable; a full disk does not.
 
@@ -52,7 +52,8 @@ pub struct OpenReport {
     pub scanned_segments: u64,
     /// Segments whose header does not match its checksum.
     pub corrupt_headers: u64,
-    /// Segments that the disk could not read completely. They were quarantined, and their readable chunks copied.
+    /// Segments that the disk could not read completely. They were quarantined, and their readable chunks
+    /// copied.
     pub unreadable_segments: u64,
     /// Segments among them with so many unreadable pages that the rest was not read.
     pub partly_read_segments: u64,
@@ -62,7 +63,8 @@ pub struct OpenReport {
     pub chunks: u64,
     /// Bytes of their payloads.
     pub payload_bytes: u64,
-    /// Records that were not known to be on disk and matched their checksums. They were written and flushed again.
+    /// Records that were not known to be on disk and matched their checksums. They were written and flushed
+    /// again.
     pub rewritten_records: u64,
     /// Records that were not known to be on disk and did not match their checksums. They were dropped.
     pub torn_records: u64,
@@ -103,7 +105,8 @@ pub struct FlushCounts {
     pub puts: u64,
 }
 
-/// A node's chunk store. Dropping it stops its thread; records that were appended and not synced are not flushed.
+/// A node's chunk store. Dropping it stops its thread; records that were appended and not synced are not
+/// flushed.
 #[derive(Debug, quorumfs_macros::ThreadSafe)]
 pub struct ContentStore {
     pub(super) index: Arc<Index>,
@@ -115,8 +118,8 @@ pub struct ContentStore {
 }
 
 impl ContentStore {
-    /// Refuses the store in `directory` if a newer version wrote a part of it. Changes nothing; other problems are detected when
-    /// it is opened.
+    /// Refuses the store in `directory` if a newer version wrote a part of it. Changes nothing; other
+    /// problems are detected when it is opened.
     ///
     /// # Errors
     /// [`ContentError::UnknownVersion`].
@@ -130,11 +133,12 @@ impl ContentStore {
         Ok(())
     }
 
-    /// Opens the store in `directory`, which is created if it does not exist, and rebuilds the index. All chunks held afterwards
-    /// are durable.
+    /// Opens the store in `directory`, which is created if it does not exist, and rebuilds the index. All
+    /// chunks held afterwards are durable.
     ///
     /// # Errors
-    /// [`ContentError`]: another process uses the directory, it cannot be listed, a segment has a newer format, or I/O failed.
+    /// [`ContentError`]: another process uses the directory, it cannot be listed, a segment has a newer
+    /// format, or I/O failed.
     pub fn open(
         directory: &Path,
         options: ContentOptions,
@@ -142,8 +146,8 @@ impl ContentStore {
         ContentStore::open_with(directory, options, None, &AtomicU64::new(0))
     }
 
-    /// Like [`ContentStore::open`], on a disk that has neither the log nor the metadata. Increases `steps` as it makes progress.
-    /// `marker` is any file on that disk; see [`ContentStore::detect_read_only`].
+    /// Like [`ContentStore::open`], on a disk that has neither the log nor the metadata. Increases `steps` as
+    /// it makes progress. `marker` is any file on that disk; see [`ContentStore::detect_read_only`].
     pub fn open_on_own_disk(
         directory: &Path,
         marker: &Path,
@@ -246,8 +250,8 @@ impl ContentStore {
         Ok(())
     }
 
-    /// Writes `chunk`; it is on disk when this returns. Does nothing if it is on disk already. Waits while the queue of
-    /// chunks is full. Dropping the future does not cancel the write.
+    /// Writes `chunk`; it is on disk when this returns. Does nothing if it is on disk already. Waits while
+    /// the queue of chunks is full. Dropping the future does not cancel the write.
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
         if self.index.holds_durably(chunk.id()) {
             return Ok(self.writer.fault.check()?);
@@ -264,8 +268,8 @@ impl ContentStore {
         self.io_thread.flush()
     }
 
-    /// Returns the verified blocks of `id` that contain `offset..offset + length` (fewer at the end of the chunk).
-    /// Blocks.
+    /// Returns the verified blocks of `id` that contain `offset..offset + length` (fewer at the end of the
+    /// chunk). Blocks.
     pub fn read(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkRange, ContentError> {
         self.with_place(id, |segment, place| {
             let (_, range) = self.read_record(id, segment, place, offset, length)?;
@@ -273,7 +277,8 @@ impl ContentStore {
         })
     }
 
-    /// Like [`ContentStore::read`], but only from the page cache, so it never waits for the disk. After `None`, that call tells why.
+    /// Like [`ContentStore::read`], but only from the page cache, so it never waits for the disk. After
+    /// `None`, that call tells why.
     pub fn read_cached(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkRange> {
         self.writer.fault.check_readable().ok()?;
         let (place, segment) = self.index.get(id)?;
@@ -295,8 +300,8 @@ impl ContentStore {
         })
     }
 
-    /// Reads all of `id` from the disk, not from memory, and compares it with its CRCs and with the SHA-256 that its
-    /// writer computed. Returns digest and length. Blocks.
+    /// Reads all of `id` from the disk, not from memory, and compares it with its CRCs and with the SHA-256
+    /// that its writer computed. Returns digest and length. Blocks.
     pub fn verify(&self, id: ChunkId) -> Result<(Sha256, u32), ContentError> {
         self.with_place(id, |segment, place| self.verify_at(id, segment, place))
     }
@@ -321,8 +326,8 @@ impl ContentStore {
         Ok((sha256, payload.len() as u32))
     }
 
-    /// Whether the store has other data under `id`, according to the record's header. An unreadable header is no evidence. Blocks if
-    /// the store has the chunk.
+    /// Whether the store has other data under `id`, according to the record's header. An unreadable header is
+    /// no evidence. Blocks if the store has the chunk.
     pub fn differs(&self, id: ChunkId, sha256: Sha256, length: u32) -> bool {
         let found = self.with_place(id, |segment, place| {
             let file = self.file(segment)?;
@@ -372,8 +377,8 @@ impl ContentStore {
         self.writer.fault.is_read_only()
     }
 
-    /// Like [`ContentStore::is_read_only`], but first tries to open the marker for writing. If the filesystem is read-only, the marker
-    /// is dropped from the page cache, so that reading it tests the device. Blocks.
+    /// Like [`ContentStore::is_read_only`], but first tries to open the marker for writing. If the filesystem
+    /// is read-only, the marker is dropped from the page cache, so that reading it tests the device. Blocks.
     pub fn detect_read_only(&self) -> bool {
         self.writer.fault.detect_read_only()
     }
@@ -398,7 +403,8 @@ impl ContentStore {
         self.index.get(id).map(|(place, _)| place.length)
     }
 
-    /// Returns up to `max` ids above `after`, ascending, including chunks that are appended and not yet flushed.
+    /// Returns up to `max` ids above `after`, ascending, including chunks that are appended and not yet
+    /// flushed.
     pub fn ids_after(&self, after: Option<ChunkId>, max: usize) -> Vec<ChunkId> {
         self.index.ids_after(after, max)
     }
@@ -431,8 +437,8 @@ impl ContentStore {
         self.writer.space()
     }
 
-    /// Checks that all files exist (operations on open files would not notice), and stops the store if one is missing.
-    /// Blocks.
+    /// Checks that all files exist (operations on open files would not notice), and stops the store if one is
+    /// missing. Blocks.
     pub fn check_files(&self) -> Result<(), ContentError> {
         self.writer.fault.check_readable()?;
         for segment in self.index.segments() {
@@ -441,7 +447,8 @@ impl ContentStore {
         Ok(())
     }
 
-    /// Stops the store and returns an error if `access` found the file of `segment` missing, unless the store itself removed it.
+    /// Stops the store and returns an error if `access` found the file of `segment` missing, unless the store
+    /// itself removed it.
     fn check_present<T>(&self, segment: &Segment, access: &io::Result<T>) -> Result<(), Stopped> {
         match access {
             Err(error) if error.kind() == io::ErrorKind::NotFound && self.index.has_segment(segment) => {
@@ -451,12 +458,14 @@ impl ContentStore {
         }
     }
 
-    /// Returns the files that the disk could not read completely and that were quarantined, now or by an earlier process. Blocks.
+    /// Returns the files that the disk could not read completely and that were quarantined, now or by an
+    /// earlier process. Blocks.
     pub fn quarantined_files(&self) -> Vec<PathBuf> {
         quarantined_files(&self.writer.directory)
     }
 
-    /// Resolves with the reason when the store has stopped: it must not be used any more, unless it is read-only.
+    /// Resolves with the reason when the store has stopped: it must not be used any more, unless it is
+    /// read-only.
     pub fn fatal(&self) -> impl Future<Output = Stopped> + Send + use<> {
         let fault = Arc::clone(&self.writer.fault);
         async move { fault.failure().await }
@@ -525,8 +534,8 @@ impl ContentStore {
 /// A segment's sequence, salt and path.
 type Listed = (u32, u64, PathBuf);
 
-/// Opens and locks the directory, and lists its segments. A directory that cannot be listed is quarantined if other nodes have
-/// its data, which is then fetched into an empty one.
+/// Opens and locks the directory, and lists its segments. A directory that cannot be listed is quarantined if
+/// other nodes have its data, which is then fetched into an empty one.
 fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<Listed>), ContentError> {
     let folder = open_directory(directory)?;
     let mut attempt = 1;

@@ -1,12 +1,12 @@
 //! Appending records and flushing them.
 //!
 //! Invariants:
-//! - Records are written one after another under the lock of [`Tail`]; those of `stream` under a lock of its own. A failed write
-//!   leaves the segment's end where it was, and the next record overwrites its remains.
-//! - A flush covers everything that was appended, and every mark that was counted by [`SegmentWriter::count_change`],
-//!   before it began. Only then does a segment's `flushed` grow.
-//! - A failed flush is recorded by [`Fault`] and never retried: the kernel may have dropped the pages and would report
-//!   success the second time.
+//! - Records are written one after another under the lock of [`Tail`]; those of `stream` under a lock of its
+//!   own. A failed write leaves the segment's end where it was, and the next record overwrites its remains.
+//! - A flush covers everything that was appended, and every mark that was counted by
+//!   [`SegmentWriter::count_change`], before it began. Only then does a segment's `flushed` grow.
+//! - A failed flush is recorded by [`Fault`] and never retried: the kernel may have dropped the pages and
+//!   would report success the second time.
 //!
 //! This module does not know queues, threads or callers.
 
@@ -35,11 +35,13 @@ use super::segment::{
 };
 use quorumfs_proto::Chunk;
 
-/// Maximum number of segments that are full and wait for their footer. It bounds dirty data and tables in memory. The I/O thread
-/// seals a segment as soon as it is full, so more than one means that the disk is too slow.
+/// Maximum number of segments that are full and wait for their footer. It bounds dirty data and tables in
+/// memory. The I/O thread seals a segment as soon as it is full, so more than one means that the disk is too
+/// slow.
 const FULL_SEGMENTS_MAX: usize = 4;
 
-/// From this size on, write-out of a record starts immediately. Smaller records share pages, which would be written twice.
+/// From this size on, write-out of a record starts immediately. Smaller records share pages, which would be
+/// written twice.
 const WRITE_OUT_FROM_BYTES: u64 = 256 << 10;
 
 /// A new segment takes at most 1/4 of the free space, so that one segment does not fill a small disk.
@@ -48,12 +50,14 @@ const SEGMENT_PART_OF_SPACE: u64 = 4;
 /// A segment in the reserve stays small, because new records go into it too.
 const RESERVE_SEGMENT_BYTES: u64 = 4 * CHUNK_BYTES_MAX as u64;
 
-/// In a quiet store, an open segment keeps 1/64 of the store's size preallocated, so that a large store keeps large segments …
+/// In a quiet store, an open segment keeps 1/64 of the store's size preallocated, so that a large store keeps
+/// large segments …
 const QUIET_PREALLOCATION_PART: u64 = 64;
 /// … but at least this much, which exceeds the largest footer.
 const QUIET_PREALLOCATION_BYTES_MIN: u64 = 8 << 20;
 
-/// Chunks with at least this counter are written by compaction. They replace larger ones, and so may use the reserve of a full disk.
+/// Chunks with at least this counter are written by compaction. They replace larger ones, and so may use the
+/// reserve of a full disk.
 pub const COMPACTION_COUNTER_MIN: u64 = 1 << 63;
 
 /// Space for data, in bytes.
@@ -71,7 +75,8 @@ pub struct Space {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     New,
-    /// From the compaction of chunks. It may use less of the reserve than moved records, which may be needed to free its sources.
+    /// From the compaction of chunks. It may use less of the reserve than moved records, which may be needed
+    /// to free its sources.
     Compacted,
     /// From a sparse segment. It may use the most, because moving it frees space.
     Moved,
@@ -81,8 +86,8 @@ enum Origin {
 #[derive(Clone, Debug)]
 pub struct OpenSegment {
     pub segment: Arc<Segment>,
-    /// The only open file description that is flushed, because a newly opened one would miss a write error that was already
-    /// reported.
+    /// The only open file description that is flushed, because a newly opened one would miss a write error
+    /// that was already reported.
     pub file: Arc<File>,
     /// The position of the next record.
     pub end: u64,
@@ -176,7 +181,8 @@ pub struct Statistics {
 #[derive(Debug)]
 pub struct SegmentWriter {
     pub directory: PathBuf,
-    /// The directory's file. Flushed when an entry of the directory has changed; locked as long as the store is open.
+    /// The directory's file. Flushed when an entry of the directory has changed; locked as long as the store
+    /// is open.
     folder: File,
     pub disk: Disk,
     /// The first failed flush.
@@ -192,7 +198,8 @@ pub struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// Creates a writer whose next segment is `next_sequence`; `full` are segments that could not be sealed yet.
+    /// Creates a writer whose next segment is `next_sequence`; `full` are segments that could not be sealed
+    /// yet.
     pub fn new(
         directory: PathBuf,
         (folder, disk): (File, Disk),
@@ -250,7 +257,8 @@ impl SegmentWriter {
         self.with_tail(|tail| self.write(tail, chunk, Origin::Moved))
     }
 
-    /// Calls `write`. On a full disk, frees the unused space of the segment for full-size chunks and retries once.
+    /// Calls `write`. On a full disk, frees the unused space of the segment for full-size chunks and retries
+    /// once.
     fn with_tail<T>(&self, write: impl Fn(&mut Tail) -> Result<T, ContentError>) -> Result<T, ContentError> {
         self.fault.check()?;
         let written = write(&mut self.tail.lock());
@@ -338,7 +346,8 @@ impl SegmentWriter {
         drop(no_direct_write);
         // `tail` is not locked here, so that a hanging disk does not block `space`.
         for open in trimmed {
-            // A segment that was sealed meanwhile must keep its length. After a failure, sealing frees the space.
+            // A segment that was sealed meanwhile must keep its length. After a failure, sealing frees the
+            // space.
             let state = open.segment.state.lock();
             if matches!(*state, SegmentState::Open(_)) && open.file.set_len(open.capacity).is_ok() {
                 self.disk.note_freed();
@@ -422,8 +431,8 @@ impl SegmentWriter {
         origin: Origin,
     ) -> Result<(Arc<Segment>, Entry), ContentError> {
         let length = chunk.length();
-        // At startup the record in the newest segment wins, so a replacement must not go into an older segment than the
-        // quarantined record.
+        // At startup the record in the newest segment wins, so a replacement must not go into an older
+        // segment than the quarantined record.
         let is_late_enough = |active: &OpenSegment| {
             active.segment.sequence + 1 == tail.next_sequence || !self.index.is_quarantined(chunk.id())
         };
@@ -460,7 +469,8 @@ impl SegmentWriter {
             }
         }
         match self.create_segment(tail, length, origin) {
-            // The unused preallocation of full segments may suffice. If the attempt has revealed a quota, a smaller segment may fit.
+            // The unused preallocation of full segments may suffice. If the attempt has revealed a quota, a
+            // smaller segment may fit.
             Err(ContentError::NoSpace) => {
                 if !tail.full.is_empty() {
                     self.seal_full(tail)?;
@@ -515,14 +525,15 @@ impl SegmentWriter {
 
     /// Seals full segments on the appending thread. Used only when an append cannot proceed otherwise.
     fn seal_full(&self, tail: &mut Tail) -> Result<(), Stopped> {
-        // The names of the files must be on disk before their records count as flushed. `directory_changed` does not tell,
-        // because a flush in progress has already cleared it.
+        // The names of the files must be on disk before their records count as flushed. `directory_changed`
+        // does not tell, because a flush in progress has already cleared it.
         self.flush_directory()?;
         tail.full = self.seal(std::mem::take(&mut tail.full))?;
         Ok(())
     }
 
-    /// Flushes full segments, each with its footer if that can be written now. Returns those that still have no footer.
+    /// Flushes full segments, each with its footer if that can be written now. Returns those that still have
+    /// no footer.
     fn seal(&self, full: Vec<OpenSegment>) -> Result<Vec<OpenSegment>, Stopped> {
         let mut unsealed = Vec::new();
         for open in full {

@@ -5,14 +5,15 @@
 //! - [`mod@router`] assembles the routes and their OpenAPI description.
 //! - [`backup`] streams snapshots.
 //! - [`snapshots`] manages snapshots and restores from them.
-//! - [`s3`], [`dav`] and [`rest`] serve one protocol each. The first two have their parsers in a module `syntax`.
+//! - [`s3`], [`dav`] and [`rest`] serve one protocol each. The first two have their parsers in a module
+//!   `syntax`.
 //! - [`files`] contains the state and the filesystem operations that the protocols share.
 //! - [`connections`] accepts HTTP and HTTPS connections, and enforces limits and timeouts.
 //! - [`openapi`] helps to declare routes.
 //!
-//! This crate does not depend on the node's components and does not know tokens: the daemon adds its own routes and the
-//! authorization layer, and interprets client certificates. The log filter `quorumfs_node=debug` also matches this crate, by
-//! prefix.
+//! This crate does not depend on the node's components and does not know tokens: the daemon adds its own
+//! routes and the authorization layer, and interprets client certificates. The log filter
+//! `quorumfs_node=debug` also matches this crate, by prefix.
 
 mod backup;
 pub mod connections;

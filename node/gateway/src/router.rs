@@ -1,4 +1,5 @@
-//! Assembles the routes of all protocols, with the layers that they share. No other module depends on all protocols.
+//! Assembles the routes of all protocols, with the layers that they share. No other module depends on all
+//! protocols.
 
 use std::sync::Arc;
 
@@ -56,7 +57,8 @@ pub fn document() -> utoipa::openapi::OpenApi {
 
 fn routes() -> OpenApiRouter<Arc<Service>> {
     let limit = DefaultBodyLimit::max(JSON_BYTES_MAX);
-    // `get` also handles HEAD. The file routes are also registered without a path, so that they report an empty path instead of 404.
+    // `get` also handles HEAD. The file routes are also registered without a path, so that they report an
+    // empty path instead of 404.
     let file = routes!(upload::upload, upload::delete).map(|changes| get(download::download).merge(changes));
     let quota = routes!(quota::show, quota::set, quota::remove).layer(limit);
     OpenApiRouter::new()

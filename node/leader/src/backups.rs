@@ -15,7 +15,8 @@ pub async fn change_job(leader: &LeaderCalls, id: TokenId, mut change: JobChange
     {
         leader.commit_for_snapshot(&label).await?;
     }
-    // An unfinished disaster recovery keeps the snapshots from before it, so the run gives up its own instead.
+    // An unfinished disaster recovery keeps the snapshots from before it, so the run gives up its own
+    // instead.
     if let JobChange::Finish { is_stored, .. } = &mut change
         && !leader.context.placement.quorum().awaited().is_empty()
     {

@@ -1,14 +1,17 @@
-//! Per-stream state of a client: the sessions that the stream may act for, and the channels for notices to the client.
+//! Per-stream state of a client: the sessions that the stream may act for, and the channels for notices to
+//! the client.
 //!
-//! A client authenticates its session once per stream, with the secret that it opened the session with. The metadata stores the
-//! secret's digest. Certificates are not used for this, because they can be renewed during a session. The sessions of older clients
-//! have no secret and are identified by ID alone.
+//! A client authenticates its session once per stream, with the secret that it opened the session with. The
+//! metadata stores the secret's digest. Certificates are not used for this, because they can be renewed
+//! during a session. The sessions of older clients have no secret and are identified by ID alone.
 //!
-//! A session opened before all nodes supported keys gets its key at a keep-alive, but only on the stream that opened it. On any other
-//! stream, its client cannot be distinguished from one that has merely learned the session ID.
+//! A session opened before all nodes supported keys gets its key at a keep-alive, but only on the stream that
+//! opened it. On any other stream, its client cannot be distinguished from one that has merely learned the
+//! session ID.
 //!
-//! A call on a stream that has not presented the secret is rejected. A stream remembers at most four sessions. If an older leader
-//! rejects `OpenSessionWithKey` as malformed, the client falls back to `OpenSession`.
+//! A call on a stream that has not presented the secret is rejected. A stream remembers at most four
+//! sessions. If an older leader rejects `OpenSessionWithKey` as malformed, the client falls back to
+//! `OpenSession`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -22,16 +25,18 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use crate::client_connection::ClientConnection;
 use quorumfs_metadata::{Failure, MetadataStore, SessionKey, TokenId};
 
-/// Maximum number of sessions that one stream may claim. A client has one at a time, and opens another if it loses that one.
+/// Maximum number of sessions that one stream may claim. A client has one at a time, and opens another if it
+/// loses that one.
 const CLAIMS_MAX: usize = 4;
-/// Maximum number of notices queued per stream, sized for the usual number of other clients' commands in flight. If a session does
-/// not read its notices, its leases expire.
+/// Maximum number of notices queued per stream, sized for the usual number of other clients' commands in
+/// flight. If a session does not read its notices, its leases expire.
 const NOTICES_QUEUED_MAX: usize = 1024;
 
 /// Maximum number of concurrent calls per stream.
 pub const CALLS_PER_STREAM_MAX: usize = 512;
-/// Maximum number of those calls that may wait for other mounts. A client keeps fewer in flight, but the calls that it has abandoned
-/// go on waiting here. The rest is reserved for answers to recalls, which those other mounts may be waiting for in turn.
+/// Maximum number of those calls that may wait for other mounts. A client keeps fewer in flight, but the
+/// calls that it has abandoned go on waiting here. The rest is reserved for answers to recalls, which those
+/// other mounts may be waiting for in turn.
 const WAITING_CALLS_MAX: usize = CALLS_PER_STREAM_MAX - 64;
 
 /// The state of one client's call stream.
@@ -129,7 +134,8 @@ impl CallStream {
         self.claim(SessionId(hello.session), &hello.secret);
     }
 
-    /// Records the claim to a session that is being opened on this stream, and returns the key to store for it.
+    /// Records the claim to a session that is being opened on this stream, and returns the key to store for
+    /// it.
     pub fn key_of_new(&self, session: SessionId, secret: &SessionSecret) -> SessionKey {
         self.claim(session, &secret.0)
     }
@@ -161,7 +167,8 @@ impl CallStream {
         }
     }
 
-    /// Checks against this node's metadata whether the stream may act for `session`. The outer error is a storage failure.
+    /// Checks against this node's metadata whether the stream may act for `session`. The outer error is a
+    /// storage failure.
     pub fn authenticate(
         &self,
         metadata: &MetadataStore,

@@ -1,13 +1,13 @@
-//! Runs a session's commands and queries under the lease protocol. The leader recalls conflicting write leases first, delays the
-//! response until no other session can serve stale data, and then grants new leases.
+//! Runs a session's commands and queries under the lease protocol. The leader recalls conflicting write
+//! leases first, delays the response until no other session can serve stale data, and then grants new leases.
 //!
 //! A call that its mount token does not permit neither recalls nor gets a lease.
 //!
 //! Streams, authentication and metrics belong to the API layer.
 //!
-//! A listing of S3 keys recalls the write leases on the directories that it reads and the objects that it returns. One command
-//! requires the directory of a multipart upload, removes it and names the object; if a later command would not fit its quota, the
-//! leader frees the parts first.
+//! A listing of S3 keys recalls the write leases on the directories that it reads and the objects that it
+//! returns. One command requires the directory of a multipart upload, removes it and names the object; if a
+//! later command would not fit its quota, the leader frees the parts first.
 
 mod extras;
 mod prefetch;
@@ -50,7 +50,8 @@ use crate::call_stream::Occasion;
 /// Maximum number of steps that free removed trees for one command. The largest multipart upload takes ten.
 const REGAINING_STEPS_MAX: usize = 16;
 
-/// Executes commands and queries on the leader. [`crate::eviction`] and [`crate::mounts`] work with the same components.
+/// Executes commands and queries on the leader. [`crate::eviction`] and [`crate::mounts`] work with the same
+/// components.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct LeaderCalls {
     /// The log, the stores and the other members.
@@ -75,8 +76,8 @@ pub struct LeaderCalls {
 pub type Granted = (ClientResponse, Option<LeaseGrant>);
 
 impl LeaderCalls {
-    /// Initializes the lease table for the current term. The nodes' own sessions never take leases and are left out, so that calls do
-    /// not wait for the session of a failed leader.
+    /// Initializes the lease table for the current term. The nodes' own sessions never take leases and are
+    /// left out, so that calls do not wait for the session of a failed leader.
     ///
     /// # Errors
     /// [`Refusal`] if this node cannot be confirmed as leader.
@@ -97,8 +98,8 @@ impl LeaderCalls {
         self.leases.grant(call, &ShownInodes::These(Vec::new()), 0, None)
     }
 
-    /// Returns which changes the sender of `request` may defer. When space runs low, this recalls all write leases while the changes
-    /// already acknowledged to applications still fit.
+    /// Returns which changes the sender of `request` may defer. When space runs low, this recalls all write
+    /// leases while the changes already acknowledged to applications still fit.
     fn holding(&self, view: &View, request: &CallRequest) -> Holding {
         if !self.read_path.space.has_space_for_write_back(0) {
             self.leases.recall_all_writes();
@@ -164,8 +165,8 @@ impl LeaderCalls {
         leases.note_use(session, names.iter().map(|(directory, _)| *directory));
         let deferred = command.deferred_inodes();
         let is_deferred = !deferred.is_empty();
-        // A command that holds name locks waits for deferred changes, so deferred changes skip those locks; otherwise the two would
-        // deadlock.
+        // A command that holds name locks waits for deferred changes, so deferred changes skip those locks;
+        // otherwise the two would deadlock.
         let _used = if is_deferred {
             None
         } else {
@@ -234,12 +235,14 @@ impl LeaderCalls {
                 return Ok((reply, None));
             }
         };
-        // A change to inodes that only its sender knows need not wait, which lets the sender's later changes commit in time.
+        // A change to inodes that only its sender knows need not wait, which lets the sender's later changes
+        // commit in time.
         if !(admission == Admission::First && shown.are_among(&deferred)) {
             leases.settle(session, &shown, as_of).await;
         }
         debug!(target: "requests", "answered: no other session caches the previous state");
-        // A rejected command may name inodes that do not exist yet, and that will be created outside the token's directory.
+        // A rejected command may name inodes that do not exist yet, and that will be created outside the
+        // token's directory.
         let shown = if token.is_some() && !work.has_succeeded {
             ShownInodes::Any
         } else {
@@ -257,11 +260,13 @@ impl LeaderCalls {
         Ok((reply, call.map(|call| leases.grant(&call, &shown, as_of, offer))))
     }
 
-    /// Has the mounts commit before a snapshot, and returns the confined ones that did not finish in time. A modified client can
-    /// feign progress forever, and looks just like a slow one, so such a mount is neither awaited nor evicted.
+    /// Has the mounts commit before a snapshot, and returns the confined ones that did not finish in time. A
+    /// modified client can feign progress forever, and looks just like a slow one, so such a mount is neither
+    /// awaited nor evicted.
     pub(crate) async fn commit_for_snapshot(&self, snapshot: &Name) -> Result<Vec<UnfinishedMount>, Refusal> {
         let settings = self.context.view().write_back().map_err(Refusal::unavailable)?;
-        // Long enough to outlast a silent holder that the mount waits for. Callers allow for the longest eviction time.
+        // Long enough to outlast a silent holder that the mount waits for. Callers allow for the longest
+        // eviction time.
         let confined_s = (2 * settings.eviction_s).min(*WriteBackSettings::EVICTION_S.end());
         let patience = |session| {
             let view = self.context.view();
@@ -287,9 +292,9 @@ impl LeaderCalls {
         Ok(unfinished)
     }
 
-    /// Acquires the name locks and lease admission for the piggybacked operation of `command`, if it has one. The operation is
-    /// dropped if it would have to wait or falls under a quota, because the session that it would wait for may itself be waiting for
-    /// the deferred data in this command.
+    /// Acquires the name locks and lease admission for the piggybacked operation of `command`, if it has one.
+    /// The operation is dropped if it would have to wait or falls under a quota, because the session that it
+    /// would wait for may itself be waiting for the deferred data in this command.
     fn admit_piggyback(
         &self,
         session: SessionId,
@@ -334,8 +339,8 @@ impl LeaderCalls {
         })
     }
 
-    /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart upload that has just
-    /// been completed counts twice.
+    /// Frees removed trees while `growth` does not fit `quotas`. Their files count until then, so a multipart
+    /// upload that has just been completed counts twice.
     async fn regain_quota(&self, quotas: &[InodeNumber], growth: Allowance) {
         let may_help = |view: View| {
             view.feature_level() >= level::OBJECTS
@@ -357,7 +362,8 @@ impl LeaderCalls {
         }
     }
 
-    /// Returns the write leases that `session` should get with `command`, if any, and makes the command record the new ones.
+    /// Returns the write leases that `session` should get with `command`, if any, and makes the command
+    /// record the new ones.
     fn record_wanted_writes(
         &self,
         session: SessionId,
@@ -382,7 +388,8 @@ impl LeaderCalls {
         (wanted != WantedWrites::default()).then_some(wanted)
     }
 
-    /// Removes from `wanted` the leases that `session` cannot get. Returns the remaining inodes that the log has not recorded yet.
+    /// Removes from `wanted` the leases that `session` cannot get. Returns the remaining inodes that the log
+    /// has not recorded yet.
     fn select_writes(&self, session: SessionId, wanted: &mut WantedWrites) -> Vec<InodeNumber> {
         let view = self.context.view();
         if let Some(token) = view.session_token(session) {
@@ -394,8 +401,8 @@ impl LeaderCalls {
         self.leases.select_writes(session, wanted)
     }
 
-    /// Builds the offer of write leases: the `wanted` ones that `session` already holds, plus those recorded by the log entry at
-    /// `recorded_at`.
+    /// Builds the offer of write leases: the `wanted` ones that `session` already holds, plus those recorded
+    /// by the log entry at `recorded_at`.
     fn offer(
         &self,
         session: SessionId,
@@ -404,7 +411,8 @@ impl LeaderCalls {
         holding: Holding,
     ) -> Option<WriteOffer> {
         let view = Some(self.context.view()).filter(|view| !view.counts_for_quotas())?;
-        // Read from the state, because a repeated command gets the outcome of its first execution and records nothing.
+        // Read from the state, because a repeated command gets the outcome of its first execution and records
+        // nothing.
         let recorded = match recorded_at {
             Some(index) => view.write_leases_at(session, index).ok()?,
             None => Vec::new(),
@@ -412,7 +420,8 @@ impl LeaderCalls {
         let held = wanted.existing().filter(|inode| !recorded.contains(inode));
         let inodes = held.map(|inode| (inode, None));
         let inodes = inodes.chain(recorded.iter().map(|inode| (*inode, recorded_at)));
-        // A directory above them may have left the token's tree since the command, and `apply` would reject their deferred changes.
+        // A directory above them may have left the token's tree since the command, and `apply` would reject
+        // their deferred changes.
         let token = view.session_token(session);
         let is_inside = |inode| token.is_none_or(|token| view.is_in_scope(token, inode).unwrap_or(false));
         let inodes = inodes.filter(|(inode, _)| is_inside(*inode));
@@ -479,7 +488,8 @@ impl LeaderCalls {
         let mut is_leased = self.leases.revealed_through() <= self.context.view().index()
             && call.as_mut().is_some_and(|call| call.skip_confirmation(request));
         let (mut answer, as_of, shown) = loop {
-            // A retry always waits for the barrier, so that it sees the changes that the query was waiting for.
+            // A retry always waits for the barrier, so that it sees the changes that the query was waiting
+            // for.
             if !std::mem::take(&mut is_leased) {
                 self.read_path.barrier().await?;
             }
@@ -524,8 +534,8 @@ impl LeaderCalls {
             && !file.queue.is_empty()
             && let Some(decider) = file.decider
         {
-            // The caller is waiting for the session that manages these locks. Notify that session again, in case it missed the
-            // notice.
+            // The caller is waiting for the session that manages these locks. Notify that session again, in
+            // case it missed the notice.
             self.leases.locks_changed(&[(decider, *inode)]);
         }
 
@@ -533,7 +543,8 @@ impl LeaderCalls {
         Ok((ClientResponse::Reply(answer), grant))
     }
 
-    /// Waits until other sessions have committed their deferred changes to everything that `token` gives access to.
+    /// Waits until other sessions have committed their deferred changes to everything that `token` gives
+    /// access to.
     async fn recall_reachable(&self, session: SessionId, token: Option<TokenId>) {
         let reachable = match token {
             None => ShownInodes::Any,
@@ -550,7 +561,8 @@ impl LeaderCalls {
     }
 }
 
-/// Fails if `apply` would reject the mutation because of its sender's token or tenure, so that it need not wait for anybody.
+/// Fails if `apply` would reject the mutation because of its sender's token or tenure, so that it need not
+/// wait for anybody.
 fn check_sender(view: &View, token: Option<TokenId>, mutation: &Mutation) -> Result<(), Failure> {
     if let Some(Operation::Require(Condition::Tenure(sent))) = mutation.command.operations.last() {
         let current = view.tenure(mutation.request.session)?;

@@ -27,7 +27,8 @@ impl ClientConnection {
         self.ended.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the peer has closed or reset the connection. That happens when its process exits, but not in a network partition.
+    /// Whether the peer has closed or reset the connection. That happens when its process exits, but not in a
+    /// network partition.
     pub fn was_ended_by_peer(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
     }

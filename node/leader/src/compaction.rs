@@ -1,15 +1,17 @@
-//! Background compaction on the leader: frees the dead parts of chunks, and lays fragmented files out in file order.
+//! Background compaction on the leader: frees the dead parts of chunks, and lays fragmented files out in file
+//! order.
 //!
-//! A survey of the metadata yields a plan ([`View::survey`]). Each move of the plan copies at most one chunk's worth of bytes, and
-//! commits [`LogBody::Relocate`]. Files that `apply` has marked as fragmented are surveyed individually, which is cheap. A survey of
-//! all files finds the rest, including shared chunks and whatever earlier leaders or releases left behind.
+//! A survey of the metadata yields a plan ([`View::survey`]). Each move of the plan copies at most one
+//! chunk's worth of bytes, and commits [`LogBody::Relocate`]. Files that `apply` has marked as fragmented are
+//! surveyed individually, which is cheap. A survey of all files finds the rest, including shared chunks and
+//! whatever earlier leaders or releases left behind.
 //!
-//! Invariants: no progress is recorded anywhere, so the work can stop at any point. One move is in flight at a time, and every step
-//! is followed by a pause in proportion to its duration. Once a leader has found nothing to do, it does not survey an idle cluster
-//! again.
+//! Invariants: no progress is recorded anywhere, so the work can stop at any point. One move is in flight at
+//! a time, and every step is followed by a pause in proportion to its duration. Once a leader has found
+//! nothing to do, it does not survey an idle cluster again.
 //!
-//! An old chunk is freed with its last reference, and a mount that has cached its location looks up the new one. If the leader fails
-//! before the move is committed, the new chunk is freed instead.
+//! An old chunk is freed with its last reference, and a mount that has cached its location looks up the new
+//! one. If the leader fails before the move is committed, the new chunk is freed instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,27 +38,34 @@ use quorumfs_node_cluster::replication::Context;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time before the same files are surveyed again.
 const REST_MIN: Duration = Duration::from_secs(4);
-/// The wait before the next survey is this factor times the difference between the time spent surveying and the time spent copying.
+/// The wait before the next survey is this factor times the difference between the time spent surveying and
+/// the time spent copying.
 const REST_PER_SURVEY: u32 = 20;
 /// The same while space is short.
 const SHORT_REST_PER_SURVEY: u32 = 4;
-/// Interval of surveys in a cluster that changes without releasing parts of chunks. They find fragmented files without a mark.
+/// Interval of surveys in a cluster that changes without releasing parts of chunks. They find fragmented
+/// files without a mark.
 const ROUTINE_INTERVAL: Duration = Duration::from_hours(1);
-/// The pause after a move, as a multiple of its duration, while clients are working or a link is slow. Otherwise the pause is as
-/// long as the move.
+/// The pause after a move, as a multiple of its duration, while clients are working or a link is slow.
+/// Otherwise the pause is as long as the move.
 const YIELDING_PAUSE: u32 = 7;
-/// Maximum pause. A step that took very long has usually waited for a stalled node, and has used no resources meanwhile.
+/// Maximum pause. A step that took very long has usually waited for a stalled node, and has used no resources
+/// meanwhile.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 /// A link below this rate always causes the longer pause, because even a few reads can fill it.
 const SLOW_LINK_BYTES_PER_S: u64 = 4 << 20;
-/// The link to a node whose probes have failed for this long is ignored. Failed transfers make it look slow, but it carries nothing.
+/// The link to a node whose probes have failed for this long is ignored. Failed transfers make it look slow,
+/// but it carries nothing.
 const DOWN_AFTER: Duration = Duration::from_secs(5);
-/// Attempts of one move, and the wait after a failure. Within that time, the chunks that earlier moves emptied are freed.
+/// Attempts of one move, and the wait after a failure. Within that time, the chunks that earlier moves
+/// emptied are freed.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The time for which surveys ignore a chunk that could not be read. It would hold up all chunks that share a move with it.
+/// The time for which surveys ignore a chunk that could not be read. It would hold up all chunks that share a
+/// move with it.
 const UNREADABLE_TIME: Duration = Duration::from_secs(600);
-/// A file counts as being written for this long after a change. A guest flushes its journal every five seconds.
+/// A file counts as being written for this long after a change. A guest flushes its journal every five
+/// seconds.
 const BUSY_TIME: Duration = Duration::from_secs(10);
 /// Maximum temporary space of one plan. Space counts as plentiful while that much is available.
 const SPARE_BYTES_MAX: u64 = 2 << 30;
@@ -124,7 +133,8 @@ impl Immovable {
         self.unreadable.contains_key(&id) || self.too_shared.contains(&id)
     }
 
-    /// Forgets all but the recently unreadable chunks. Returns whether an unreadable chunk is due for another attempt.
+    /// Forgets all but the recently unreadable chunks. Returns whether an unreadable chunk is due for another
+    /// attempt.
     fn expire(&mut self) -> bool {
         let count = self.unreadable.len();
         self.unreadable.retain(|_, at| at.elapsed() < UNREADABLE_TIME);
@@ -228,8 +238,8 @@ impl Compactor {
         Ok(())
     }
 
-    /// Makes one plan for a file or for all files, and carries it out. Returns whether the surveyed files are known to need no
-    /// further compaction.
+    /// Makes one plan for a file or for all files, and carries it out. Returns whether the surveyed files are
+    /// known to need no further compaction.
     async fn compact(
         &self,
         file: Option<InodeNumber>,
@@ -290,7 +300,8 @@ impl Compactor {
             self.carry_out(plan.moves, 0, left).await;
             let count = chunks.len();
             chunks.retain(|id| !left.contains(*id));
-            // An immovable chunk may have held up the others in its move, so finding one does not use up an attempt.
+            // An immovable chunk may have held up the others in its move, so finding one does not use up an
+            // attempt.
             attempts += u32::from(chunks.len() == count);
         }
         anyhow::bail!("up to {} chunks could not be compacted yet", chunks.len())
@@ -320,8 +331,8 @@ impl Compactor {
         anyhow::bail!("this node is not the leader")
     }
 
-    /// Executes the moves of a plan, but stops if this node loses leadership, space runs short or the plan gets too old. Returns
-    /// whether another survey may find more to do.
+    /// Executes the moves of a plan, but stops if this node loses leadership, space runs short or the plan
+    /// gets too old. Returns whether another survey may find more to do.
     async fn carry_out(&self, mut moves: Vec<Move>, spare_bytes: u64, left: &mut Immovable) -> bool {
         let (began, mut has_found_work, mut attempts) = (Instant::now(), false, 0);
         let mut pending_bytes: u64 = moves.iter().map(Move::bytes).sum();
@@ -394,7 +405,8 @@ impl Compactor {
         Ok(prepared)
     }
 
-    /// Leaves the disks and links to clients after a move that copied `bytes`, beginning with the chunk `source`.
+    /// Leaves the disks and links to clients after a move that copied `bytes`, beginning with the chunk
+    /// `source`.
     async fn pause(&self, source: Option<ChunkId>, took: Duration, bytes: u64) {
         let Context {
             peers,
@@ -427,8 +439,9 @@ impl Compactor {
         }
     }
 
-    /// Returns the space that a plan may occupy temporarily. The last tenth is left alone, so that compaction never causes snapshots
-    /// to be deleted or writes to fail. Nor may rewritten data end up with fewer replicas.
+    /// Returns the space that a plan may occupy temporarily. The last tenth is left alone, so that compaction
+    /// never causes snapshots to be deleted or writes to fail. Nor may rewritten data end up with fewer
+    /// replicas.
     fn spare_bytes(&self) -> u64 {
         let space = self.read_path.space.figures();
         (space
@@ -438,8 +451,9 @@ impl Compactor {
         .min(SPARE_BYTES_MAX)
     }
 
-    /// A witness that stands in would store every rewritten chunk without freeing an old one, and its space belongs to the clients.
-    /// That is worth it only if the data members are about to fill up before the witness does.
+    /// A witness that stands in would store every rewritten chunk without freeing an old one, and its space
+    /// belongs to the clients. That is worth it only if the data members are about to fill up before the
+    /// witness does.
     fn may_write(&self) -> bool {
         self.context().consensus.is_leader()
             && self.read_path.space.judge(|view, claims| {

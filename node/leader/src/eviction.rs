@@ -1,13 +1,15 @@
-//! Evicts silent mounts while this node leads. It also asks the holders of write leases to return idle ones, and removes returned
-//! leases from the log's record.
+//! Evicts silent mounts while this node leads. It also asks the holders of write leases to return idle ones,
+//! and removes returned leases from the log's record.
 //!
 //! Invariants:
-//! - A holder's silence is timed only while this node is running and leads a quorum. A new leader counts from zero.
+//! - A holder's silence is timed only while this node is running and leads a quorum. A new leader counts from
+//!   zero.
 //! - An eviction takes effect only after the log has it, so that `apply` knows which changes are late.
 //!
-//! Idle leases are recalled about twice a second, and a recall of write leases that has been open for 2 s is repeated. A successful
-//! put or command, and a response to such a recall, count as progress; a keep-alive does not. Silence does not count while the leader
-//! is processing a request of the holder. For a mount without write leases, every call counts.
+//! Idle leases are recalled about twice a second, and a recall of write leases that has been open for 2 s is
+//! repeated. A successful put or command, and a response to such a recall, count as progress; a keep-alive
+//! does not. Silence does not count while the leader is processing a request of the holder. For a mount
+//! without write leases, every call counts.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,15 +24,16 @@ use tracing::{info, warn};
 use super::calls::LeaderCalls;
 use crate::sessions::is_mount;
 
-/// The interval between two checks while there are write leases. A check that comes later counts for no more than two intervals, because
-/// this process may have been stopped while the holders were not.
+/// The interval between two checks while there are write leases. A check that comes later counts for no more
+/// than two intervals, because this process may have been stopped while the holders were not.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval without write leases, when a check only repeats open recalls.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Returned leases are removed from the log's record once in this many checks.
 const CHECKS_PER_TRIM: u64 = 2;
-/// Eviction timeout for a holder whose host has closed the connection. A running mount never closes its active connection, so either
-/// the process has exited, or something else reset the connection and the mount will reconnect.
+/// Eviction timeout for a holder whose host has closed the connection. A running mount never closes its
+/// active connection, so either the process has exited, or something else reset the connection and the mount
+/// will reconnect.
 const CLOSED_TIME_MAX: Duration = Duration::from_millis(LEASE_MS as u64);
 
 /// Starts to check the holders while this node leads.

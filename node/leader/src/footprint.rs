@@ -1,4 +1,5 @@
-//! Computes the inodes, quotas and disk space that a command affects, for write-lease decisions. Changes nothing.
+//! Computes the inodes, quotas and disk space that a command affects, for write-lease decisions. Changes
+//! nothing.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +10,14 @@ use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::{Attributes, Command, FileKind, InodeNumber, Name, Operation, SessionId};
 
-/// Maximum number of entries of a removed directory whose leases are recalled individually. A multipart upload has no more parts.
+/// Maximum number of entries of a removed directory whose leases are recalled individually. A multipart
+/// upload has no more parts.
 const REMOVED_FILES_MAX: u64 = 10_000;
 /// Maximum number of ancestors that are read to compare two trees.
 const ANCESTORS_MAX: usize = 256;
 
-/// Returns the inodes that `command` reads or writes. If that list is incomplete, also returns the trees that it removes.
+/// Returns the inodes that `command` reads or writes. If that list is incomplete, also returns the trees that
+/// it removes.
 pub fn concerned_inodes(view: &View, command: &Command) -> (Vec<InodeNumber>, Vec<Attributes>) {
     let lookup = |parent, name: &_| Some(view.lookup(parent, name).ok()?.inode);
     let mut inodes = command.concerned_inodes(lookup);
@@ -37,8 +40,8 @@ pub fn concerned_inodes(view: &View, command: &Command) -> (Vec<InodeNumber>, Ve
     (inodes, Vec::new())
 }
 
-/// Returns all inodes below `directory`, if it has no subdirectories and `command` fails once it gains an entry. The end of a
-/// multipart upload is such a command, and must not wait for mounts that work elsewhere.
+/// Returns all inodes below `directory`, if it has no subdirectories and `command` fails once it gains an
+/// entry. The end of a multipart upload is such a command, and must not wait for mounts that work elsewhere.
 fn removed_files(view: &View, command: &Command, directory: &Attributes) -> Option<Vec<InodeNumber>> {
     let requires_version = |operation: &Operation| match operation {
         Operation::Require(Condition::Entry { seen: Some(seen), .. }) => {
@@ -62,8 +65,8 @@ fn removed_files(view: &View, command: &Command, directory: &Attributes) -> Opti
         .collect()
 }
 
-/// Returns the directories below which `command` invalidates the allowances of write leases, including the sender's, because it
-/// changes which quotas apply there, or moves a tree into their quota.
+/// Returns the directories below which `command` invalidates the allowances of write leases, including the
+/// sender's, because it changes which quotas apply there, or moves a tree into their quota.
 pub fn trees_with_outdated_allowances(view: &View, command: &Command) -> Vec<InodeNumber> {
     let innermost = |directory| Some(quota_spaces_of(view, directory).first()?.directory);
     let mut trees = Vec::new();
@@ -92,7 +95,8 @@ pub fn trees_with_outdated_allowances(view: &View, command: &Command) -> Vec<Ino
     trees
 }
 
-/// Returns the quotas with limits that apply to only one of two directories. An exchange moves usage in both directions.
+/// Returns the quotas with limits that apply to only one of two directories. An exchange moves usage in both
+/// directions.
 fn limits_between(view: &View, one: InodeNumber, other: InodeNumber) -> Vec<InodeNumber> {
     let [one, other] = [one, other].map(|directory| {
         let spaces = quota_spaces_of(view, directory).into_iter();
@@ -116,7 +120,8 @@ pub fn is_confined_outside(
         .all(|tree| is_confined_elsewhere(view, session, tree, &[]))
 }
 
-/// Whether `session` is confined to a tree that neither contains `path`, below the directory `from`, nor lies inside it.
+/// Whether `session` is confined to a tree that neither contains `path`, below the directory `from`, nor lies
+/// inside it.
 pub fn is_confined_elsewhere(view: &View, session: SessionId, from: InodeNumber, path: &[Name]) -> bool {
     let Some(token) = view.session_token(session).and_then(|id| view.mount_token(id)) else {
         return false;
@@ -171,8 +176,8 @@ pub fn quota_spaces_of(view: &View, inode: InodeNumber) -> Vec<QuotaSpace> {
     Vec::from_iter(quotas.iter().map(QuotaSpace::from))
 }
 
-/// Returns the directories whose quotas `command` may change. A quota without limits, such as the directory of a mount token, is
-/// left out, because nothing has to wait for it.
+/// Returns the directories whose quotas `command` may change. A quota without limits, such as the directory
+/// of a mount token, is left out, because nothing has to wait for it.
 pub fn quotas_of(view: &View, command: &Command) -> Vec<InodeNumber> {
     if !view.has_quotas() {
         return Vec::new();
@@ -206,8 +211,8 @@ pub fn spaces(view: &View, quotas: &[InodeNumber]) -> Vec<QuotaSpace> {
     quotas.iter().filter_map(own).collect()
 }
 
-/// Returns the quotas that `command` affects, and an upper bound on the usage that it adds beyond the allowance of its sender. That
-/// includes files that it moves or links into the tree.
+/// Returns the quotas that `command` affects, and an upper bound on the usage that it adds beyond the
+/// allowance of its sender. That includes files that it moves or links into the tree.
 pub fn growth_below_quotas(view: &View, command: &Command) -> (Vec<InodeNumber>, Allowance) {
     let quotas = quotas_of(view, command);
     if quotas.is_empty() || command.is_deferred() {

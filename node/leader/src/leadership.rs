@@ -1,13 +1,16 @@
-//! Decides which node should lead, and transfers leadership to it: automatically, or at an administrator's request.
+//! Decides which node should lead, and transfers leadership to it: automatically, or at an administrator's
+//! request.
 //!
-//! Every node reports its priority, its round-trip time to a majority ([`distance`]) and whether its disk has been slow. The leader
-//! takes these reports from the [`HealthMonitor`] and applies the rule in [`policy`].
+//! Every node reports its priority, its round-trip time to a majority ([`distance`]) and whether its disk has
+//! been slow. The leader takes these reports from the [`HealthMonitor`] and applies the rule in [`policy`].
 //!
-//! A leader that must give up leadership (slow or full disk, shutdown, corruption, removal) does not wait for this module, but it
-//! tries successors in the order that this module has given to `Consensus::rank_successors`. The automatic rule never picks a node
-//! that would have to give up leadership for one of these reasons.
+//! A leader that must give up leadership (slow or full disk, shutdown, corruption, removal) does not wait for
+//! this module, but it tries successors in the order that this module has given to
+//! `Consensus::rank_successors`. The automatic rule never picks a node that would have to give up leadership
+//! for one of these reasons.
 //!
-//! Nothing here is stored or replicated, and safety does not depend on it: a transfer is an ordinary Raft election.
+//! Nothing here is stored or replicated, and safety does not depend on it: a transfer is an ordinary Raft
+//! election.
 
 mod distance;
 mod policy;
@@ -36,9 +39,11 @@ use quorumfs_runtime::ToEnd;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A node is not chosen automatically for this long after a slow flush of its log.
 const SLOW_DISK_PENALTY: Duration = Duration::from_mins(5);
-/// Maximum number of log entries by which a candidate may lag. Even a healthy follower lags a little under load.
+/// Maximum number of log entries by which a candidate may lag. Even a healthy follower lags a little under
+/// load.
 const LAG_ENTRIES_MAX: u64 = 4_096;
-/// Traffic through one node above which probes may wait in queues. The byte rate is a quarter of a 2 Mbit/s link.
+/// Traffic through one node above which probes may wait in queues. The byte rate is a quarter of a 2 Mbit/s
+/// link.
 const BUSY_BYTES_PER_S: f64 = 64.0 * 1024.0;
 const BUSY_OPERATIONS_PER_S: f64 = 100.0;
 
@@ -107,7 +112,8 @@ impl Leadership {
     async fn step(self: Arc<Self>) -> StepResult {
         let members = self.health.members();
         let measured = self.health.shortest_round_trips();
-        // The reports count a write when it commits. On a slow link, its chunks may be in transit for a minute before that.
+        // The reports count a write when it commits. On a slow link, its chunks may be in transit for a
+        // minute before that.
         if self.context.peers.is_busy()
             || members
                 .iter()
@@ -181,8 +187,9 @@ impl Leadership {
         }
     }
 
-    /// Transfers leadership to the node in `slot`, or to the best other voter if `slot` is `None`, and suspends the automatic rule
-    /// on the new leader. If `slot` is this node's own, this only suspends the rule.
+    /// Transfers leadership to the node in `slot`, or to the best other voter if `slot` is `None`, and
+    /// suspends the automatic rule on the new leader. If `slot` is this node's own, this only suspends the
+    /// rule.
     ///
     /// # Errors
     /// [`ChangeError`] if no transfer was started.
@@ -360,7 +367,8 @@ impl Leadership {
     }
 }
 
-/// Whether a node may delay probes: it moves much data, handles many requests, or is fetching missing replicas.
+/// Whether a node may delay probes: it moves much data, handles many requests, or is fetching missing
+/// replicas.
 pub(super) fn is_busy(report: &MemberReport) -> bool {
     let report = &report.said;
     report.read_bytes_per_s + report.written_bytes_per_s >= BUSY_BYTES_PER_S

@@ -1,15 +1,19 @@
-//! The leader's side of the lease protocol: sends the recalls that a change requires, and delays responses until the recalls are
-//! acknowledged.
+//! The leader's side of the lease protocol: sends the recalls that a change requires, and delays responses
+//! until the recalls are acknowledged.
 //!
-//! [`quorumfs_leases`] has the rules and explains why they are safe. This module adds locking, the clock, client streams and waiting:
+//! [`quorumfs_leases`] has the rules and explains why they are safe. This module adds locking, the clock,
+//! client streams and waiting:
 //!
-//! 1. [`Leases::admit`] delays a command, and [`Leases::recall_writes`] delays a query's response, while another session may have
-//!    deferred changes that affect it.
-//! 2. [`Observer::changed`] sends the recalls for each applied entry, before the entry's effect becomes visible.
-//! 3. [`Leases::settle`] delays a response while another session could still serve older state from its cache.
+//! 1. [`Leases::admit`] delays a command, and [`Leases::recall_writes`] delays a query's response, while
+//!    another session may have deferred changes that affect it.
+//! 2. [`Observer::changed`] sends the recalls for each applied entry, before the entry's effect becomes
+//!    visible.
+//! 3. [`Leases::settle`] delays a response while another session could still serve older state from its
+//!    cache.
 //! 4. [`Leases::grant`] gives the session leases on the inodes in the response.
 //!
-//! The module also notifies sessions when the locks on a file change. Its mutex is never held across an await.
+//! The module also notifies sessions when the locks on a file change. Its mutex is never held across an
+//! await.
 
 mod late_removals;
 
@@ -52,16 +56,20 @@ const OPTIONS: LeaseOptions = LeaseOptions {
     idle_check: Duration::from_millis(500),
 };
 
-/// Maximum time that a snapshot waits for a mount without write leases: as long as any call may wait for the recall of a read lease.
+/// Maximum time that a snapshot waits for a mount without write leases: as long as any call may wait for the
+/// recall of a read lease.
 const COMMIT_TIME_MAX: Duration = Duration::from_millis(2 * LEASE_MS as u64);
 
-/// If a session's lease has less time left than this, its query is confirmed by a quorum, which renews the lease.
+/// If a session's lease has less time left than this, its query is confirmed by a quorum, which renews the
+/// lease.
 const UNCONFIRMED_LEASE_MIN: Duration = Duration::from_millis(LEASE_MS as u64 * 3 / 4);
 
-/// The queries that a new file costs in a directory without a lease. A recall pays if it is quicker than these.
+/// The queries that a new file costs in a directory without a lease. A recall pays if it is quicker than
+/// these.
 const QUERIES_PER_FILE: u32 = 4;
 
-/// Maximum time that a batch of guessed write leases waits for readers to yield. The rest of the batch is granted without them.
+/// Maximum time that a batch of guessed write leases waits for readers to yield. The rest of the batch is
+/// granted without them.
 const YIELD_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// The leases that this node has granted as leader.
@@ -94,13 +102,15 @@ pub struct LeaseCall {
     session: SessionId,
     arrived: Time,
     term: u64,
-    /// Set if no quorum confirms the leader for this call: the time that the session's lease had left when the call was sent.
+    /// Set if no quorum confirms the leader for this call: the time that the session's lease had left when
+    /// the call was sent.
     unconfirmed_for: Option<Duration>,
 }
 
 impl LeaseCall {
-    /// Decides whether a query may skip the quorum confirmation, which it may if its sender reports enough time left on a lease from
-    /// this leader. The sender's clock is used, because the clock of a suspended leader stands still.
+    /// Decides whether a query may skip the quorum confirmation, which it may if its sender reports enough
+    /// time left on a lease from this leader. The sender's clock is used, because the clock of a suspended
+    /// leader stands still.
     pub fn skip_confirmation(&mut self, request: &CallRequest) -> bool {
         // The sender rounds the time up.
         let left = Duration::from_millis(request.leases_lapse_in_ms.saturating_sub(1).into());
@@ -133,7 +143,8 @@ impl Leases {
         self.began.elapsed()
     }
 
-    /// Returns the number of leases that may be outstanding, and the number of recalls since this node started.
+    /// Returns the number of leases that may be outstanding, and the number of recalls since this node
+    /// started.
     pub fn counts(&self) -> (usize, u64) {
         let state = self.state.lock();
         (state.table.grants_count(), state.recalls)
@@ -144,8 +155,8 @@ impl Leases {
         self.state.lock().table.term() >= term
     }
 
-    /// Initializes the table for `term`, unless that or a later term has already been entered. Any live mount in `view` may hold
-    /// read leases from an earlier leader, and the write leases are recorded there.
+    /// Initializes the table for `term`, unless that or a later term has already been entered. Any live mount
+    /// in `view` may hold read leases from an earlier leader, and the write leases are recorded there.
     pub fn enter(&self, term: u64, view: &View) -> Result<(), Failure> {
         let (living, recorded) = (living_mounts(view)?, view.write_leases()?);
         let spaces = Vec::from_iter(
@@ -170,8 +181,8 @@ impl Leases {
         Ok(())
     }
 
-    /// Records when the leases that `session` got from earlier leaders expire, as reported by the session itself. Other sessions
-    /// need not wait for those leases any longer than that.
+    /// Records when the leases that `session` got from earlier leaders expire, as reported by the session
+    /// itself. Other sessions need not wait for those leases any longer than that.
     pub fn report(&self, session: SessionId, expires_in: Duration) {
         if self.state.lock().table.report(session, expires_in, self.now()) {
             self.returned.notify_waiters();
@@ -239,9 +250,10 @@ impl Leases {
 
     /// Makes every mount commit its buffered writes, without blocking other calls.
     ///
-    /// A holder of write leases may have closed files in its queue, and any other call would see those files, so the holder is
-    /// awaited until it responds, is evicted, or has used up its `patience`. Other mounts buffer only open files, and are awaited for
-    /// at most 4 s. Returns the holders that have not finished; they keep their leases.
+    /// A holder of write leases may have closed files in its queue, and any other call would see those files,
+    /// so the holder is awaited until it responds, is evicted, or has used up its `patience`. Other mounts
+    /// buffer only open files, and are awaited for at most 4 s. Returns the holders that have not finished;
+    /// they keep their leases.
     pub async fn have_all_commit(
         &self,
         occasion: Occasion,
@@ -294,8 +306,9 @@ impl Leases {
         asked.into_iter().map(|(session, _)| session).collect()
     }
 
-    /// Waits until no other session can serve a state of the `shown` inodes older than index `as_of`. Returns immediately unless a
-    /// recall is outstanding or an earlier leader's leases may still be valid. Takes at most twice [`LEASE_MS`].
+    /// Waits until no other session can serve a state of the `shown` inodes older than index `as_of`. Returns
+    /// immediately unless a recall is outstanding or an earlier leader's leases may still be valid. Takes at
+    /// most twice [`LEASE_MS`].
     pub async fn settle(&self, session: SessionId, shown: &ShownInodes, as_of: u64) {
         self.wait(|state| state.table.must_wait(session, shown, as_of, self.now()))
             .await;
@@ -318,8 +331,8 @@ impl Leases {
         }
     }
 
-    /// Grants the leases for a response to `call` that shows the `shown` inodes at index `as_of`. The write leases in `offer` are
-    /// granted if they are available.
+    /// Grants the leases for a response to `call` that shows the `shown` inodes at index `as_of`. The write
+    /// leases in `offer` are granted if they are available.
     pub fn grant(
         &self,
         call: &LeaseCall,
@@ -330,7 +343,8 @@ impl Leases {
         self.grant_with(call, as_of, offer, |table, now| matches!(shown, ShownInodes::These(inodes) if table.grant(call.session, inodes, as_of, now)))
     }
 
-    /// Like [`Leases::grant`], for the `replies` to guesses. Removes from them whatever cannot be leased immediately.
+    /// Like [`Leases::grant`], for the `replies` to guesses. Removes from them whatever cannot be leased
+    /// immediately.
     pub fn grant_guesses(
         &self,
         call: &LeaseCall,
@@ -360,7 +374,8 @@ impl Leases {
         grant
     }
 
-    /// Whether `session` could get a write lease on `inode` before it changes it, and no other session uses `directory`.
+    /// Whether `session` could get a write lease on `inode` before it changes it, and no other session uses
+    /// `directory`.
     pub fn may_write_ahead(&self, session: SessionId, inode: InodeNumber, directory: InodeNumber) -> bool {
         let (now, table) = (self.now(), &self.state.lock().table);
         table.may_write_ahead(session, inode, now) && !table.is_used_by_others(directory, session, now)
@@ -371,7 +386,8 @@ impl Leases {
         self.state.lock().table.revealed_through()
     }
 
-    /// Sends the recalls of [`LeaseTable::ask_to_yield`], and waits briefly for the readers that can respond in time.
+    /// Sends the recalls of [`LeaseTable::ask_to_yield`], and waits briefly for the readers that can respond
+    /// in time.
     pub async fn ask_to_yield(&self, session: SessionId, inodes: &[ChangedInode], index: u64) {
         let mut awaited = Vec::new();
         {
@@ -394,7 +410,8 @@ impl Leases {
         }
     }
 
-    /// Builds the grant for a response. `cover` grants its read leases, and returns whether they cover all that the call concerns.
+    /// Builds the grant for a response. `cover` grants its read leases, and returns whether they cover all
+    /// that the call concerns.
     fn grant_with(
         &self,
         call: &LeaseCall,
@@ -433,8 +450,9 @@ impl Leases {
         grant
     }
 
-    /// Waits until no other session has deferred changes to the inodes that a command of `session` affects. `concerned` computes
-    /// those inodes, and is called again after each wait because committed changes can alter the set.
+    /// Waits until no other session has deferred changes to the inodes that a command of `session` affects.
+    /// `concerned` computes those inodes, and is called again after each wait because committed changes can
+    /// alter the set.
     pub async fn admit(
         &self,
         session: SessionId,
@@ -464,9 +482,9 @@ impl Leases {
         }
     }
 
-    /// Checks a response that shows the `shown` inodes at index `as_of`. Returns `None` if no other session has deferred changes to
-    /// them, and no write lease has ended since `as_of`. Otherwise waits until those changes are committed, and the caller must
-    /// repeat the query.
+    /// Checks a response that shows the `shown` inodes at index `as_of`. Returns `None` if no other session
+    /// has deferred changes to them, and no write lease has ended since `as_of`. Otherwise waits until those
+    /// changes are committed, and the caller must repeat the query.
     pub async fn recall_writes(
         &self,
         session: SessionId,
@@ -486,8 +504,8 @@ impl Leases {
         Some(needed)
     }
 
-    /// Removes from a listing the attributes of inodes on which other sessions hold write leases, so that `ls` does not wait for
-    /// mounts that work deeper in the tree. Returns whether any were removed.
+    /// Removes from a listing the attributes of inodes on which other sessions hold write leases, so that
+    /// `ls` does not wait for mounts that work deeper in the tree. Returns whether any were removed.
     pub fn omit_written(&self, session: SessionId, page: &mut DirectoryPage) -> bool {
         let table = &self.state.lock().table;
         let entries = page.entries.iter_mut();
@@ -524,7 +542,8 @@ impl Leases {
         }
     }
 
-    /// Removes from `wanted` the leases that `session` cannot get. Returns the remaining inodes that the log has not recorded yet.
+    /// Removes from `wanted` the leases that `session` cannot get. Returns the remaining inodes that the log
+    /// has not recorded yet.
     pub fn select_writes(&self, session: SessionId, wanted: &mut WantedWrites) -> Vec<InodeNumber> {
         if wanted.existing().next().is_none() {
             return Vec::new();
@@ -539,8 +558,8 @@ impl Leases {
         Vec::from_iter(wanted.existing().filter(|inode| table.writer(*inode).is_none()))
     }
 
-    /// Records that a command may add `growth` to the quotas of these directories. Until the result is dropped, that space is not
-    /// granted as a write-lease allowance.
+    /// Records that a command may add `growth` to the quotas of these directories. Until the result is
+    /// dropped, that space is not granted as a write-lease allowance.
     pub fn claim(&self, quotas: Vec<InodeNumber>, growth: Allowance) -> impl Drop + Send + use<'_> {
         self.state.lock().table.begin_claim(&quotas, growth);
         scopeguard::guard(quotas, move |quotas| {
@@ -553,8 +572,9 @@ impl Leases {
         self.state.lock().recall_uncovered(&spaces(), self.now());
     }
 
-    /// Like [`Leases::recall_uncovered`], but waits until those leases have ended. It reads the `spaces` for each check, while the
-    /// table is locked, because a claim or an allowance that has ended meanwhile has turned into usage.
+    /// Like [`Leases::recall_uncovered`], but waits until those leases have ended. It reads the `spaces` for
+    /// each check, while the table is locked, because a claim or an allowance that has ended meanwhile has
+    /// turned into usage.
     pub async fn wait_until_covered(&self, spaces: impl Fn() -> Vec<QuotaSpace>) {
         self.wait(|state| state.recall_uncovered(&spaces(), self.now()))
             .await;
@@ -586,8 +606,8 @@ impl Leases {
         Vec::from_iter(holders.filter(|session| table.has_write_leases(*session)))
     }
 
-    /// Adds `step` to each holder's silence, asks holders to return idle leases, and drops the leases of ended sessions. Returns the
-    /// remaining holders and how long each has been silent.
+    /// Adds `step` to each holder's silence, asks holders to return idle leases, and drops the leases of
+    /// ended sessions. Returns the remaining holders and how long each has been silent.
     pub fn pass_time(
         &self,
         step: Duration,
@@ -605,7 +625,8 @@ impl Leases {
         holders
     }
 
-    /// Returns what a call needs that affects whole trees: `inodes`, and all write leases except those of unaffected sessions.
+    /// Returns what a call needs that affects whole trees: `inodes`, and all write leases except those of
+    /// unaffected sessions.
     pub fn needed_for_trees(
         &self,
         inodes: &[InodeNumber],
@@ -666,7 +687,8 @@ impl Observer for Leases {
         }
     }
 
-    /// Notifies the sessions. A session that misses a notice learns of the change when it, or a session waiting for it, polls.
+    /// Notifies the sessions. A session that misses a notice learns of the change when it, or a session
+    /// waiting for it, polls.
     fn locks_changed(&self, news: &[(SessionId, InodeNumber)]) {
         let state = self.state.lock();
         for (session, inode) in news {
@@ -685,7 +707,8 @@ impl fmt::Debug for Leases {
 }
 
 impl State {
-    /// Asks the connected sessions and the holders of write leases to commit. Returns them, each with the number of its request.
+    /// Asks the connected sessions and the holders of write leases to commit. Returns them, each with the
+    /// number of its request.
     fn request_commits(&mut self, occasion: &Occasion, now: Time) -> Vec<(SessionId, u64)> {
         let holders = self.table.write_holders().map(|(session, _)| session);
         let sessions = BTreeSet::from_iter(self.streams.keys().copied().chain(holders));
@@ -729,7 +752,8 @@ impl State {
         is_sent
     }
 
-    /// Recalls other sessions' write leases on the `needed` inodes. Returns when to check again, or `None` if no such leases remain.
+    /// Recalls other sessions' write leases on the `needed` inodes. Returns when to check again, or `None` if
+    /// no such leases remain.
     fn recall_writes(
         &mut self,
         session: SessionId,
@@ -759,15 +783,16 @@ impl State {
 pub enum Admission {
     /// The command waits.
     InTurn,
-    /// The command does not wait, because its sender deferred it under a write lease that an older version granted without recording
-    /// it. All other sessions wait for that sender.
+    /// The command does not wait, because its sender deferred it under a write lease that an older version
+    /// granted without recording it. All other sessions wait for that sender.
     First,
 }
 
 /// The write leases that a response grants if they are available.
 #[derive(Debug)]
 pub struct WriteOffer {
-    /// The inodes, each with the index of the log entry that has just recorded it, and with its quotas, the innermost first.
+    /// The inodes, each with the index of the log entry that has just recorded it, and with its quotas, the
+    /// innermost first.
     pub inodes: Vec<(InodeNumber, Option<u64>, Vec<QuotaSpace>)>,
     /// The index of the state from which the quotas were read.
     pub as_of: u64,

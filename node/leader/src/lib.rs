@@ -1,5 +1,6 @@
-//! The tasks of the leader: accepting data and commands, serving queries behind a barrier, maintaining sessions and their leases,
-//! compacting chunks, managing snapshots, rebalancing, and transferring leadership to a better node.
+//! The tasks of the leader: accepting data and commands, serving queries behind a barrier, maintaining
+//! sessions and their leases, compacting chunks, managing snapshots, rebalancing, and transferring leadership
+//! to a better node.
 //!
 //! Followers use this crate to read chunks and to report the leader's address.
 

@@ -1,10 +1,11 @@
-//! Executes an administrator's requests about mounts on the leader: creating and revoking mount tokens, evicting or fencing a
-//! mount, and having the mounts commit before a node stops.
+//! Executes an administrator's requests about mounts on the leader: creating and revoking mount tokens,
+//! evicting or fencing a mount, and having the mounts commit before a node stops.
 //!
 //! Invariants:
 //! - Each request may be repeated, also on the next leader.
 //! - A token's directory becomes a boundary only while no mount has deferred changes that might cross it.
-//! - A mount can delay its eviction or fence, the revocation of its token and the stop of a node only briefly.
+//! - A mount can delay its eviction or fence, the revocation of its token and the stop of a node only
+//!   briefly.
 //!
 //! The caller has checked the feature level, and has initialized the lease table for this term.
 
@@ -21,18 +22,19 @@ use super::footprint::is_confined_elsewhere;
 use super::leases::Admission;
 use crate::call_stream::Occasion;
 
-/// The time in which a mount may commit its buffered data before it is evicted or fenced, or its token is revoked.
+/// The time in which a mount may commit its buffered data before it is evicted or fenced, or its token is
+/// revoked.
 const EVICTION_GRACE: Duration = Duration::from_secs(4);
 
-/// The time in which the mounts may commit before a node stops, and the time for repeating that request. Docker kills a
-/// process 10 s after SIGTERM.
+/// The time in which the mounts may commit before a node stops, and the time for repeating that request.
+/// Docker kills a process 10 s after SIGTERM.
 pub const STOP_GRACE: [Duration; 2] = [Duration::from_secs(6), Duration::from_secs(1)];
 
 /// The final result of a request, or the reason to send it again.
 pub type Decision = Result<Result<(), FsError>, Refusal>;
 
-/// Creates a token for `token.directory`. Only the leader can resolve that path, because a mount may have deferred the creation
-/// of the directory, so the root in `token.scope` is replaced.
+/// Creates a token for `token.directory`. Only the leader can resolve that path, because a mount may have
+/// deferred the creation of the directory, so the root in `token.scope` is replaced.
 pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken) -> ToEnd<Decision> {
     // If the caller went away, write leases would be granted again while the command is still in flight.
     ToEnd::new(async move {
@@ -49,7 +51,8 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
         let view = leader.context.view();
         let known = view.mount_token(id).filter(|known| known.secret == token.secret);
         let known_root = known.map(|known| known.scope.root);
-        // The token of a backup job follows its path. It is left over from a killed run, and the path may name another directory now.
+        // The token of a backup job follows its path. It is left over from a killed run, and the path may
+        // name another directory now.
         if known_root.is_some() && view.backup_job(id).is_none() {
             return Ok(Ok(()));
         }
@@ -91,7 +94,8 @@ pub async fn revoke_token(leader: &LeaderCalls, id: TokenId) -> Decision {
     decision
 }
 
-/// Ends the session of a mount, as if it had expired. Its read leases stay in the table, because it may still be running.
+/// Ends the session of a mount, as if it had expired. Its read leases stay in the table, because it may still
+/// be running.
 pub async fn evict(leader: &LeaderCalls, session: SessionId) -> Decision {
     // A mount discards the uncommitted data of files whose locks it has lost.
     let_mounts_commit(leader, Occasion::Commit, EVICTION_GRACE).await;
@@ -129,7 +133,8 @@ pub async fn fence(
 
 /// Has the mounts commit, and defer nothing for a few seconds, because a node is about to stop.
 ///
-/// This happens for every node. When all get their signal at once, none can know that it will be the one that ends the quorum.
+/// This happens for every node. When all get their signal at once, none can know that it will be the one that
+/// ends the quorum.
 pub async fn prepare_for_stop(leader: &LeaderCalls) {
     // The request is repeated, because the other mounts may resume deferring while one is awaited.
     for grace in STOP_GRACE {

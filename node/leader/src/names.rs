@@ -1,8 +1,9 @@
 //! Shared and exclusive locks on directory entry names.
 //!
-//! A command that finds an inode by name first recalls that inode's write lease, and is applied later. If another command rebound the
-//! name in between, the first command would act on a different inode, whose deferred changes would be lost. Such a command therefore
-//! locks its names exclusively from the lookup until it is applied.
+//! A command that finds an inode by name first recalls that inode's write lease, and is applied later. If
+//! another command rebound the name in between, the first command would act on a different inode, whose
+//! deferred changes would be lost. Such a command therefore locks its names exclusively from the lookup until
+//! it is applied.
 //!
 //! The caller decides which names a command needs.
 
@@ -32,7 +33,8 @@ struct Users {
 }
 
 impl NamesInUse {
-    /// Waits until `names` can be locked: exclusively if `alone` is set, otherwise shared. Dropping the result unlocks them.
+    /// Waits until `names` can be locked: exclusively if `alone` is set, otherwise shared. Dropping the
+    /// result unlocks them.
     pub async fn take(&self, mut names: Vec<Key>, alone: bool) -> impl Drop + Send + use<'_> {
         names.sort();
         names.dedup();

@@ -1,7 +1,9 @@
-//! The leader's background work for exclusions and purges: it walks their trees, and then frees the purged data.
+//! The leader's background work for exclusions and purges: it walks their trees, and then frees the purged
+//! data.
 //!
-//! All progress is in the metadata, so a new leader continues the work. A purge is finished only after a complete pruning pass that
-//! began after its walk had ended. A chunk that cannot be rewritten stays on record and is retried, but holds up no other chunk.
+//! All progress is in the metadata, so a new leader continues the work. A purge is finished only after a
+//! complete pruning pass that began after its walk had ended. A chunk that cannot be rewritten stays on
+//! record and is retried, but holds up no other chunk.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,8 +55,8 @@ struct Purge {
 }
 
 impl Purge {
-    /// Returns how to wait if no attempt is due. The first one waits until the files that were deleted before the purge have released
-    /// their chunks, except for files that stay open.
+    /// Returns how to wait if no attempt is due. The first one waits until the files that were deleted before
+    /// the purge have released their chunks, except for files that stay open.
     fn wait(&mut self, view: &View) -> anyhow::Result<Option<Step>> {
         let rest_of = |time: Duration, began: Instant| time.checked_sub(began.elapsed()).map(Step::IdleFor);
         if let Some((began, pause)) = self.pause {

@@ -1,17 +1,21 @@
 //! The read path for metadata and chunks.
 //!
-//! 1. [`ReadPath::barrier`] confirms that this node leads and has applied every change acknowledged before the call (ReadIndex, Raft
-//!    dissertation section 6.4). [`ReadPath::query`] then reads one consistent view.
-//! 2. [`ReadPath::chunk`] reads a range of a chunk and checks its block CRCs. A corrupt replica is never served: it is quarantined
-//!    and repaired, and the data comes from a peer. A chunk that this node lacks is also fetched from a peer, which is not an error.
+//! 1. [`ReadPath::barrier`] confirms that this node leads and has applied every change acknowledged before
+//!    the call (ReadIndex, Raft dissertation section 6.4). [`ReadPath::query`] then reads one consistent
+//!    view.
+//! 2. [`ReadPath::chunk`] reads a range of a chunk and checks its block CRCs. A corrupt replica is never
+//!    served: it is quarantined and repaired, and the data comes from a peer. A chunk that this node lacks is
+//!    also fetched from a peer, which is not an error.
 //!
-//! With a layout table, a search of the peers waits for silent ones. If it fails, the status tells the client what to do:
+//! With a layout table, a search of the peers waits for silent ones. If it fails, the status tells the client
+//! what to do:
 //!
-//! - `NOT_FOUND`: no file references the chunk, or every member denies having it. The client queries the extents again once most of
-//!   the nodes that it asked agree.
-//! - `UNAVAILABLE`: this node cannot reach a majority of the voters, or a member in maintenance. The client retries without a limit.
-//! - `CORRUPT`: a replica is corrupt or, with `holders_unreachable`, some members cannot be reached. The client retries for 5 s, and
-//!   then fails with EIO.
+//! - `NOT_FOUND`: no file references the chunk, or every member denies having it. The client queries the
+//!   extents again once most of the nodes that it asked agree.
+//! - `UNAVAILABLE`: this node cannot reach a majority of the voters, or a member in maintenance. The client
+//!   retries without a limit.
+//! - `CORRUPT`: a replica is corrupt or, with `holders_unreachable`, some members cannot be reached. The
+//!   client retries for 5 s, and then fails with EIO.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,10 +41,12 @@ use quorumfs_node_cluster::replication::recovery::Recovery;
 use quorumfs_node_cluster::replication::space::SpaceMonitor;
 use quorumfs_node_storage::disk_reads::DiskReads;
 
-/// Time after which the next peer is queried as well, unless bytes are arriving. A client gives this node two seconds.
+/// Time after which the next peer is queried as well, unless bytes are arriving. A client gives this node two
+/// seconds.
 const NEXT_PEER_AFTER: Duration = Duration::from_millis(500);
-/// Maximum time to search peers for an unreferenced chunk. Such a chunk has almost always been deleted, and a powered-off peer would
-/// never respond. If this node is merely behind, the client finds the chunk on another node.
+/// Maximum time to search peers for an unreferenced chunk. Such a chunk has almost always been deleted, and a
+/// powered-off peer would never respond. If this node is merely behind, the client finds the chunk on another
+/// node.
 const UNREFERENCED_SEARCH_TIME: Duration = Duration::from_millis(100);
 
 /// A query's result, the log index that it reflects, and the inodes that it shows.
@@ -64,8 +70,9 @@ pub struct ReadPath {
 }
 
 impl ReadPath {
-    /// Executes a query against this node's metadata, which the caller must know to be current (P5). Returns the result, the log
-    /// index that it reflects, and the inodes that it shows. A query that the mount `token` does not permit shows none.
+    /// Executes a query against this node's metadata, which the caller must know to be current (P5). Returns
+    /// the result, the log index that it reflects, and the inodes that it shows. A query that the mount
+    /// `token` does not permit shows none.
     ///
     /// # Errors
     /// [`Refusal`] if the metadata cannot be read.
@@ -96,7 +103,8 @@ impl ReadPath {
         }
     }
 
-    /// Waits until this node is confirmed as leader and has applied everything that was acknowledged before the call.
+    /// Waits until this node is confirmed as leader and has applied everything that was acknowledged before
+    /// the call.
     ///
     /// # Errors
     /// [`Refusal`] if it cannot be confirmed.
@@ -123,7 +131,8 @@ impl ReadPath {
             && *query == Query::Past(PastQuery::List)
             && matches!(view.schedule(), Ok(None))
         {
-            // Report the upcoming default. A client that changes one setting sends the others back, and would otherwise zero them.
+            // Report the upcoming default. A client that changes one setting sends the others back, and would
+            // otherwise zero them.
             return Ok(Ok(Reply::Snapshots(SnapshotList {
                 snapshots: view.snapshots().cloned().collect(),
                 schedule: Schedule::USUAL,
@@ -143,12 +152,14 @@ impl ReadPath {
         }
     }
 
-    /// Serves a client's read of a range of a chunk, widened to whole blocks; from a peer if this node cannot.
+    /// Serves a client's read of a range of a chunk, widened to whole blocks; from a peer if this node
+    /// cannot.
     pub async fn chunk(&self, id: ChunkId, offset: u32, length: u32) -> GetChunkResponse {
         self.context.peers.note_foreground_work(length as usize);
         let mut responded = Vec::new();
         let result = self.read_anywhere(id, offset, length, &mut responded).await;
-        // With a table, most members lack any given chunk, and clients take a majority of `NotFound` for a deleted chunk.
+        // With a table, most members lack any given chunk, and clients take a majority of `NotFound` for a
+        // deleted chunk.
         if matches!(result, Err(ContentError::NotFound { .. }))
             && self.context.placement.table().is_some()
             && self.is_referenced(id)
@@ -159,7 +170,8 @@ impl ReadPath {
         get_response(result)
     }
 
-    /// Returns the response to a read whose search failed, unless all peers have `responded` that they lack the chunk.
+    /// Returns the response to a read whose search failed, unless all peers have `responded` that they lack
+    /// the chunk.
     fn inconclusive_response(&self, responded: &[(NodeId, FetchError)]) -> Option<GetChunkResponse> {
         let (voters, members) = self.context.consensus.voters_and_members();
         let is_reached = |node: &NodeId| {
@@ -174,7 +186,8 @@ impl ReadPath {
         let detail = format!("the chunk may be on the nodes {unreached:?}, which cannot be reached");
         let table = self.context.placement.table()?;
         let mut records = unreached.iter().filter_map(|slot| table.members.get(slot));
-        // Without a quorum, calls wait instead of failing (P6). They also wait for a member whose return has been announced.
+        // Without a quorum, calls wait instead of failing (P6). They also wait for a member whose return has
+        // been announced.
         if !voters.is_quorum(is_reached) || records.any(|record| record.maintenance_until_s.is_some()) {
             return Some(get_error(ChunkStatus::Unavailable, detail));
         }
@@ -200,7 +213,8 @@ impl ReadPath {
         self.read_anywhere(id, offset, length, &mut Vec::new()).await
     }
 
-    /// Reads a range from this node or a peer, and adds the peers that report a missing or corrupt replica to `responded`.
+    /// Reads a range from this node or a peer, and adds the peers that report a missing or corrupt replica to
+    /// `responded`.
     async fn read_anywhere(
         &self,
         id: ChunkId,
@@ -246,8 +260,8 @@ impl ReadPath {
         !matches!(self.context.view().chunk(id), Ok(None))
     }
 
-    /// Whether `member` has been silent for as long as a fetch would wait. Without a table, a quorum always includes a holder, so
-    /// a read never has to give up on one.
+    /// Whether `member` has been silent for as long as a fetch would wait. Without a table, a quorum always
+    /// includes a holder, so a read never has to give up on one.
     fn is_down(&self, member: &Member) -> bool {
         self.context.placement.view.silence_of(member.id) >= Some(PROGRESS_TIMEOUT)
             && self.context.placement.table().is_some()
@@ -295,7 +309,8 @@ impl ReadPath {
                         true
                     }
                     Ok(None) => return None,
-                    // The client would give up on this node before these fetches time out, and so never learn the result.
+                    // The client would give up on this node before these fetches time out, and so never learn
+                    // the result.
                     Err(_)
                         if members.as_slice().is_empty()
                             && pending
@@ -304,7 +319,8 @@ impl ReadPath {
                     {
                         return None;
                     }
-                    // A peer whose bytes keep arriving is slow rather than stuck, and a second fetch would only compete for the link.
+                    // A peer whose bytes keep arriving is slow rather than stuck, and a second fetch would
+                    // only compete for the link.
                     Err(_) => !is_referenced || latest.is_none_or(is_quiet),
                 };
             }

@@ -1,10 +1,11 @@
 //! The rebalancer: keeps the layout table in line with the members, and moves groups until it is balanced.
 //!
-//! Every node watches the members and derives the [`progress`]. The leader also maintains the members' [`records`] and carries out
-//! the [`steps`]. The decisions themselves are in [`quorumfs_planner`].
+//! Every node watches the members and derives the [`progress`]. The leader also maintains the members'
+//! [`records`] and carries out the [`steps`]. The decisions themselves are in [`quorumfs_planner`].
 //!
-//! Invariants: only this module plans and commits moves. Each proposal names the epoch that it was decided on, so a stale decision
-//! has no effect. The rebalancer deletes no replica, and in a balanced cluster it sends, logs and plans nothing.
+//! Invariants: only this module plans and commits moves. Each proposal names the epoch that it was decided
+//! on, so a stale decision has no effect. The rebalancer deletes no replica, and in a balanced cluster it
+//! sends, logs and plans nothing.
 
 mod progress;
 mod records;
@@ -108,8 +109,9 @@ impl Outlook {
         })
     }
 
-    /// Whether the target is still right for `table`, because groups have only moved towards it. Otherwise every member would plan
-    /// again after every step. On arrival the target is computed once more, so that all members agree that the cluster is at rest.
+    /// Whether the target is still right for `table`, because groups have only moved towards it. Otherwise
+    /// every member would plan again after every step. On arrival the target is computed once more, so that
+    /// all members agree that the cluster is at rest.
     fn has_target_for(&self, table: &LayoutTable, goal: &Goal) -> bool {
         let mut groups = table
             .groups
@@ -121,7 +123,8 @@ impl Outlook {
     }
 }
 
-/// The latest report from the slot of each member; `None` if it is silent, or is out and does not follow the log.
+/// The latest report from the slot of each member; `None` if it is silent, or is out and does not follow the
+/// log.
 type Reports = BTreeMap<Slot, Option<Arc<MemberReport>>>;
 
 impl Rebalancer {
@@ -233,7 +236,8 @@ impl Rebalancer {
         }
     }
 
-    /// Brings [`Rebalancer::progress`] and [`Rebalancer::notices`] up to date with the applied table. Otherwise they lag briefly.
+    /// Brings [`Rebalancer::progress`] and [`Rebalancer::notices`] up to date with the applied table.
+    /// Otherwise they lag briefly.
     pub async fn refresh(&self) {
         // A change during the computation must not leave the impression that there is nothing to move.
         while self
@@ -270,7 +274,8 @@ impl Rebalancer {
         let table = self.context.metadata.layout()?;
         let mut voters = Vec::from_iter(self.context.consensus.voters().iter().map(|voter| voter.slot));
         if voters.len() == 2 {
-            // Two voters are a step on the way to one. If the other is a witness, no groups may be enough for both.
+            // Two voters are a step on the way to one. If the other is a witness, no groups may be enough for
+            // both.
             voters.retain(|slot| table.members.get(slot).is_none_or(|record| !record.is_witness()));
         }
         Some((table, self.context.placement.replicas(), voters))
@@ -330,7 +335,8 @@ impl Rebalancer {
         conditions
     }
 
-    /// Logs a change of the table whose epoch is `based_on`, and continues from there. Returns false if another change came first.
+    /// Logs a change of the table whose epoch is `based_on`, and continues from there. Returns false if
+    /// another change came first.
     async fn propose(&self, based_on: u64, change: LayoutChange) -> Result<bool, ChangeError> {
         self.changes
             .change_layout(based_on, change)
@@ -339,7 +345,8 @@ impl Rebalancer {
     }
 }
 
-/// Runs the planner on another thread: on a slow machine it would delay the heartbeats. A panic is passed on to the supervisor.
+/// Runs the planner on another thread: on a slow machine it would delay the heartbeats. A panic is passed on
+/// to the supervisor.
 async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match quorumfs_runtime::blocking(work).await {
         Ok(result) => result,

@@ -1,11 +1,13 @@
-//! Snapshot retention: which snapshots have expired, which are protected, the order of deletion when space runs low, and the names
-//! of automatic snapshots. Does no I/O.
+//! Snapshot retention: which snapshots have expired, which are protected, the order of deletion when space
+//! runs low, and the names of automatic snapshots. Does no I/O.
 //!
-//! A snapshot is taken only after a change, so each one represents the period from its own minute until the next snapshot. It is kept
-//! while that period contains the start of a minute, hour or day that the schedule retains. The state before a change is thus kept
-//! for the full length of the schedule, however old its snapshot is.
+//! A snapshot is taken only after a change, so each one represents the period from its own minute until the
+//! next snapshot. It is kept while that period contains the start of a minute, hour or day that the schedule
+//! retains. The state before a change is thus kept for the full length of the schedule, however old its
+//! snapshot is.
 //!
-//! The date says where hours and days begin, but ages are observed time ([`quorumfs_metadata::ObservedClock`]).
+//! The date says where hours and days begin, but ages are observed time
+//! ([`quorumfs_metadata::ObservedClock`]).
 
 #[cfg(test)]
 mod tests;
@@ -98,7 +100,8 @@ pub(super) struct Retention {
     /// All snapshots, oldest first.
     pub(super) all: Vec<Snapshot>,
     pub(super) locked: BTreeSet<SnapshotId>,
-    /// The snapshots of backup jobs, in order of deletion, each with its protection. They are manual, but can give way.
+    /// The snapshots of backup jobs, in order of deletion, each with its protection. They are manual, but can
+    /// give way.
     pub(super) of_backups: Vec<(SnapshotId, Option<Protection>)>,
 }
 
@@ -126,8 +129,9 @@ impl Retention {
         }
     }
 
-    /// Returns the name for this minute's automatic snapshot, unless it has one or the schedule is off. The name includes the UTC
-    /// offset in the hour that repeats when daylight saving time ends, and a number if manual snapshots have taken both names.
+    /// Returns the name for this minute's automatic snapshot, unless it has one or the schedule is off. The
+    /// name includes the UTC offset in the hour that repeats when daylight saving time ends, and a number if
+    /// manual snapshots have taken both names.
     pub(super) fn due_name(&self) -> Option<Name> {
         let last = self.of_kind(SnapshotKind::Automatic).next_back();
         if self.schedule.count() == 0
@@ -144,7 +148,8 @@ impl Retention {
             .find(|name| self.all.iter().all(|other| other.name != *name))
     }
 
-    /// Returns the automatic snapshot that has the state at the start of this day, and the date of that moment.
+    /// Returns the automatic snapshot that has the state at the start of this day, and the date of that
+    /// moment.
     pub(super) fn daily(&self) -> Option<(&Snapshot, i64)> {
         let midnight_s = self.midnight_before(self.now.date_s);
         let stalled_since = self.record.state.stalled_since;
@@ -180,7 +185,8 @@ impl Retention {
             self.of_kind(kind)
                 .filter(|snapshot| !expired.contains(&snapshot.id))
         };
-        // If ages grew on a full disk, the protection would move on to the snapshots of the damage before anyone has noticed it.
+        // If ages grew on a full disk, the protection would move on to the snapshots of the damage before
+        // anyone has noticed it.
         let reference = self.record.state.short_since.unwrap_or(self.now);
         let mut found = BTreeMap::new();
         for (age_s, protection) in PROTECTED_AGES {
@@ -242,7 +248,8 @@ impl Retention {
             .map(|(count, length_s)| i64::from(count) * length_s);
 
         let end = next.unwrap_or(stalled_since);
-        // If the date was set back during the period, its beginning is moved back too. Otherwise the period would be empty.
+        // If the date was set back during the period, its beginning is moved back too. Otherwise the period
+        // would be empty.
         let first_minute = minute_of(taken.date_s.min(taken.observed_s + end.skew_s()));
         let last_minute = minute_of(next.map_or(end.date_s, |next| next.date_s - MINUTE_S)).max(first_minute);
         let last_hour = last_minute - i64::from(self.local(last_minute).minute()) * MINUTE_S;
@@ -251,8 +258,8 @@ impl Retention {
             let observed_s = (date_s - taken.skew_s().min(end.skew_s())).min(end.observed_s);
             date_s >= first_minute && ages.between(ClockReading { date_s, observed_s }, self.now) < kept_s
         };
-        // The last snapshot stays for the full length of the schedule. So do all snapshots of a schedule that an older version turned
-        // off, because that version would have kept them forever.
+        // The last snapshot stays for the full length of the schedule. So do all snapshots of a schedule that
+        // an older version turned off, because that version would have kept them forever.
         let stays = (next.is_none() || schedule.is_none())
             && ages.between(stalled_since, self.now) < minutes_s.max(hours_s).max(days_s);
         if shows(self.midnight_before(last_minute), days_s) {
@@ -271,8 +278,8 @@ fn minute_of(unix_s: i64) -> i64 {
     unix_s - unix_s.rem_euclid(MINUTE_S)
 }
 
-/// Selects the snapshots to delete in order to free `wanted_bytes`, or as much of that as possible. `candidates` lists the least
-/// valuable first. Every selected snapshot is needed for the gain.
+/// Selects the snapshots to delete in order to free `wanted_bytes`, or as much of that as possible.
+/// `candidates` lists the least valuable first. Every selected snapshot is needed for the gain.
 pub(super) fn select_useful(
     candidates: &[SnapshotId],
     wanted_bytes: u64,

@@ -1,13 +1,14 @@
-//! Copies file data to new chunks on the leader, for background compaction and for writes that too many extents block.
+//! Copies file data to new chunks on the leader, for background compaction and for writes that too many
+//! extents block.
 //!
-//! A new chunk is stored on f + 1 voters (P2) before a command refers to it. Applications see no change. A client that has cached the
-//! old extents finds their chunks gone and looks the extents up again.
+//! A new chunk is stored on f + 1 voters (P2) before a command refers to it. Applications see no change. A
+//! client that has cached the old extents finds their chunks gone and looks the extents up again.
 //!
-//! Every client mutation passes through [`Rewriter::mutate`]. If it would replace more extents than one command may, the extents are
-//! compacted and the mutation is proposed again.
+//! Every client mutation passes through [`Rewriter::mutate`]. If it would replace more extents than one
+//! command may, the extents are compacted and the mutation is proposed again.
 //!
-//! The new chunks belong to a session of this node. The session is short-lived, because freeing unlinked files waits for every live
-//! session.
+//! The new chunks belong to a session of this node. The session is short-lived, because freeing unlinked
+//! files waits for every live session.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -175,7 +176,8 @@ impl Rewriter {
         Ok(())
     }
 
-    /// Stores the `range` of a file with these `extents` as one chunk, and commits the command that `body` makes for it.
+    /// Stores the `range` of a file with these `extents` as one chunk, and commits the command that `body`
+    /// makes for it.
     pub(super) async fn copy(
         &self,
         extents: &[Extent],
@@ -225,12 +227,14 @@ impl Rewriter {
             Ok(other) => anyhow!("the rewrite has an unexpected result: {other}"),
             Err(error) => error.into(),
         };
-        // Abandon the session and let it expire, because its last command had an unknown or unexpected result.
+        // Abandon the session and let it expire, because its last command had an unknown or unexpected
+        // result.
         *self.session.lock().await = None;
         Err(reason)
     }
 
-    /// Reads a range of a file, with zeros for holes. An error names the chunk that could not be read, and the reason.
+    /// Reads a range of a file, with zeros for holes. An error names the chunk that could not be read, and
+    /// the reason.
     async fn read(&self, extents: &[Extent], range: Range<u64>) -> Result<bytes::Bytes, (ChunkId, String)> {
         let mut extents = extents.to_vec();
         extents.sort_by_key(|extent| (extent.chunk, extent.chunk_offset));

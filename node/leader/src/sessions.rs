@@ -1,12 +1,14 @@
-//! Session tracking on the leader. The tracker expires silent sessions, asks sessions which unlinked inodes they have open, and
-//! drives the freeing of deleted files and the counting of quota usage.
+//! Session tracking on the leader. The tracker expires silent sessions, asks sessions which unlinked inodes
+//! they have open, and drives the freeing of deleted files and the counting of quota usage.
 //!
-//! The time of a session's last call is kept only in the leader's memory. The leader periodically logs how long sessions have been
-//! silent, so that its successor can continue counting. A session without a logged silence gets the full timeout from the start of
-//! the term. Sessions are ended by a log entry, so all nodes agree.
+//! The time of a session's last call is kept only in the leader's memory. The leader periodically logs how
+//! long sessions have been silent, so that its successor can continue counting. A session without a logged
+//! silence gets the full timeout from the start of the term. Sessions are ended by a log entry, so all nodes
+//! agree.
 //!
-//! A session ends early if its process has evidently exited: its host closed the connection, no proxy is involved, and the client did
-//! not reconnect within [`RECONNECT_MS_MAX`]. It also ends when its mount token is revoked or expires.
+//! A session ends early if its process has evidently exited: its host closed the connection, no proxy is
+//! involved, and the client did not reconnect within [`RECONNECT_MS_MAX`]. It also ends when its mount token
+//! is revoked or expires.
 
 mod presence;
 
@@ -32,7 +34,8 @@ use crate::client_connection::ClientConnection;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
 use quorumfs_node_cluster::replication::Context;
 
-/// Interval at which the leader checks sessions while entries are applied, or a session is silent or owes a reply.
+/// Interval at which the leader checks sessions while entries are applied, or a session is silent or owes a
+/// reply.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at other times.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +45,8 @@ const FORGETTING_INTERVAL: Duration = Duration::from_mins(1);
 const RESULTS_KEPT_S: i64 = 24 * 3600;
 /// Maximum number of live sessions; each costs a keep-alive every few seconds.
 const SESSIONS_LIVING_MAX: usize = 4096;
-/// Time within which a running client reconnects. The client's own timeouts for an unresponsive leader are shorter.
+/// Time within which a running client reconnects. The client's own timeouts for an unresponsive leader are
+/// shorter.
 const RECONNECT_MS_MAX: u64 = 10_000;
 /// A session's silence is logged each time it has grown by this much.
 const SILENCE_RECORDED_MS: u64 = 10_000;
@@ -61,8 +65,8 @@ const SILENT: &str = "it sent no keep-alive in time";
 pub(super) const RECLAIM_WORK_MAX: u32 = 1024;
 /// Number of directory entries that one command counts for quotas.
 const COUNTED_ENTRIES_MAX: u32 = 4096;
-/// Limits for feature levels below [`level::BOUNDED_WORK`]: inodes reclaimed in one check, extents of an inode freed by one command,
-/// and concurrent commands.
+/// Limits for feature levels below [`level::BOUNDED_WORK`]: inodes reclaimed in one check, extents of an
+/// inode freed by one command, and concurrent commands.
 const RECLAIM_INODES_MAX: usize = 256;
 const RECLAIM_EXTENTS_MAX: u32 = 4096;
 const RECLAIM_CONCURRENCY: usize = 16;
@@ -200,8 +204,8 @@ impl SessionTracker {
         contact.is_direct = stream.is_direct();
     }
 
-    /// Returns the time since this leader noticed that the host of `session` closed its latest connection, as happens when the
-    /// process exits. Always `None` for a connection through a proxy.
+    /// Returns the time since this leader noticed that the host of `session` closed its latest connection, as
+    /// happens when the process exits. Always `None` for a connection through a proxy.
     pub fn closed_for(&self, session: SessionId) -> Option<Duration> {
         self.contacts.lock().get_mut(&session)?.closed_for()
     }
@@ -234,8 +238,8 @@ impl SessionTracker {
         Ok(())
     }
 
-    /// Records the key of a session that was opened before all nodes supported keys. Does nothing unless `stream` opened the
-    /// session.
+    /// Records the key of a session that was opened before all nodes supported keys. Does nothing unless
+    /// `stream` opened the session.
     async fn give_key(&self, view: &View, session: SessionId, stream: &CallStream) -> Result<(), Failure> {
         if view.feature_level() < level::BOUNDED_WORK || view.session_key(session)?.is_some() {
             return Ok(());
@@ -272,7 +276,8 @@ impl SessionTracker {
         }
     }
 
-    /// Returns the next batch of unlinked inodes that are kept for `session`, to ask whether it still has them open.
+    /// Returns the next batch of unlinked inodes that are kept for `session`, to ask whether it still has
+    /// them open.
     pub fn held_to_ask(&self, view: &View, session: SessionId) -> Result<Vec<InodeNumber>, Failure> {
         let after = self
             .contacts
@@ -326,8 +331,8 @@ impl SessionTracker {
                 forgot_at: now,
             }
         });
-        // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach it during that
-        // time, so at most two intervals count as their silence.
+        // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach
+        // it during that time, so at most two intervals count as their silence.
         if let Some(outage) = (now - term.checked_at).checked_sub(2 * IDLE_INTERVAL) {
             term.since += outage;
             self.contacts
@@ -427,8 +432,8 @@ impl SessionTracker {
         Ok(())
     }
 
-    /// Replies for the confined sessions that have owed a reply since the previous round, which ended at the log index `due`. They
-    /// are asked about the resulting holds like about any others.
+    /// Replies for the confined sessions that have owed a reply since the previous round, which ended at the
+    /// log index `due`. They are asked about the resulting holds like about any others.
     async fn reply_for_late_sessions(self: Arc<Self>, due: &mut u64) -> StepResult {
         let (mut step, sessions) = (Step::Idle, self.context.view().sessions_to_ask()?);
         for some in sessions.chunks(REPLIES_PER_COMMAND_MAX) {
@@ -471,14 +476,16 @@ impl SessionTracker {
                 .map(drop)
                 .map_err(Refusal::from);
             for sender in waiting {
-                // This fails if the client has disconnected, in which case it will resend its reply about the unlinked inodes.
+                // This fails if the client has disconnected, in which case it will resend its reply about the
+                // unlinked inodes.
                 let _ = sender.send(decided.clone());
             }
             self.freeable.notify_one();
         }
     }
 
-    /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of the time.
+    /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of
+    /// the time.
     async fn reclaim(self: Arc<Self>) -> StepResult {
         let began = Instant::now();
         let view = self.context.view();
@@ -513,8 +520,8 @@ impl SessionTracker {
         Ok(Step::Idle)
     }
 
-    /// Proposes a command that the next check, on this node or the next leader, repeats if necessary. Returns whether
-    /// it was committed.
+    /// Proposes a command that the next check, on this node or the next leader, repeats if necessary. Returns
+    /// whether it was committed.
     async fn propose_some(&self, body: LogBody) -> bool {
         let committed = self.context.propose(body).await;
         if let Err(error) = &committed {
@@ -523,7 +530,8 @@ impl SessionTracker {
         committed.is_ok()
     }
 
-    /// Returns each session that has called this leader recently, with its address and the time since its last call.
+    /// Returns each session that has called this leader recently, with its address and the time since its
+    /// last call.
     pub fn last_contacts(&self) -> Vec<(SessionId, Option<SocketAddr>, Duration)> {
         let contacts = self.contacts.lock();
         Vec::from_iter(contacts.iter().map(|(session, contact)| {

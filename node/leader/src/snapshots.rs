@@ -1,8 +1,8 @@
-//! Automatic snapshot management. The leader runs the `schedule`, and the `freeing` of space. Every node counts the observed time and
-//! the space that snapshots use.
+//! Automatic snapshot management. The leader runs the `schedule`, and the `freeing` of space. Every node
+//! counts the observed time and the space that snapshots use.
 //!
-//! `retention` decides which snapshots may be deleted. A new leader finds everything it needs in the metadata, except which snapshots
-//! are being read or restored.
+//! `retention` decides which snapshots may be deleted. A new leader finds everything it needs in the
+//! metadata, except which snapshots are being read or restored.
 
 mod freeing;
 mod schedule;
@@ -42,16 +42,18 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IN_USE_FOR: Duration = Duration::from_hours(1);
 /// For this long, a new leader assumes that every unfinished backup is running.
 const BACKUP_READERS_KNOWN_AFTER: Duration = Duration::from_mins(10);
-/// Only this many recently read snapshots outlive their expiry. Otherwise a scan of all snapshots would keep them all.
+/// Only this many recently read snapshots outlive their expiry. Otherwise a scan of all snapshots would keep
+/// them all.
 const IN_USE_MAX: usize = 64;
 /// A snapshot is not deleted automatically for this long after a restore has used it.
 const RESTORING_FOR: Duration = Duration::from_mins(2);
-/// A new leader deletes no snapshots for this long, while it learns which are being restored and how much space its peers have.
+/// A new leader deletes no snapshots for this long, while it learns which are being restored and how much
+/// space its peers have.
 const LEARNING_TIME: Duration = Duration::from_secs(6);
 /// Time for which the date must not have jumped before it is believed at all.
 const DATE_STEADY_AFTER: Duration = Duration::from_secs(6);
-/// Pause after a scan of the whole history, as a multiple of the scan's duration. Pruning counts only the time spent on rows that
-/// are still needed, and skips the pause while space is low.
+/// Pause after a scan of the whole history, as a multiple of the scan's duration. Pruning counts only the
+/// time spent on rows that are still needed, and skips the pause while space is low.
 const PAUSE_PER_SCAN: u32 = 30;
 
 /// Runs the snapshot schedule and frees deleted snapshots.
@@ -75,7 +77,8 @@ pub struct SnapshotKeeper {
     /// Whether space is short, and no snapshot can give way.
     is_exhausted: AtomicBool,
     figures: Mutex<Arc<SnapshotSpace>>,
-    /// Locked from the last check of a snapshot until its deletion, which may pass protection on to another snapshot.
+    /// Locked from the last check of a snapshot until its deletion, which may pass protection on to another
+    /// snapshot.
     deleting: tokio::sync::Mutex<()>,
     /// Locked during a scan.
     last_scan: tokio::sync::Mutex<Option<Scan>>,
@@ -91,7 +94,8 @@ struct Scan {
 #[derive(Default)]
 struct Counting {
     rests_until: Option<Instant>,
-    /// The applied index, the index of the figures, and the minute for which the reclaimable space was last published.
+    /// The applied index, the index of the figures, and the minute for which the reclaimable space was last
+    /// published.
     published: Option<(u64, u64, i64)>,
 }
 
@@ -159,8 +163,8 @@ impl SnapshotKeeper {
             .is_some_and(|at| uptime() < *at + RESTORING_FOR)
     }
 
-    /// Marks the snapshot that `query` reads, if any, as in use. Attribute queries do not count, because `ls -l .snapshots` sends one
-    /// for every snapshot.
+    /// Marks the snapshot that `query` reads, if any, as in use. Attribute queries do not count, because
+    /// `ls -l .snapshots` sends one for every snapshot.
     pub fn note_read(&self, query: &Query) {
         let inode = match query {
             Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } => *inode,
@@ -286,7 +290,8 @@ impl SnapshotKeeper {
         self.is_date_confirmed() && self.skew.lock().1.elapsed() >= DATE_STEADY_AFTER
     }
 
-    /// Whether NTP and the wall clock agree with that date. Peers are no witnesses, because they usually share a time source.
+    /// Whether NTP and the wall clock agree with that date. Peers are no witnesses, because they usually
+    /// share a time source.
     fn is_date_confirmed(&self) -> bool {
         let jumped_at = self.skew.lock().1;
         self.clock.confirms_date(jumped_at) && !self.context.stamps.is_far_ahead_of_wall_clock()
@@ -311,7 +316,8 @@ impl SnapshotKeeper {
         })
     }
 
-    /// Returns the pending snapshots and then the bases, which are worth more than the snapshot of an abandoned run.
+    /// Returns the pending snapshots and then the bases, which are worth more than the snapshot of an
+    /// abandoned run.
     fn snapshots_of_backups(&self, view: &View) -> Vec<(SnapshotId, Option<Protection>)> {
         let knows_readers = self.led_for() >= Some(BACKUP_READERS_KNOWN_AFTER);
         let read_at = self.read_at.lock();
@@ -340,8 +346,8 @@ impl SnapshotKeeper {
         }
     }
 
-    /// Deletes a snapshot and returns its name, unless it is gone, protected or being restored. Any amount of time may have passed
-    /// since it was selected according to `ages`.
+    /// Deletes a snapshot and returns its name, unless it is gone, protected or being restored. Any amount of
+    /// time may have passed since it was selected according to `ages`.
     async fn delete(
         &self,
         id: SnapshotId,
@@ -363,7 +369,8 @@ impl SnapshotKeeper {
         Ok(Some(snapshot.name))
     }
 
-    /// Returns figures that account for every deleted snapshot, and are at most `pause_per_scan` times as old as their scan was long.
+    /// Returns figures that account for every deleted snapshot, and are at most `pause_per_scan` times as old
+    /// as their scan was long.
     async fn count(&self, pause_per_scan: u32) -> anyhow::Result<Arc<SnapshotSpace>> {
         let mut last = self.last_scan.lock().await;
         let (view, began) = (self.context.view(), Instant::now());
@@ -417,7 +424,8 @@ impl SnapshotKeeper {
         Ok(Step::Idle)
     }
 
-    /// Adds the current time, and the protection and space of each snapshot. Uses only cached figures, so that a listing is cheap.
+    /// Adds the current time, and the protection and space of each snapshot. Uses only cached figures, so
+    /// that a listing is cheap.
     pub fn complete(&self, details: &mut SnapshotDetails) {
         details.now = self.context.stamps.told().unwrap_or(details.now);
         for (id, protection) in self.protections() {

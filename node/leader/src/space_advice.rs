@@ -1,7 +1,8 @@
-//! Explains full disks for the status, HTTP 507 and the logs of mounts: how much snapshots hold, and which command frees it.
+//! Explains full disks for the status, HTTP 507 and the logs of mounts: how much snapshots hold, and which
+//! command frees it.
 //!
-//! The cluster cannot tell ransomware from an intended change. The advice therefore mentions restoring first, and names only
-//! snapshots of states that a user has already replaced by a restore.
+//! The cluster cannot tell ransomware from an intended change. The advice therefore mentions restoring first,
+//! and names only snapshots of states that a user has already replaced by a restore.
 
 use bytesize::ByteSize;
 use quorumfs_metadata::MetadataStore;

@@ -22,8 +22,8 @@ pub fn support_of(command: &Command, level: u32) -> Support {
     if missing.peek().is_none() {
         return Support::Full;
     }
-    // The client should retry in two cases: a new cluster raises its level within moments, and applications have no fallback for
-    // unsupported locks.
+    // The client should retry in two cases: a new cluster raises its level within moments, and applications
+    // have no fallback for unsupported locks.
     if level == level::FIRST || missing.any(|needed| needed == level::LOCKS) {
         Support::Later
     } else {

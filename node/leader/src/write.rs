@@ -1,17 +1,19 @@
 //! The write path: data goes to f + 1 members first, and then the command goes to the log.
 //!
-//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns once a quorum (`Placement::quorum`) has the chunk
-//!    on disk, and remembers the holders. With more nodes than replicas, a client may instead send the chunk to one of its holders
-//!    ([`WritePath::stand_in`]) and report that to the leader, which checks with the holders ([`WritePath::verify_put`]).
-//! 2. [`WritePath::mutate`] proposes a command only if a quorum has confirmed each of its chunks to this node in the current term
-//!    (P2). A new leader queries its peers, and the client resends any chunks that they do not confirm. The quorum is checked again
-//!    when the command is admitted to the log.
+//! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns once a quorum (`Placement::quorum`)
+//!    has the chunk on disk, and remembers the holders. With more nodes than replicas, a client may instead
+//!    send the chunk to one of its holders ([`WritePath::stand_in`]) and report that to the leader, which
+//!    checks with the holders ([`WritePath::verify_put`]).
+//! 2. [`WritePath::mutate`] proposes a command only if a quorum has confirmed each of its chunks to this node
+//!    in the current term (P2). A new leader queries its peers, and the client resends any chunks that they
+//!    do not confirm. The quorum is checked again when the command is admitted to the log.
 //!
-//! Every result comes from the log, including ENOSPC: when space is short, the leader proposes a rejection in place of the command.
-//! The retry of a command that was already applied thus gets its original result (P4).
+//! Every result comes from the log, including ENOSPC: when space is short, the leader proposes a rejection in
+//! place of the command. The retry of a command that was already applied thus gets its original result (P4).
 //!
-//! A write that does not fit waits for as long as space is being freed. The wait counts as progress, so its client neither suspects the
-//! leader nor times out. It ends as soon as the node loses its leadership or its quorum.
+//! A write that does not fit waits for as long as space is being freed. The wait counts as progress, so its
+//! client neither suspects the leader nor times out. It ends as soon as the node loses its leadership or its
+//! quorum.
 
 mod chain;
 mod declared;
@@ -50,12 +52,13 @@ use quorumfs_node_cluster::replication::space::SpaceMonitor;
 
 /// Maximum time to wait for peers to report their chunks, while fewer than a quorum have responded.
 const HELD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time, on a fast link, for a holder to confirm a chunk that a stand-in replicated. After that, the client sends the chunk
-/// to the leader.
+/// Maximum time, on a fast link, for a holder to confirm a chunk that a stand-in replicated. After that, the
+/// client sends the chunk to the leader.
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum number of times that a put is admitted, and then finds that other puts have taken the space.
 const PUT_ATTEMPTS_MAX: u32 = 16;
-/// Intervals at which a waiting write checks the free space, and scans the deleted files that its session holds.
+/// Intervals at which a waiting write checks the free space, and scans the deleted files that its session
+/// holds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const HOLDS_INTERVAL: Duration = Duration::from_millis(200);
 /// The most data that a command may bring into the metadata reserve.
@@ -108,8 +111,9 @@ impl WritePath {
         })
     }
 
-    /// Stores a chunk whose checksums have been verified. `place` is its position in a file, if known. The chunk is durable on f + 1
-    /// members when this returns, and the remaining replicas are completed in the background.
+    /// Stores a chunk whose checksums have been verified. `place` is its position in a file, if known. The
+    /// chunk is durable on f + 1 members when this returns, and the remaining replicas are completed in the
+    /// background.
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
         // A session must not be evicted while it waits for space.
         let mut work = self.leases.begin_work(chunk.id().session);
@@ -136,8 +140,8 @@ impl WritePath {
         Ok(())
     }
 
-    /// Replicates a chunk in place of the leader, and returns the quorum that holds it. No command can reference the chunk until the
-    /// leader has verified those holders.
+    /// Replicates a chunk in place of the leader, and returns the quorum that holds it. No command can
+    /// reference the chunk until the leader has verified those holders.
     ///
     /// # Errors
     /// [`PutError`]; the client then sends the chunk to the leader.
@@ -148,8 +152,9 @@ impl WritePath {
         self.replicate(chunk, Head::StandIn).await
     }
 
-    /// Admits a chunk of `length` bytes that a client sent to a stand-in, and returns whether a quorum of the `claimed` holders
-    /// confirms it. An empty `claimed` list is only a progress report: the chunk is still in transit.
+    /// Admits a chunk of `length` bytes that a client sent to a stand-in, and returns whether a quorum of the
+    /// `claimed` holders confirms it. An empty `claimed` list is only a progress report: the chunk is still
+    /// in transit.
     pub async fn verify_put(
         &self,
         id: ChunkId,
@@ -173,7 +178,8 @@ impl WritePath {
                     self.context.peers.patience(VERIFY_TIMEOUT),
                     self.context.peers.ask_for_receipt(&member, id, false),
                 );
-                // After a timeout the client sends the chunk here, and should not wait for the same node again.
+                // After a timeout the client sends the chunk here, and should not wait for the same node
+                // again.
                 let answer = answer.await.inspect_err(|_| self.replicator.suspect(member.id));
                 matches!(answer, Ok(Ok(Some(_))))
             };
@@ -191,7 +197,8 @@ impl WritePath {
 
     /// Checks that this node leads and that the cluster has space for a new chunk.
     async fn admit(&self, id: ChunkId, length: u32, place: Option<FilePlace>) -> Result<(), PutError> {
-        // Checking the first byte is enough here. The command that references the chunk is checked for the full range.
+        // Checking the first byte is enough here. The command that references the chunk is checked for the
+        // full range.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
         if !self
             .gets_space(id.session, 0, || self.space.has_reserved(written.as_slice()))
@@ -209,7 +216,8 @@ impl WritePath {
     /// Applies a mutation exactly once, however often it is retried.
     ///
     /// # Errors
-    /// [`TooFragmented`] if it would replace too many extents. Nothing was changed, and it can be retried after compaction.
+    /// [`TooFragmented`] if it would replace too many extents. Nothing was changed, and it can be retried
+    /// after compaction.
     pub async fn mutate(&self, mutation: Mutation) -> Result<ClientResponse, TooFragmented> {
         let (request, command) = (mutation.request, &mutation.command);
         let within_bounds = command
@@ -267,7 +275,8 @@ impl WritePath {
             let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));
             match self.decide(grant, LogBody::Call(mutation), &stored).await {
                 Ok(ApplyResult::TooFragmented(fragmented)) => return Err(fragmented),
-                // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats just the command.
+                // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats
+                // just the command.
                 Err(ProposeError::Overtaken) => ClientResponse::Refused(Refusal::PutAgain {
                     chunks: self.unconfirmed(&stored).await,
                 }),
@@ -288,7 +297,8 @@ impl WritePath {
         Ok(result)
     }
 
-    /// Waits for space for a mutation that the log has rejected. Without a copy of the mutation, the client must repeat it first.
+    /// Waits for space for a mutation that the log has rejected. Without a copy of the mutation, the client
+    /// must repeat it first.
     async fn wait_for_log(&self, mutation: Option<Box<Mutation>>) -> ClientResponse {
         let repeat = ClientResponse::Refused(Refusal::PutAgain { chunks: Vec::new() });
         let Some(mutation) = mutation else { return repeat };
@@ -321,8 +331,8 @@ impl WritePath {
         self.decide(Grant::FreeSpace, body, &[]).await
     }
 
-    /// Opens a session. If `key` is given, it is stored to authenticate the session's client. A session with a mount `token` needs
-    /// a key.
+    /// Opens a session. If `key` is given, it is stored to authenticate the session's client. A session with
+    /// a mount `token` needs a key.
     pub async fn open_session(
         &self,
         session: SessionId,
@@ -363,7 +373,8 @@ impl WritePath {
         }
     }
 
-    /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that store data.
+    /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that
+    /// store data.
     pub async fn set_replicas(&self, replicas: u8) -> ClientResponse {
         // Below this level the command has no effect.
         if self.context.feature_level() < level::AUDITS {
@@ -402,7 +413,8 @@ impl WritePath {
         reply_to(self.housekeep(body).await)
     }
 
-    /// Timestamps and commits a command, provided that the `stored` chunks are still on a quorum when it is proposed.
+    /// Timestamps and commits a command, provided that the `stored` chunks are still on a quorum when it is
+    /// proposed.
     async fn decide(
         &self,
         grant: Grant,
@@ -485,7 +497,8 @@ impl WritePath {
         let (quorum, mut answered) = (self.context.placement.quorum(), BTreeSet::from([own]));
         let is_quorum = |nodes: &BTreeSet<NodeId>| quorum.is_enough(|node| nodes.contains(node));
         while !holders.iter().all(is_quorum) {
-            // The previous leader may never respond. Resending the chunks is faster than waiting for the full timeout.
+            // The previous leader may never respond. Resending the chunks is faster than waiting for the full
+            // timeout.
             let patience = if is_quorum(&answered) {
                 self.context.peers.patience(STALL_TIME)
             } else {
@@ -519,8 +532,9 @@ impl WritePath {
         known.not_on_quorum(stored, term, &quorum, Instant::now())
     }
 
-    /// Like [`WritePath::gets_space`], but breaks a deadlock. A mount holds all newly deleted files while a creation or a rename is
-    /// in flight, because the reply may refer to them. Such a command cannot wait for their space, so it uses the metadata reserve.
+    /// Like [`WritePath::gets_space`], but breaks a deadlock. A mount holds all newly deleted files while a
+    /// creation or a rename is in flight, because the reply may refer to them. Such a command cannot wait for
+    /// their space, so it uses the metadata reserve.
     async fn grant(
         &self,
         mutation: &Mutation,
@@ -560,8 +574,9 @@ impl WritePath {
         }
     }
 
-    /// Returns `false` if a write of `session` that reserves `reserved_bytes` must fail with ENOSPC. `has_reserved` tells whether it
-    /// fills an earlier reservation. A node that no longer leads returns `true`, and leaves the decision to its successor.
+    /// Returns `false` if a write of `session` that reserves `reserved_bytes` must fail with ENOSPC.
+    /// `has_reserved` tells whether it fills an earlier reservation. A node that no longer leads returns
+    /// `true`, and leaves the decision to its successor.
     async fn gets_space(
         &self,
         session: SessionId,
@@ -586,7 +601,8 @@ impl WritePath {
         if fits() {
             return true;
         }
-        // Background work never waits: it must not cause snapshots to be deleted, and space may return only after it has ended.
+        // Background work never waits: it must not cause snapshots to be deleted, and space may return only
+        // after it has ended.
         if self.context.view().only_makes_content(session) || reserved_bytes > self.space.cluster_bytes().0 {
             return false;
         }
@@ -601,7 +617,8 @@ impl WritePath {
         true
     }
 
-    /// Whether there is space for more data from `session`. Only holders of write leases may use the space reserved for write-back.
+    /// Whether there is space for more data from `session`. Only holders of write leases may use the space
+    /// reserved for write-back.
     fn has_space(&self, session: SessionId, has_reserved: impl Fn() -> bool) -> bool {
         let writers = self.leases.writers();
         if writers.contains(&session) {

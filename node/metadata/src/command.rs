@@ -1,7 +1,7 @@
 //! The contents of log entries for the metadata, and the results of applying them.
 //!
-//! A [`LogCommand`] has everything that `apply` may depend on besides the state itself. It contains the leader's timestamp, so no
-//! node reads a clock.
+//! A [`LogCommand`] has everything that `apply` may depend on besides the state itself. It contains the
+//! leader's timestamp, so no node reads a clock.
 
 use bytes::Bytes;
 use derive_more::Display;
@@ -31,8 +31,8 @@ pub struct LogCommand {
 }
 
 impl LogCommand {
-    /// Whether the entry can increase disk usage. Opening a session takes a few hundred bytes but does not count, because a new client
-    /// needs a session to delete files.
+    /// Whether the entry can increase disk usage. Opening a session takes a few hundred bytes but does not
+    /// count, because a new client needs a session to delete files.
     pub fn takes_space(&self) -> bool {
         match &self.body {
             LogBody::Call(mutation) => !mutation.command.frees_space(),
@@ -93,21 +93,24 @@ pub enum LogBody {
         /// Human-readable description.
         description: String,
     },
-    /// Ends the session and releases its pins, holds and locks. Its stored results are kept until [`LogBody::ForgetSession`].
+    /// Ends the session and releases its pins, holds and locks. Its stored results are kept until
+    /// [`LogBody::ForgetSession`].
     #[display("end session {session}")]
     EndSession {
         /// ID of the session.
         session: SessionId,
     },
-    /// Removes a session's remaining rows a day after it ended. Has no effect on a live session. If more pins, holds or locks
-    /// are left than one step drops, the session stays known and the leader proposes this again.
+    /// Removes a session's remaining rows a day after it ended. Has no effect on a live session. If more
+    /// pins, holds or locks are left than one step drops, the session stays known and the leader proposes
+    /// this again.
     #[display("forget session {session}")]
     ForgetSession {
         /// ID of the session.
         session: SessionId,
     },
-    /// One step of freeing unreachable data: the extents of an unlinked inode that no session holds, or extents left over from a
-    /// truncation. The leader repeats it while [`super::View::reclaimable`] returns the inode.
+    /// One step of freeing unreachable data: the extents of an unlinked inode that no session holds, or
+    /// extents left over from a truncation. The leader repeats it while [`super::View::reclaimable`] returns
+    /// the inode.
     #[display("reclaim inode {inode}")]
     ReclaimUnlinked {
         /// The inode number.
@@ -115,8 +118,8 @@ pub enum LogBody {
         /// Maximum number of extents (and extended attributes) that this step examines.
         extents_max: u32,
     },
-    /// Rejects a mutation for which the leader had no space, unless its lane already has a result. A retry of an applied mutation
-    /// therefore gets the original result, and never this rejection (P4).
+    /// Rejects a mutation for which the leader had no space, unless its lane already has a result. A retry of
+    /// an applied mutation therefore gets the original result, and never this rejection (P4).
     #[display("call {request}")]
     Refuse {
         /// The ID of the mutation.
@@ -130,8 +133,8 @@ pub enum LogBody {
         /// The number of replicas. A majority of the voters is used if that is larger.
         replicas: u8,
     },
-    /// Raises the feature level once all members support it. A node that does not support the level stops at this entry with an
-    /// error, so that it cannot diverge from the others.
+    /// Raises the feature level once all members support it. A node that does not support the level stops at
+    /// this entry with an error, so that it cannot diverge from the others.
     #[display("raise the feature level to {level}")]
     RaiseFeatureLevel {
         /// A level up to [`level::NEWEST`](crate::level::NEWEST).
@@ -140,8 +143,9 @@ pub enum LogBody {
     /// Makes every node keep a view of the state at this entry, so that the states can be compared.
     #[display("compare the state")]
     Audit,
-    /// Replaces small extents of a file by one with the same bytes. Clients see no change, not even of the content version. Fails
-    /// with [`FsError::Stale`] if the extents are not exactly those that the proposer read.
+    /// Replaces small extents of a file by one with the same bytes. Clients see no change, not even of the
+    /// content version. Fails with [`FsError::Stale`] if the extents are not exactly those that the proposer
+    /// read.
     #[display("rewrite extents of inode {inode}")]
     Rewrite {
         /// Inode number of the file.
@@ -152,11 +156,12 @@ pub enum LogBody {
         extents: u32,
         /// [`super::Run::digest`] of the extents.
         digest: Sha256,
-        /// The bytes of the extents, with zeros for the holes between them, on the disks of f + 1 voters. The chunk's
-        /// session must be alive.
+        /// The bytes of the extents, with zeros for the holes between them, on the disks of f + 1 voters. The
+        /// chunk's session must be alive.
         chunk: NewChunk,
     },
-    /// Clears the fragmentation mark of a file that would not benefit from a rewrite, unless it has been marked again since.
+    /// Clears the fragmentation mark of a file that would not benefit from a rewrite, unless it has been
+    /// marked again since.
     #[display("inode {inode} is not fragmented")]
     Settle {
         /// Inode number of the file.
@@ -164,9 +169,9 @@ pub enum LogBody {
         /// The content version that was examined.
         through_version: u64,
     },
-    /// Like [`LogBody::OpenSession`], for a client that proves its identity and replies to queries about unlinked inodes in order.
-    /// A live session without a key gets this key. If the session has another key, nothing changes, and the result is
-    /// [`ApplyResult::WrongKey`].
+    /// Like [`LogBody::OpenSession`], for a client that proves its identity and replies to queries about
+    /// unlinked inodes in order. A live session without a key gets this key. If the session has another key,
+    /// nothing changes, and the result is [`ApplyResult::WrongKey`].
     #[display("open session {session}")]
     OpenSessionWithKey {
         /// Random ID chosen by the client.
@@ -176,8 +181,8 @@ pub enum LogBody {
         /// The key with which the client proves its identity.
         key: SessionKey,
     },
-    /// Like [`LogBody::OpenSessionWithKey`], for the internal session in which the leader creates chunks. This session opens no
-    /// files, so it is never queried about unlinked inodes and holds none.
+    /// Like [`LogBody::OpenSessionWithKey`], for the internal session in which the leader creates chunks.
+    /// This session opens no files, so it is never queried about unlinked inodes and holds none.
     #[display("open session {session}")]
     OpenContentSession {
         /// Random ID chosen by the leader.
@@ -206,8 +211,8 @@ pub enum LogBody {
         /// The duration of each silence in milliseconds. 0 means that the session is active again.
         silences: Vec<(SessionId, u64)>,
     },
-    /// One step of the recount after a quota was set or removed. The leader repeats it while [`super::View::counts_for_quotas`] is
-    /// true.
+    /// One step of the recount after a quota was set or removed. The leader repeats it while
+    /// [`super::View::counts_for_quotas`] is true.
     #[display("count for quotas")]
     CountForQuotas {
         /// Maximum number of directory entries that this step examines.
@@ -249,22 +254,26 @@ pub enum LogBody {
     /// Sets the command time back to the timestamp of this entry, after a date in the future was corrected.
     #[display("set the time back")]
     SetTimeBack,
-    /// One step of purging trees or marking them as excluded. The leader repeats it while [`super::View::has_walks`] is true.
+    /// One step of purging trees or marking them as excluded. The leader repeats it while
+    /// [`super::View::has_walks`] is true.
     #[display("continue exclusions and purges")]
     WalkOmissions {
         /// The approximate number of rows that this step reads or writes.
         work_max: u32,
     },
-    /// Records that the history has been pruned after a purge. The purge ends once none of its chunks is left to compact.
+    /// Records that the history has been pruned after a purge. The purge ends once none of its chunks is left
+    /// to compact.
     #[display("finish the purge of entry {index}")]
     FinishPurge {
-        /// The result of [`super::View::purge_to_finish`] before pruning began. The entry has no effect after a later purge.
+        /// The result of [`super::View::purge_to_finish`] before pruning began. The entry has no effect after
+        /// a later purge.
         index: u64,
         /// The [`super::View::purged_chunks`] that have been compacted.
         chunks: Vec<ChunkId>,
     },
-    /// Redirects extents, live and in snapshots, to a new chunk with the same bytes. Clients see no change. Fails with
-    /// [`FsError::Stale`] if no extent is left to redirect, or if one may have been cloned since the survey.
+    /// Redirects extents, live and in snapshots, to a new chunk with the same bytes. Clients see no change.
+    /// Fails with [`FsError::Stale`] if no extent is left to redirect, or if one may have been cloned since
+    /// the survey.
     #[display("move data to chunk {}", chunk.id)]
     Relocate {
         /// The bytes and their extents.
@@ -272,7 +281,8 @@ pub enum LogBody {
         /// The new chunk, on the disks of f + 1 voters. Its session must be alive.
         chunk: NewChunk,
     },
-    /// Changes the layout table. Fails with [`FsError::Stale`] if the table has changed since the proposer read it.
+    /// Changes the layout table. Fails with [`FsError::Stale`] if the table has changed since the proposer
+    /// read it.
     #[display("change the layout table")]
     ChangeLayout {
         /// The epoch of the table that the proposer read, or 0 if there was none.
@@ -280,8 +290,9 @@ pub enum LogBody {
         /// The change.
         change: LayoutChange,
     },
-    /// Creates a mount token, which works once [`super::View::is_mount_token_ready`] is true. Repeating the entry has no effect. The
-    /// result is [`FsError::Exists`] if the ID is in use, and [`FsError::NoSpace`] if there are too many tokens or quotas.
+    /// Creates a mount token, which works once [`super::View::is_mount_token_ready`] is true. Repeating the
+    /// entry has no effect. The result is [`FsError::Exists`] if the ID is in use, and [`FsError::NoSpace`]
+    /// if there are too many tokens or quotas.
     #[display("create mount token {:016x}", id.0)]
     CreateMountToken {
         /// ID of the token.
@@ -297,9 +308,10 @@ pub enum LogBody {
         /// ID of the token.
         id: TokenId,
     },
-    /// Like [`LogBody::OpenSessionWithKey`], for a session that is confined to the scope of a mount token. The result is
-    /// [`ApplyResult::WrongKey`] if the ID was used without this token, and [`ApplyResult::UnknownSession`] if the token does not work.
-    /// It is [`FsError::NoSpace`] if there are too many confined sessions.
+    /// Like [`LogBody::OpenSessionWithKey`], for a session that is confined to the scope of a mount token.
+    /// The result is [`ApplyResult::WrongKey`] if the ID was used without this token, and
+    /// [`ApplyResult::UnknownSession`] if the token does not work. It is [`FsError::NoSpace`] if there are
+    /// too many confined sessions.
     #[display("open session {session}")]
     OpenScopedSession {
         /// Random ID chosen by the client.
@@ -331,8 +343,9 @@ pub enum LogBody {
         /// The session.
         session: SessionId,
     },
-    /// Ends all sessions of a mount, and drops their dormant locks. Opening another then fails with [`FsError::AccessDenied`]. Fails
-    /// like [`View::mount_of`](crate::View::mount_of). From [`level::FAILOVER`](crate::level::FAILOVER) on.
+    /// Ends all sessions of a mount, and drops their dormant locks. Opening another then fails with
+    /// [`FsError::AccessDenied`]. Fails like [`View::mount_of`](crate::View::mount_of). From
+    /// [`level::FAILOVER`](crate::level::FAILOVER) on.
     #[display("fence the mount of session {session}")]
     FenceMount {
         /// A present or earlier session of the mount.
@@ -346,7 +359,8 @@ pub enum LogBody {
         /// The change.
         change: JobChange,
     },
-    /// Like [`LogBody::SetToken`], for a token that has an owner. From [`level::TEAMS`](crate::level::TEAMS) on.
+    /// Like [`LogBody::SetToken`], for a token that has an owner. From [`level::TEAMS`](crate::level::TEAMS)
+    /// on.
     #[display("set token {:016x}", id.0)]
     SetTokenWithOwner {
         /// ID of the token.
@@ -356,7 +370,8 @@ pub enum LogBody {
         /// The owner of the entries that its requests create.
         owner: Owner,
     },
-    /// Like [`LogBody::ChangeIdentities`], and also replaces the credentials. From [`level::THEFT`](crate::level::THEFT) on.
+    /// Like [`LogBody::ChangeIdentities`], and also replaces the credentials. From
+    /// [`level::THEFT`](crate::level::THEFT) on.
     #[display("change the credentials")]
     ChangeCredentials {
         /// The new identities.
@@ -437,10 +452,12 @@ pub struct UnlinkedReply {
 /// The result of applying an entry; equal on every node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
 pub enum ApplyResult {
-    /// The result of a mutation, or of another entry that returns a value or an error. A retried mutation returns the stored result.
+    /// The result of a mutation, or of another entry that returns a value or an error. A retried mutation
+    /// returns the stored result.
     #[display("{}", _0.as_ref().map_or_else(FsError::to_string, |_| "done".into()))]
     Outcome(Result<Outcome, FsError>),
-    /// The session is not, or no longer, known. Nothing was done; whether the mutation was applied before is unknown.
+    /// The session is not, or no longer, known. Nothing was done; whether the mutation was applied before is
+    /// unknown.
     #[display("unknown session")]
     UnknownSession,
     /// The mutation's sequence number is neither the lane's last nor its next. Nothing was done.
@@ -449,15 +466,15 @@ pub enum ApplyResult {
     /// The entry is not a mutation and has nothing to return, or it has no command.
     #[display("done")]
     Done,
-    /// The mutation would replace more extents than one command may. Nothing was done and no result is stored. The leader
-    /// defragments the range and proposes the mutation again.
+    /// The mutation would replace more extents than one command may. Nothing was done and no result is
+    /// stored. The leader defragments the range and proposes the mutation again.
     #[display("too many extents in inode {}", _0.inode)]
     TooFragmented(TooFragmented),
     /// The session was opened with another key. Nothing was done.
     #[display("wrong key")]
     WrongKey,
-    /// The session has ended, and its lanes show that this mutation was never applied. Nothing was done, and the mutation will
-    /// never be applied. This result is never stored.
+    /// The session has ended, and its lanes show that this mutation was never applied. Nothing was done, and
+    /// the mutation will never be applied. This result is never stored.
     #[display("never decided")]
     NeverDecided,
 }
@@ -469,8 +486,8 @@ pub struct TooFragmented {
     pub inode: InodeNumber,
     /// Start of the range in the file.
     pub from: u64,
-    /// End of the range (exclusive). If it equals `from`, the mutation is blocked only by truncated extents that have not been
-    /// freed yet.
+    /// End of the range (exclusive). If it equals `from`, the mutation is blocked only by truncated extents
+    /// that have not been freed yet.
     pub to: u64,
 }
 
@@ -521,6 +538,7 @@ pub struct Applied {
 pub struct SessionKey {
     /// Digest of the secret that the client generated.
     pub secret: Sha256,
-    /// The digest of the client's certificate, recorded by older versions. It is ignored, because certificates get renewed.
+    /// The digest of the client's certificate, recorded by older versions. It is ignored, because
+    /// certificates get renewed.
     pub certificate: Option<Sha256>,
 }

@@ -1,7 +1,7 @@
 //! Collects the [`Extras`] of the inodes in a reply.
 //!
-//! The view may be newer than the reply. An inode that has changed in between gets none, so they reveal nothing that the reply
-//! does not show.
+//! The view may be newer than the reply. An inode that has changed in between gets none, so they reveal
+//! nothing that the reply does not show.
 
 use quorumfs_proto::extras::{Extras, InodeExtras, XATTRS_MAX};
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
@@ -14,8 +14,9 @@ use crate::{Failure, View};
 const UNSENT_DIVISOR: usize = 16;
 
 impl View {
-    /// Returns the extras of the inodes that `answer` describes. Listings are cut short once the extras are twice as large as the
-    /// largest page. Extras only save requests, so failures are left for those requests to report.
+    /// Returns the extras of the inodes that `answer` describes. Listings are cut short once the extras are
+    /// twice as large as the largest page. Extras only save requests, so failures are left for those requests
+    /// to report.
     pub fn extras_for(&self, query: &Query, answer: &mut Result<Reply, FsError>) -> Vec<InodeExtras> {
         let mut collector = Collector::new(self);
         match (query, answer) {

@@ -1,11 +1,12 @@
-//! The two ways in which a metadata operation can fail. A rejection is a deterministic result that every node returns. A storage
-//! fault is local to one node, and must never be returned as if it were a result.
+//! The two ways in which a metadata operation can fail. A rejection is a deterministic result that every node
+//! returns. A storage fault is local to one node, and must never be returned as if it were a result.
 
 use quorumfs_proto::FsError;
 use quorumfs_proto::codec::DecodeError;
 
-/// A fault in this node's metadata storage. Except after [`StorageFault::NoSpace`], the node must stop. If the fault [is
-/// corruption](StorageFault::is_corruption), the node rebuilds its metadata. Each message includes its cause.
+/// A fault in this node's metadata storage. Except after [`StorageFault::NoSpace`], the node must stop. If
+/// the fault [is corruption](StorageFault::is_corruption), the node rebuilds its metadata. Each message
+/// includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageFault {
     /// The database failed.
@@ -58,7 +59,8 @@ pub enum StorageFault {
         /// A description of the defect.
         reason: String,
     },
-    /// The disk has too little space for a flush. Nothing was written: the flush may be retried when there is space.
+    /// The disk has too little space for a flush. Nothing was written: the flush may be retried when there is
+    /// space.
     #[error(
         "a metadata flush may need {needed_bytes} bytes, but only {available_bytes} are free; free up disk space"
     )]
@@ -71,9 +73,9 @@ pub enum StorageFault {
 }
 
 impl StorageFault {
-    /// Whether the data on this node's disk differs from what was written, so that only the other nodes have the correct data.
-    /// Inconsistent rows with valid checksums do not count. They indicate a bug that affects all nodes, so no node may discard its
-    /// state.
+    /// Whether the data on this node's disk differs from what was written, so that only the other nodes have
+    /// the correct data. Inconsistent rows with valid checksums do not count. They indicate a bug that
+    /// affects all nodes, so no node may discard its state.
     pub fn is_corruption(&self) -> bool {
         use std::io::ErrorKind;
         match self {

@@ -1,6 +1,8 @@
-//! Checks that the tables of one state agree with each other. Audits compare nodes, so they miss a mistake that all nodes make.
+//! Checks that the tables of one state agree with each other. Audits compare nodes, so they miss a mistake
+//! that all nodes make.
 //!
-//! The check recounts everything in memory, and uses none of the code that maintains the counts. It is meant for tests.
+//! The check recounts everything in memory, and uses none of the code that maintains the counts. It is meant
+//! for tests.
 
 use std::collections::BTreeMap;
 

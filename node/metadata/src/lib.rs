@@ -1,34 +1,38 @@
-//! The replicated metadata state machine: names, inodes, extents and sessions. Its state is a function of the Raft log.
+//! The replicated metadata state machine: names, inodes, extents and sessions. Its state is a function of the
+//! Raft log.
 //!
 //! A command takes this path:
 //!
 //! 1. The consensus layer calls [`MetadataStore::begin`], and then [`Batch::apply`] for each committed entry.
-//! 2. `apply` assigns the command's time and checks the session's lane, which returns the stored result for a retry. It then runs
-//!    the operations in a `Transaction`, which either succeeds entirely or is rolled back.
-//! 3. Rows are written to the active overlay, a set of sorted maps in memory. They are private to the batch until
-//!    [`Batch::publish`] makes them visible to [`MetadataStore::view`] atomically.
-//! 4. In the background, [`MetadataStore::freeze`] freezes the overlay, and [`MetadataStore::flush`] commits it to redb together
-//!    with its log index. After a crash, later entries are replayed from the log.
+//! 2. `apply` assigns the command's time and checks the session's lane, which returns the stored result for a
+//!    retry. It then runs the operations in a `Transaction`, which either succeeds entirely or is rolled
+//!    back.
+//! 3. Rows are written to the active overlay, a set of sorted maps in memory. They are private to the batch
+//!    until [`Batch::publish`] makes them visible to [`MetadataStore::view`] atomically.
+//! 4. In the background, [`MetadataStore::freeze`] freezes the overlay, and [`MetadataStore::flush`] commits
+//!    it to redb together with its log index. After a crash, later entries are replayed from the log.
 //!
 //! A query takes an immutable view with [`MetadataStore::view`], and calls [`View::answer`].
 //!
-//! Each feature has a directory with its queries, its rules in `apply`, and its own `tables`, if any. The top-level `tables` defines
-//! the stored format, and the tables that features share. A feature's part of the summary (usually `state`) and of a transaction has
-//! fields that are private to it, so other features go through its methods.
+//! Each feature has a directory with its queries, its rules in `apply`, and its own `tables`, if any. The
+//! top-level `tables` defines the stored format, and the tables that features share. A feature's part of the
+//! summary (usually `state`) and of a transaction has fields that are private to it, so other features go
+//! through its methods.
 //!
 //! Invariants:
 //!
-//! - `apply` is deterministic: it uses no clock and no randomness, and iterates only in key order. All nodes have the same rows at
-//!   the same log index.
-//! - A rejection ([`quorumfs_proto::FsError`]) is a result and is stored. A [`StorageFault`] stops the node and never becomes a
-//!   result.
-//! - `chunks` counts exactly the extents that reference each chunk, in live files and in the snapshot history. At zero, the row is
-//!   removed and the chunk is permanently dead.
-//! - The work of a command is bounded by its own size and [`COMMAND_FREED_EXTENTS_MAX`]. Unlinks and large truncations free their
-//!   data in later steps. A write that would replace too many extents returns [`ApplyResult::TooFragmented`], and the leader
-//!   proposes it again after merging them.
+//! - `apply` is deterministic: it uses no clock and no randomness, and iterates only in key order. All nodes
+//!   have the same rows at the same log index.
+//! - A rejection ([`quorumfs_proto::FsError`]) is a result and is stored. A [`StorageFault`] stops the node
+//!   and never becomes a result.
+//! - `chunks` counts exactly the extents that reference each chunk, in live files and in the snapshot
+//!   history. At zero, the row is removed and the chunk is permanently dead.
+//! - The work of a command is bounded by its own size and [`COMMAND_FREED_EXTENTS_MAX`]. Unlinks and large
+//!   truncations free their data in later steps. A write that would replace too many extents returns
+//!   [`ApplyResult::TooFragmented`], and the leader proposes it again after merging them.
 //!
-//! This crate is synchronous, and knows nothing about consensus or the network. It references chunks but does not store their data.
+//! This crate is synchronous, and knows nothing about consensus or the network. It references chunks but does
+//! not store their data.
 
 mod apply;
 pub mod backups;

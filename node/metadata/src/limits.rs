@@ -1,4 +1,5 @@
-//! The limits that `apply` enforces. They are part of the replicated state machine, so changing one needs a new feature level.
+//! The limits that `apply` enforces. They are part of the replicated state machine, so changing one needs a
+//! new feature level.
 
 pub use quorumfs_proto::level;
 
@@ -10,17 +11,21 @@ pub(super) const PATH_LOCKS_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 /// Maximum number of tokens. It is limited because a command that sets a token reads the keys of all tokens.
 pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 
-/// How far the deferred changes of confined sessions may exceed a quota: the full queues of eight evicted mounts.
+/// How far the deferred changes of confined sessions may exceed a quota: the full queues of eight evicted
+/// mounts.
 pub(super) const OVERDRAFT_BYTES_MAX: u64 = 64 << 20;
 pub(super) const OVERDRAFT_INODES_MAX: u64 = if cfg!(test) { 2 } else { 16_384 };
 
-/// Maximum number of live sessions of one mount token, and of all mount tokens. The rest is left for other mounts and the nodes.
+/// Maximum number of live sessions of one mount token, and of all mount tokens. The rest is left for other
+/// mounts and the nodes.
 pub(super) const TOKEN_SESSIONS_MAX: usize = if cfg!(test) { 3 } else { 1024 };
 pub(super) const CONFINED_SESSIONS_MAX: usize = if cfg!(test) { 5 } else { 3584 };
 
-/// A mount token with this many blocks of unused inode numbers gets no more. A mount leaves one or two behind when it ends.
+/// A mount token with this many blocks of unused inode numbers gets no more. A mount leaves one or two behind
+/// when it ends.
 pub(super) const RESERVED_BLOCKS_MAX: usize = if cfg!(test) { 4 } else { 16_384 };
-/// From [`level::IDENTITIES`] on, one of those blocks stops counting in this time. At that rate, the numbers last for three centuries.
+/// From [`level::IDENTITIES`] on, one of those blocks stops counting in this time. At that rate, the numbers
+/// last for three centuries.
 pub(super) const RESERVED_BLOCK_S: u64 = 10;
 
 /// A step of a recount ends early after it has read this many ancestors of its directories.
@@ -29,18 +34,21 @@ pub(super) const COUNTED_ANCESTORS_MAX: u32 = if cfg!(test) { 100 } else { 16_38
 /// Maximum number of quotas. It is limited because all quotas are kept in memory.
 pub(super) const QUOTAS_MAX: usize = if cfg!(test) { 4 } else { 10_000 };
 
-/// Maximum number of extents, pins or extended attributes that one command may free beyond those it overwrites, which is a few
-/// milliseconds of work. [`LogBody::ReclaimUnlinked`](crate::LogBody::ReclaimUnlinked) frees the rest. Unit tests use a low value
+/// Maximum number of extents, pins or extended attributes that one command may free beyond those it
+/// overwrites, which is a few milliseconds of work.
+/// [`LogBody::ReclaimUnlinked`](crate::LogBody::ReclaimUnlinked) frees the rest. Unit tests use a low value
 /// to exercise those steps.
 pub const COMMAND_FREED_EXTENTS_MAX: u32 = if cfg!(test) { 3 } else { 4096 };
 
-/// Maximum number of entries of a directory that a listing sorts in memory. Only a larger directory can get an index.
+/// Maximum number of entries of a directory that a listing sorts in memory. Only a larger directory can get
+/// an index.
 pub(super) const UNSORTED_ENTRIES_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 
 /// The number of entries that one command copies into an index, which is a few milliseconds of work.
 pub(super) const SORTED_PER_STEP: usize = if cfg!(test) { 3 } else { 512 };
 
-/// Maximum number of unfinished truncations of a file. A further truncation waits until the older ones have been processed.
+/// Maximum number of unfinished truncations of a file. A further truncation waits until the older ones have
+/// been processed.
 pub(super) const CUTS_MAX: usize = if cfg!(test) { 3 } else { 64 };
 
 /// Rejects a feature level that this version does not support, since it could not interpret all of the state.

@@ -1,9 +1,9 @@
-//! The lineage of the metadata: where each recent term began in the log that produced it. It outlives the log's entries, so two
-//! nodes can tell at any time whether they have committed the same history.
+//! The lineage of the metadata: where each recent term began in the log that produced it. It outlives the
+//! log's entries, so two nodes can tell at any time whether they have committed the same history.
 //!
-//! Raft guarantees that they have, unless a majority forgets entries, as when a node is restored from an image of its machine. Both
-//! histories may then go on with the same term numbers, so each term also has the timestamp of its first command. A restarted
-//! leader always begins a new term.
+//! Raft guarantees that they have, unless a majority forgets entries, as when a node is restored from an
+//! image of its machine. Both histories may then go on with the same term numbers, so each term also has the
+//! timestamp of its first command. A restarted leader always begins a new term.
 //!
 //! Invariant: a lineage says nothing about the entries before its first term, and that is never a conflict.
 
@@ -88,7 +88,8 @@ impl Lineage {
         })
     }
 
-    /// Whether `other` has applied the first command of `term`, and this history is known to end before any such command.
+    /// Whether `other` has applied the first command of `term`, and this history is known to end before any
+    /// such command.
     pub fn lacks_start_of(&self, term: u64, other: &Lineage) -> bool {
         let has_start = |lineage: &Lineage| {
             lineage
@@ -115,8 +116,8 @@ impl Lineage {
         }
     }
 
-    /// Returns the last entry that was kept by the first disaster recovery that `earlier` does not know. If that history is unknown,
-    /// it is taken to lack only the last recovery.
+    /// Returns the last entry that was kept by the first disaster recovery that `earlier` does not know. If
+    /// that history is unknown, it is taken to lack only the last recovery.
     pub fn recovery_point(&self, earlier: &Lineage) -> Option<LogPoint> {
         let is_known = |start: &TermStart| earlier.terms.iter().any(|known| !known.differs_from(start));
         let pairs = self.terms.iter().zip(self.terms.iter().skip(1));
@@ -144,7 +145,8 @@ impl View {
 }
 
 impl RowWriter {
-    /// Records the applied entry at `point`. Returns whether the later entries of its term would change nothing.
+    /// Records the applied entry at `point`. Returns whether the later entries of its term would change
+    /// nothing.
     pub(crate) fn extend_lineage(&mut self, point: LogPoint, kind: EntryKind) -> Result<bool, StorageFault> {
         if self.summary.feature_level < level::LINEAGE {
             return Ok(false);
@@ -175,7 +177,8 @@ fn extend(terms: &mut Vec<TermStart>, point: LogPoint, kind: EntryKind) -> bool 
 mod tests {
     use super::*;
 
-    /// Each character is an entry: a digit begins that term, `R` is a recovery into the next term, and a letter is a command.
+    /// Each character is an entry: a digit begins that term, `R` is a recovery into the next term, and a
+    /// letter is a command.
     fn lineage(entries: &str) -> Lineage {
         let (mut lineage, mut term) = (Lineage::default(), 0);
         for (index, entry) in (1..).zip(entries.chars()) {

@@ -1,4 +1,5 @@
-//! Estimates how many rows a query reads, so that callers can move long queries off threads that other requests depend on.
+//! Estimates how many rows a query reads, so that callers can move long queries off threads that other
+//! requests depend on.
 
 use quorumfs_proto::Query;
 
@@ -8,8 +9,8 @@ use super::view::View;
 const SHORT_QUERY_ROWS_MAX: u64 = 256;
 
 impl View {
-    /// Whether [`View::answer`] may read more than a few hundred rows for `query`, so that it must run on a thread that
-    /// may block. Reading a megabyte of directory entries takes 40 ms.
+    /// Whether [`View::answer`] may read more than a few hundred rows for `query`, so that it must run on a
+    /// thread that may block. Reading a megabyte of directory entries takes 40 ms.
     pub fn is_long(&self, query: &Query) -> bool {
         let attributes = |inode| self.attributes(inode).ok();
         match query {

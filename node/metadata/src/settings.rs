@@ -1,7 +1,7 @@
 //! Stores the settings of the cluster ([`quorumfs_proto::settings`]).
 //!
-//! Invariant: a row exists only for a setting that was set, so nodes that know different numbers of settings have the same rows.
-//! The four settings that predate [`level::SETTINGS`] keep their own rows and operations.
+//! Invariant: a row exists only for a setting that was set, so nodes that know different numbers of settings
+//! have the same rows. The four settings that predate [`level::SETTINGS`] keep their own rows and operations.
 
 use quorumfs_proto::Durability;
 use quorumfs_proto::durability::WriteBackSettings;

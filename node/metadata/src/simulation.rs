@@ -1,15 +1,15 @@
 //! Switches that the simulator sets for all nodes in its process, before it starts them.
 //!
-//! No flag, variable or request reaches them, and they have no effect without debug assertions. They are not a Cargo feature, because
-//! a workspace build would enable it for the real programs too.
+//! No flag, variable or request reaches them, and they have no effect without debug assertions. They are not
+//! a Cargo feature, because a workspace build would enable it for the real programs too.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 static HAS_SMALL_STEPS: AtomicBool = AtomicBool::new(false);
 static CHECKS_INVARIANTS: AtomicBool = AtomicBool::new(false);
 
-/// Shrinks the steps of truncating, copying, pruning and surveying, so that small files need several and faults strike between them.
-/// This changes what `apply` computes.
+/// Shrinks the steps of truncating, copying, pruning and surveying, so that small files need several and
+/// faults strike between them. This changes what `apply` computes.
 pub fn use_small_steps() {
     HAS_SMALL_STEPS.store(true, Relaxed);
 }

@@ -1,8 +1,8 @@
 //! The tables: their numbers, keys and records.
 //!
 //! Keys sort like their parts ([`Key`]), so that a scan returns rows in a useful order. Every value is a
-//! record in the checked encoding of [`quorumfs_proto::codec`]: its checksum is verified when it is decoded. Table
-//! numbers and record layouts are part of the disk and snapshot format ([`FORMAT`]).
+//! record in the checked encoding of [`quorumfs_proto::codec`]: its checksum is verified when it is decoded.
+//! Table numbers and record layouts are part of the disk and snapshot format ([`FORMAT`]).
 
 use std::sync::Arc;
 
@@ -180,7 +180,8 @@ rows! {
     Unlinked(InodeNumber, UnlinkedRecord),
     /// Inodes with data to free: orphans that no session holds, and files with truncated extents.
     Reclaimable(InodeNumber, ()),
-    /// Files that may have many small neighbouring extents, with the content version at which that was last noted.
+    /// Files that may have many small neighbouring extents, with the content version at which that was last
+    /// noted.
     Fragmented(InodeNumber, u64),
     /// The locks on files that have any.
     Locks(InodeNumber, FileLocks),
@@ -190,7 +191,8 @@ rows! {
     Tokens(TokenId, Token),
     /// Sessions, live and ended.
     Sessions(SessionId, SessionRecord),
-    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see `unlinked::apply`.
+    /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see
+    /// `unlinked::apply`.
     Marks(SessionId, u64),
     /// Ended sessions with more pins or holds than a single command can release.
     Departed(SessionId, ()),
@@ -208,7 +210,8 @@ rows! {
     LockSessions((SessionId, InodeNumber), ()),
     /// The sessions that want a lock on a file.
     LockWaits((SessionId, InodeNumber), ()),
-    /// Path locks, keyed by the absolute path with a trailing slash, so that a path's key is a prefix of its descendants' keys.
+    /// Path locks, keyed by the absolute path with a trailing slash, so that a path's key is a prefix of its
+    /// descendants' keys.
     PathLocks(Vec<Name>, Vec<PathLock>),
     /// The entries of directories: (directory, cookie, name).
     Dirents(DirentKey, DirentRecord),
@@ -218,12 +221,14 @@ rows! {
     Xattrs((InodeNumber, XattrName), Bytes),
     /// The last mutation of each lane: (session, lane).
     Lanes((SessionId, Lane), LaneRecord),
-    /// Unlinked inodes about which sessions are still queried, in the order of their unlinking: (log index, inode).
+    /// Unlinked inodes about which sessions are still queried, in the order of their unlinking: (log index,
+    /// inode).
     UnlinkedQueue((u64, InodeNumber), ()),
     /// The chunks that extents refer to.
     Chunks(ChunkId, ChunkRecord),
-    /// The inodes on which a session may hold write leases: (session, log index at which they were recorded). One row has all leases of
-    /// one command, so that a burst of new directories costs one row and not one each.
+    /// The inodes on which a session may hold write leases: (session, log index at which they were recorded).
+    /// One row has all leases of one command, so that a burst of new directories costs one row and not one
+    /// each.
     WriteLeases((SessionId, u64), Vec<InodeNumber>),
 }
 
@@ -234,18 +239,20 @@ rows_of_meta! {
     Meta(b"state", (), MetaRecord),
     /// During a quota recount, the key of the last directory entry examined.
     QuotaCount(b"quota_count", (), Bytes),
-    /// Present in a cluster that predates tokens, until its first token is created. The REST API requires no token meanwhile.
+    /// Present in a cluster that predates tokens, until its first token is created. The REST API requires no
+    /// token meanwhile.
     OpenUntilToken(b"open_until_token", (), ()),
     /// The total bytes reserved by fallocate. Absent if space was never reserved.
     ReservedBytes(b"set_aside", (), u64),
     /// The log index of the last purge, until its data has been freed.
     PendingPurge(b"purge", (), u64),
-    /// The next inode number at the time of the pending purge, which cannot have covered later inodes. From level 17.
+    /// The next inode number at the time of the pending purge, which cannot have covered later inodes. From
+    /// level 17.
     PurgeHorizon(b"purge_horizon", (), u64),
     /// Absent until the first snapshot is created.
     SnapshotState(b"snapshots", (), SnapshotCounter),
-    /// Absent in an upgraded cluster that has not changed the settings: no daily locks, no cap, and mounts may delete
-    /// automatic snapshots.
+    /// Absent in an upgraded cluster that has not changed the settings: no daily locks, no cap, and mounts
+    /// may delete automatic snapshots.
     SnapshotSettingsRow(b"snapshot_settings", (), quorumfs_proto::snapshot::SnapshotSettings),
     /// Absent while chunks are placed by hashing over the voters.
     LayoutRow(b"layout", (), quorumfs_proto::layout::LayoutTable),

@@ -1,7 +1,8 @@
 //! Immutable views of the metadata, which serve all queries.
 //!
-//! A view never waits for writers. Its rejections ([`Failure::Rejected`]) are the same on every node at that log index, unlike
-//! storage faults. An inode's number determines whether it is read from the live filesystem or from a snapshot.
+//! A view never waits for writers. Its rejections ([`Failure::Rejected`]) are the same on every node at that
+//! log index, unlike storage faults. An inode's number determines whether it is read from the live filesystem
+//! or from a snapshot.
 
 use bytes::Bytes;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
@@ -37,8 +38,8 @@ pub struct View {
 }
 
 impl View {
-    /// Executes a query. [`Query::Space`] and [`Query::SpaceAdvice`] depend on the disks, and [`Query::Prefetch`] on the leases, so
-    /// they fail here with [`FsError::NotSupported`].
+    /// Executes a query. [`Query::Space`] and [`Query::SpaceAdvice`] depend on the disks, and
+    /// [`Query::Prefetch`] on the leases, so they fail here with [`FsError::NotSupported`].
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
         match query {
             Query::Lookup { parent, name } => self.lookup(*parent, name).map(Reply::Attributes),
@@ -138,8 +139,8 @@ impl View {
         passed
     }
 
-    /// Returns entries after a cookie, about `bytes_max` bytes of them and at least one. Entries with equal cookies
-    /// are never split across pages.
+    /// Returns entries after a cookie, about `bytes_max` bytes of them and at least one. Entries with equal
+    /// cookies are never split across pages.
     pub fn read_directory(
         &self,
         directory: InodeNumber,
@@ -250,7 +251,8 @@ impl View {
         Ok(names)
     }
 
-    /// Returns a file's attributes and the extents that overlap `from..to`. The extents are not clipped to the range.
+    /// Returns a file's attributes and the extents that overlap `from..to`. The extents are not clipped to
+    /// the range.
     pub fn extents(
         &self,
         inode: InodeNumber,
@@ -276,8 +278,8 @@ impl View {
         Ok(file)
     }
 
-    /// Returns the locks on and below a path, and the recursive locks on its ancestors. Locks on paths that no longer exist are
-    /// omitted.
+    /// Returns the locks on and below a path, and the recursive locks on its ancestors. Locks on paths that
+    /// no longer exist are omitted.
     pub fn path_locks(&self, path: &[Name]) -> Result<Vec<LockedPath>, Failure> {
         let mut rows = Vec::new();
         for above in 0..path.len() {
@@ -319,7 +321,8 @@ impl View {
         Ok(self.get::<Sessions>(&session)?)
     }
 
-    /// Returns the number of files with recorded locks. Changes that a session manages locally are not reflected.
+    /// Returns the number of files with recorded locks. Changes that a session manages locally are not
+    /// reflected.
     pub fn locked_files(&self) -> Result<usize, Failure> {
         let mut count = 0;
         for row in self.layers.scan::<Locks>(KeyRange::ALL)? {
@@ -410,7 +413,8 @@ impl View {
         Ok(self.get::<TokenOwners>(&id)?)
     }
 
-    /// Whether the REST API needs no token, because the cluster predates tokens and none has been created yet.
+    /// Whether the REST API needs no token, because the cluster predates tokens and none has been created
+    /// yet.
     pub fn is_open_until_token(&self) -> Result<bool, Failure> {
         let is_from_then = (level::AUDITS..level::TOKENS).contains(&self.summary.feature_level);
         Ok(is_from_then || self.get::<OpenUntilToken>(&())?.is_some())
@@ -465,7 +469,8 @@ impl View {
         }
     }
 
-    /// Returns the attributes of an inode that a directory entry references. A missing inode is a storage fault.
+    /// Returns the attributes of an inode that a directory entry references. A missing inode is a storage
+    /// fault.
     pub(super) fn named(&self, inode: InodeNumber) -> Result<Attributes, Failure> {
         match Failure::split(self.inode(inode))? {
             Ok(record) => Ok(record.reply()),

@@ -1,10 +1,11 @@
 //! Decides when the absence of a member or of a disk changes the member's record.
 //!
-//! Every node keeps these counters, so they survive a change of leader. Invariants: time counts only while the cluster has a leader,
-//! so members that return one by one from a power failure are not rebuilt. Free space never changes a weight.
+//! Every node keeps these counters, so they survive a change of leader. Invariants: time counts only while
+//! the cluster has a leader, so members that return one by one from a power failure are not rebuilt. Free
+//! space never changes a weight.
 //!
-//! A member is absent while it is silent, and also while it responds without following the log, as with a hung disk. It is marked in
-//! as soon as it follows the log again.
+//! A member is absent while it is silent, and also while it responds without following the log, as with a
+//! hung disk. It is marked in as soon as it follows the log again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use quorumfs_proto::layout::{LayoutTable, MemberRecord, Participation, Slot};
 
 use crate::balance::Goal;
 
-/// A capacity within one part in this many of the recorded one is unchanged. ZFS, btrfs and quotas report sizes that drift.
+/// A capacity within one part in this many of the recorded one is unchanged. ZFS, btrfs and quotas report
+/// sizes that drift.
 const CAPACITY_PRECISION: u64 = 20;
 /// Maximum time before a smaller capacity is recorded, if no disk is lost.
 const SHRINK_DELAY: Duration = Duration::from_hours(1);
@@ -45,8 +47,8 @@ struct Counters {
 pub struct Absences(BTreeMap<Slot, Counters>);
 
 impl Absences {
-    /// Records the state of all `members`, which is `None` for a silent one. `led` is the time since the previous call, or zero if
-    /// the cluster has no leader.
+    /// Records the state of all `members`, which is `None` for a silent one. `led` is the time since the
+    /// previous call, or zero if the cluster has no leader.
     pub fn observe(
         &mut self,
         table: &LayoutTable,
@@ -82,7 +84,8 @@ impl Absences {
             .map_or(Duration::ZERO, |counters| counters.silent)
     }
 
-    /// Returns the next record to change at the date `now_s`. While a member `is_rebuilding`, no other goes out.
+    /// Returns the next record to change at the date `now_s`. While a member `is_rebuilding`, no other goes
+    /// out.
     pub fn next_change(
         &self,
         table: &LayoutTable,

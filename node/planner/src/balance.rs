@@ -1,10 +1,11 @@
-//! Assigns the placement groups to members, in proportion to their weights and with as little movement as possible.
+//! Assigns the placement groups to members, in proportion to their weights and with as little movement as
+//! possible.
 //!
-//! [`target`] computes where all groups should end up, and [`next_step`] chooses the groups to move next. Neither keeps any state,
-//! so a new leader continues where the previous one stopped.
+//! [`target`] computes where all groups should end up, and [`next_step`] chooses the groups to move next.
+//! Neither keeps any state, so a new leader continues where the previous one stopped.
 //!
-//! Invariants: a target is its own target, so a balanced cluster moves nothing. Free space and reachability only delay or divert
-//! moves; they never change the share that a member is entitled to.
+//! Invariants: a target is its own target, so a balanced cluster moves nothing. Free space and reachability
+//! only delay or divert moves; they never change the share that a member is entitled to.
 
 mod draft;
 mod goal;

@@ -1,8 +1,10 @@
-//! Predicts how much file data still fits. `df`, the status, the metrics, admission and snapshot retention all use [`forecast`].
+//! Predicts how much file data still fits. `df`, the status, the metrics, admission and snapshot retention
+//! all use [`forecast`].
 //!
-//! The forecast follows what the write path does. Each member fills at the rate of its share. The replicas of a full or silent member
-//! go to the other data members, and to witnesses only if there are too few of those. Writes end when the members with free space
-//! are no longer [enough](ContentQuorum::is_enough). The cost depends on the number of members, not on the number of groups.
+//! The forecast follows what the write path does. Each member fills at the rate of its share. The replicas of
+//! a full or silent member go to the other data members, and to witnesses only if there are too few of those.
+//! Writes end when the members with free space are no longer [enough](ContentQuorum::is_enough). The cost
+//! depends on the number of members, not on the number of groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +37,8 @@ pub struct Forecast {
     pub replicated_bytes: u64,
     /// What fits before writes fail.
     pub writable_bytes: u64,
-    /// What fits before the data members are too full for writes. The size of a witness has no effect on this.
+    /// What fits before the data members are too full for writes. The size of a witness has no effect on
+    /// this.
     pub data_bytes: u64,
     /// What the reporting witnesses can still take, if there are any.
     pub witness_bytes: Option<u64>,
@@ -46,8 +49,8 @@ pub struct Forecast {
 }
 
 impl Forecast {
-    /// Returns the free space to show while `fallocate` has reserved `reserved_bytes`: what fits with all replicas, and once that is
-    /// used up, what fits at all. The result is therefore 0 only if writes fail.
+    /// Returns the free space to show while `fallocate` has reserved `reserved_bytes`: what fits with all
+    /// replicas, and once that is used up, what fits at all. The result is therefore 0 only if writes fail.
     pub fn available_bytes(&self, reserved_bytes: u64) -> u64 {
         if self.replicated_bytes > reserved_bytes {
             self.replicated_bytes - reserved_bytes
@@ -72,8 +75,8 @@ type Stores = BTreeMap<NodeId, Store>;
 
 /// Returns the forecast for the members in `reports`. All other members are silent.
 ///
-/// If too few members report for any write, writes wait and do not fail. The silent members are then assumed to be as full as the
-/// fullest one that reports.
+/// If too few members report for any write, writes wait and do not fail. The silent members are then assumed
+/// to be as full as the fullest one that reports.
 pub fn forecast(
     quorum: &ContentQuorum,
     spread: &Spread,
@@ -230,7 +233,8 @@ mod tests {
         NodeId { slot, incarnation: 1 }
     }
 
-    /// All members vote. Without `groups` the cluster has no table; with them, members that hold nothing are witnesses.
+    /// All members vote. Without `groups` the cluster has no table; with them, members that hold nothing are
+    /// witnesses.
     fn predict(free: &[u64], groups: &[&[Slot]]) -> Forecast {
         let slots = 1..=free.len() as Slot;
         let groups = Vec::from_iter(groups.iter().map(|slots| Group::listed(slots.iter().copied())));

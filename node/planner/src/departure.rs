@@ -1,4 +1,5 @@
-//! Predicts what the removal of members does to a cluster, so that an impossible removal is refused before any data moves.
+//! Predicts what the removal of members does to a cluster, so that an impossible removal is refused before
+//! any data moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,8 @@ pub fn has_groups(table: &LayoutTable, slot: Slot) -> bool {
         .any(|group| group.slots.contains(&slot))
 }
 
-/// Returns the part of its space that a member keeps free when data moves to it without need. A paused planner makes no such moves.
+/// Returns the part of its space that a member keeps free when data moves to it without need. A paused
+/// planner makes no such moves.
 pub fn headroom_percent(table: &LayoutTable) -> u64 {
     if table.is_paused() { 0 } else { BACKGROUND_PERCENT }
 }
@@ -30,8 +32,8 @@ pub fn with_leaving(table: &LayoutTable, slots: &BTreeSet<Slot>) -> LayoutTable 
     table
 }
 
-/// Returns how many bytes the members that stay would lack for `copies` replicas of `data_bytes`, if they keep `free_percent` of
-/// their capacity free. A fuller member keeps what it has.
+/// Returns how many bytes the members that stay would lack for `copies` replicas of `data_bytes`, if they
+/// keep `free_percent` of their capacity free. A fuller member keeps what it has.
 pub fn shortfall_bytes(table: &LayoutTable, copies: usize, data_bytes: u64, free_percent: u64) -> u64 {
     let spread = Spread::of_groups(&table.groups);
     let staying = table
@@ -54,7 +56,8 @@ pub fn shortfall_bytes(table: &LayoutTable, copies: usize, data_bytes: u64, free
     shortfall_within(table, &Vec::from_iter(limits), copies, data_bytes)
 }
 
-/// Returns how many bytes of `copies` replicas of `data_bytes` do not fit on members that may hold up to their `limits`.
+/// Returns how many bytes of `copies` replicas of `data_bytes` do not fit on members that may hold up to
+/// their `limits`.
 pub(crate) fn shortfall_within(
     table: &LayoutTable,
     limits: &[(Slot, u64)],

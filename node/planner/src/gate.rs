@@ -1,10 +1,12 @@
-//! The gate for automatic decisions that cannot be undone. The code that carries one out takes a permit, which only this module can
-//! construct, and logs the evidence in it.
+//! The gate for automatic decisions that cannot be undone. The code that carries one out takes a permit,
+//! which only this module can construct, and logs the evidence in it.
 //!
 //! Invariants:
-//! - What is unknown is never evidence: not a member's silence, not a missing disk, and not an unverified replica.
+//! - What is unknown is never evidence: not a member's silence, not a missing disk, and not an unverified
+//!   replica.
 //! - While a disaster recovery [awaits](ContentQuorum::awaited) members, no snapshot or replica is deleted.
-//! - A replica that fails its check may only be unreadable for a while, so that failure is no evidence either.
+//! - A replica that fails its check may only be unreadable for a while, so that failure is no evidence
+//!   either.
 
 use std::collections::BTreeSet;
 
@@ -60,8 +62,8 @@ pub fn over_cap(
     })
 }
 
-/// Permits deleting snapshots before their time if measured disks are too full, and that helps. `waiting` is the reservation of a write that waits
-/// for space, which is 0 for an ordinary write.
+/// Permits deleting snapshots before their time if measured disks are too full, and that helps. `waiting` is
+/// the reservation of a write that waits for space, which is 0 for an ordinary write.
 pub fn shortage(view: &SpaceView, claims: &Claims, waiting: Option<u64>) -> Option<SnapshotDeletion> {
     let (permit, lasting, is_short) = (expiry(view, claims)?, &view.lasting, view.is_short(claims));
     let would_still_wait = |bytes: &u64| {
@@ -98,8 +100,9 @@ pub struct ReplicaDrop {
     pub holders: BTreeSet<NodeId>,
 }
 
-/// Returns the number of intact replicas below which the cluster never takes a chunk, if `replicas` are configured. Dead and joining
-/// members count, because neither a failure nor a half-finished change may lower it.
+/// Returns the number of intact replicas below which the cluster never takes a chunk, if `replicas` are
+/// configured. Dead and joining members count, because neither a failure nor a half-finished change may lower
+/// it.
 fn replica_floor(quorum: &ContentQuorum, replicas: u8) -> usize {
     let stores_data = |slot: &Slot| {
         quorum
@@ -117,7 +120,8 @@ fn replica_floor(quorum: &ContentQuorum, replicas: u8) -> usize {
     majorities.fold(replicas.into(), usize::max).min(data.len())
 }
 
-/// Permits deleting a replica of `chunk` if the other `holders` have verified theirs, and reach the [floor](replica_floor).
+/// Permits deleting a replica of `chunk` if the other `holders` have verified theirs, and reach the
+/// [floor](replica_floor).
 pub fn drop_replica(
     quorum: &ContentQuorum,
     replicas: u8,
@@ -207,7 +211,8 @@ pub fn excess(drops: impl IntoIterator<Item = ReplicaDrop>) -> Discard {
     }
 }
 
-/// Permits freeing one disk's replicas of the chunks that another disk of the same node has `verified` and flushed.
+/// Permits freeing one disk's replicas of the chunks that another disk of the same node has `verified` and
+/// flushed.
 pub fn moved(verified: Vec<ChunkId>) -> Discard {
     Discard {
         chunks: verified,
@@ -215,7 +220,8 @@ pub fn moved(verified: Vec<ChunkId>) -> Discard {
     }
 }
 
-/// Permits freeing the quarantined replicas of the chunks of which some member has just `verified` an intact one.
+/// Permits freeing the quarantined replicas of the chunks of which some member has just `verified` an intact
+/// one.
 pub fn replaced(verified: Vec<ChunkId>) -> Discard {
     Discard {
         chunks: verified,
@@ -223,7 +229,8 @@ pub fn replaced(verified: Vec<ChunkId>) -> Discard {
     }
 }
 
-/// Permits freeing the data under the ID of `committed`, which a log entry carries, in order to store that instead.
+/// Permits freeing the data under the ID of `committed`, which a log entry carries, in order to store that
+/// instead.
 pub fn contradicted(committed: &Chunk) -> Discard {
     Discard {
         chunks: vec![committed.id()],
@@ -231,12 +238,14 @@ pub fn contradicted(committed: &Chunk) -> Discard {
     }
 }
 
-/// Where a chunk that could not be fetched may be. The members' responses together say the maximum of what each says.
+/// Where a chunk that could not be fetched may be. The members' responses together say the maximum of what
+/// each says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Whereabouts {
     /// No member has an intact replica, and all their disks are present.
     Nowhere,
-    /// It may be on a disk that is missing or has failed. Votes and moves do not wait for it, because they destroy nothing.
+    /// It may be on a disk that is missing or has failed. Votes and moves do not wait for it, because they
+    /// destroy nothing.
     AbsentDisk,
     /// A member has not responded.
     Unknown,
@@ -252,7 +261,8 @@ pub struct Release {
     pub evidence: &'static str,
 }
 
-/// Permits releasing `slots` after the other members have confirmed all their data, except `on_absent_disks` replicas.
+/// Permits releasing `slots` after the other members have confirmed all their data, except `on_absent_disks`
+/// replicas.
 pub fn release_drained(slots: BTreeSet<Slot>, on_absent_disks: u64) -> Option<Release> {
     (on_absent_disks == 0).then_some(Release {
         slots,
@@ -260,7 +270,8 @@ pub fn release_drained(slots: BTreeSet<Slot>, on_absent_disks: u64) -> Option<Re
     })
 }
 
-/// Permits releasing the `slots` that an administrator has declared lost. One that `responds` after all leaves in the usual way.
+/// Permits releasing the `slots` that an administrator has declared lost. One that `responds` after all
+/// leaves in the usual way.
 pub fn release_lost(mut slots: BTreeSet<Slot>, responds: impl Fn(Slot) -> bool) -> Option<Release> {
     slots.retain(|slot| !responds(*slot));
     (!slots.is_empty()).then_some(Release {
@@ -279,7 +290,8 @@ mod tests {
     use crate::reports::Reports;
     use crate::reports::tests::{THREE, node, reports};
 
-    /// Whether snapshots give way to a waiting write. `earlier` has the last reports of the members that are silent in `present`.
+    /// Whether snapshots give way to a waiting write. `earlier` has the last reports of the members that are
+    /// silent in `present`.
     fn gives_way(present: Reports, earlier: &str) -> bool {
         let all = reports(earlier, THREE, None)
             .nodes

@@ -1,11 +1,13 @@
 //! Decides which replicas make a chunk durable (P2).
 //!
-//! Without a layout table, a majority of each voter set must hold the chunk. With a table, any f + 1 members count, whichever groups
-//! they are assigned. They must be in two zones, or in the zone that has a majority of the voters: the metadata would not survive the
-//! loss of that zone either, and the zone must be able to continue alone. For the same reason, a sole voter must be among them. A chunk
-//! therefore survives the loss of any node or zone that the metadata survives.
+//! Without a layout table, a majority of each voter set must hold the chunk. With a table, any f + 1 members
+//! count, whichever groups they are assigned. They must be in two zones, or in the zone that has a majority
+//! of the voters: the metadata would not survive the loss of that zone either, and the zone must be able to
+//! continue alone. For the same reason, a sole voter must be among them. A chunk therefore survives the loss
+//! of any node or zone that the metadata survives.
 //!
-//! A member loses its vote before it starts leaving. The members of any Raft quorum are therefore also enough for a chunk.
+//! A member loses its vote before it starts leaving. The members of any Raft quorum are therefore also enough
+//! for a chunk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +18,8 @@ use quorumfs_proto::layout::{Group, LayoutTable, MemberRecord, Participation, Sl
 /// The facts that decide whether a chunk has enough replicas.
 #[derive(Clone, Debug)]
 pub struct ContentQuorum {
-    /// The active Raft configurations: one, or two during a change of voters. The leader adds the one that it is about to propose.
+    /// The active Raft configurations: one, or two during a change of voters. The leader adds the one that it
+    /// is about to propose.
     pub voter_sets: Vec<BTreeSet<NodeId>>,
     /// All members, including those that do not vote.
     pub members: Vec<NodeId>,
@@ -25,8 +28,8 @@ pub struct ContentQuorum {
 }
 
 impl ContentQuorum {
-    /// Returns the members from before a disaster recovery that have neither returned nor been given up. Nothing else leaves a
-    /// record without a member, because a removal marks the record as leaving first.
+    /// Returns the members from before a disaster recovery that have neither returned nor been given up.
+    /// Nothing else leaves a record without a member, because a removal marks the record as leaving first.
     pub fn awaited(&self) -> BTreeSet<Slot> {
         let slots = self
             .table
@@ -78,7 +81,8 @@ pub fn are_enough(table: &LayoutTable, voters: &[Slot], slots: &BTreeSet<Slot>) 
     slots.len() > voters.len() / 2 && (zones.any(|zone| zone != first) || is_dominant(table, voters, first))
 }
 
-/// Whether every chunk of `group` is durable under `voters`, if the slots for which `is_complete` is true hold their part of it.
+/// Whether every chunk of `group` is durable under `voters`, if the slots for which `is_complete` is true
+/// hold their part of it.
 pub fn is_group_durable(
     table: &LayoutTable,
     voters: &[Slot],
@@ -87,8 +91,8 @@ pub fn is_group_durable(
 ) -> bool {
     let slots = group.slots.iter().copied();
     let mut complete = Vec::from_iter(slots.filter(|slot| counts(table, *slot) && is_complete(*slot)));
-    // Each chunk of a hashed group leaves out some unpinned slots. In the worst case these are complete, and the rest are in one
-    // zone or do not vote.
+    // Each chunk of a hashed group leaves out some unpinned slots. In the worst case these are complete, and
+    // the rest are in one zone or do not vote.
     let pinned = complete.iter().filter(|slot| group.pinned.contains(slot)).count();
     let left_out = group.slots.len().saturating_sub(group.copies.into());
     let replicas = complete.len().saturating_sub(left_out).max(pinned);
@@ -104,7 +108,8 @@ pub fn is_group_durable(
     })
 }
 
-/// Whether replicas in `slot` count. A member without a record has an unknown zone, or has almost been removed.
+/// Whether replicas in `slot` count. A member without a record has an unknown zone, or has almost been
+/// removed.
 pub fn counts(table: &LayoutTable, slot: Slot) -> bool {
     let record = table.members.get(&slot);
     record.is_some_and(|record| record.participation != Participation::Leaving)

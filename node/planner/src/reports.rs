@@ -1,7 +1,7 @@
 //! Decides from the reports of the nodes whether writes fit.
 //!
-//! A write needs space for the log on a majority of the voters, and space for file data on enough members for P2. These can be
-//! different nodes. No decision here visits the groups of the layout.
+//! A write needs space for the log on a majority of the voters, and space for file data on enough members for
+//! P2. These can be different nodes. No decision here visits the groups of the layout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,8 @@ impl NodeSpace {
         self.has_content_space && self.has_log_space
     }
 
-    /// Whether the node can accept data and still keep `bytes` free. `accepted_bytes` accounts for data written since the report.
+    /// Whether the node can accept data and still keep `bytes` free. `accepted_bytes` accounts for data
+    /// written since the report.
     fn keeps_free(&self, bytes: u64, accepted_bytes: u64) -> bool {
         let since = accepted_bytes.saturating_sub(self.accepted_before);
         self.has_content_space && (bytes == 0 || self.available_bytes >= bytes.saturating_add(since))
@@ -117,7 +118,8 @@ impl Reports {
 
     /// Decides on a write that must leave the cluster's `reserved_bytes` alone.
     pub fn beyond_reserved(&self, reserved_bytes: u64, accepted_bytes: u64) -> QuorumSpace {
-        // A small member may have less than its share of the reservations, which the others must then keep free too.
+        // A small member may have less than its share of the reservations, which the others must then keep
+        // free too.
         let fit_in_total = self.awaits_more || self.forecast.data_bytes >= with_headroom(reserved_bytes);
         self.decide(|id, space| {
             fit_in_total && space.keeps_free(with_headroom(self.share_of(id, reserved_bytes)), accepted_bytes)
@@ -240,8 +242,9 @@ pub(crate) mod tests {
         NodeId { slot, incarnation: 1 }
     }
 
-    /// Each letter is a member: `r` has 1 GiB, `t` has 50 MiB, `f` is full, `c` has space only for content, `l` has space only for
-    /// the log, and `s` is silent. With `holders`, the cluster has a table in which the members after that slot are witnesses.
+    /// Each letter is a member: `r` has 1 GiB, `t` has 50 MiB, `f` is full, `c` has space only for content,
+    /// `l` has space only for the log, and `s` is silent. With `holders`, the cluster has a table in which
+    /// the members after that slot are witnesses.
     pub fn reports(letters: &str, voter_sets: &[&[u16]], holders: Option<u16>) -> Reports {
         let count = letters.len() as u16;
         let space = |letter| NodeSpace {

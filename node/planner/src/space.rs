@@ -1,7 +1,8 @@
 //! Tells a real shortage of space from one that ends when a member or a disk returns.
 //!
-//! Writes are admitted by the *present* reports. Snapshots give way only if space is also short in the *lasting* picture, in which
-//! an absent member has its last known space until it is out, and space that is not known is unlimited.
+//! Writes are admitted by the *present* reports. Snapshots give way only if space is also short in the
+//! *lasting* picture, in which an absent member has its last known space until it is out, and space that is
+//! not known is unlimited.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ use crate::departure::shortfall_within;
 use crate::reports::{NodeSpace, QuorumSpace, Reports};
 use crate::thresholds::{AMPLE_BYTES, RESUME_BYTES, SNAPSHOTS_PERCENT};
 
-/// A member's real part of the data may differ from its share by one part in this many, because chunks are placed by their hashes.
+/// A member's real part of the data may differ from its share by one part in this many, because chunks are
+/// placed by their hashes.
 const SHARE_PRECISION: u64 = 16;
 
 /// What uses or claims the cluster's space, in bytes of file data.
@@ -47,7 +49,8 @@ impl SpaceView {
             ..NodeSpace::default()
         };
         let lasting = |id: &NodeId| {
-            // Deleting snapshots frees no witness, which holds only the newest data, and no log whose file data is elsewhere.
+            // Deleting snapshots frees no witness, which holds only the newest data, and no log whose file
+            // data is elsewhere.
             let known = last_known
                 .get(&id.slot)
                 .filter(|space| !space.has_lost_disk && !present.is_witness(id));
@@ -85,8 +88,8 @@ impl SpaceView {
         )
     }
 
-    /// Returns the file data in the cluster. The reports omit what silent and incomplete members should hold, and the metadata omits
-    /// chunks that are not committed or not swept yet.
+    /// Returns the file data in the cluster. The reports omit what silent and incomplete members should hold,
+    /// and the metadata omits chunks that are not committed or not swept yet.
     pub fn stored_bytes(&self, claims: &Claims) -> u64 {
         self.present.forecast.stored_bytes.max(claims.referenced_bytes)
     }
@@ -101,8 +104,8 @@ impl SpaceView {
                 == QuorumSpace::Full
     }
 
-    /// Whether deleting snapshots can make room for new data. It cannot on a member that is too small for its share even without
-    /// them, because that member fills any freed space with the replicas that it lacks.
+    /// Whether deleting snapshots can make room for new data. It cannot on a member that is too small for its
+    /// share even without them, because that member fills any freed space with the replicas that it lacks.
     pub fn can_gain_space(&self, claims: &Claims) -> bool {
         let live_bytes = claims.referenced_bytes.saturating_sub(claims.reclaimable_bytes);
         let is_too_small = |id: &NodeId, space: &NodeSpace| {
@@ -130,8 +133,9 @@ impl SpaceView {
         }
     }
 
-    /// Returns how much file data must go before the rebuild of the members that are gone can continue, which is 0 while it has
-    /// space. Returns `None` if there is no such rebuild, or if it is not known to fit even without the unprotected snapshots.
+    /// Returns how much file data must go before the rebuild of the members that are gone can continue, which
+    /// is 0 while it has space. Returns `None` if there is no such rebuild, or if it is not known to fit even
+    /// without the unprotected snapshots.
     pub fn rebuild_lacks_bytes(&self, claims: &Claims) -> Option<u64> {
         let Reports {
             quorum,
@@ -151,7 +155,8 @@ impl SpaceView {
                 .get(slot)
                 .is_some_and(|record| record.takes_groups())
         });
-        // The rebalancer sends the part of an absent member to the others, so space that it cannot use now proves nothing.
+        // The rebalancer sends the part of an absent member to the others, so space that it cannot use now
+        // proves nothing.
         let is_measured = |slot: &Slot| {
             self.present
                 .nodes

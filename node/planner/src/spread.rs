@@ -1,4 +1,5 @@
-//! Summarizes how a layout spreads chunks over the members, in the same terms with and without a layout table.
+//! Summarizes how a layout spreads chunks over the members, in the same terms with and without a layout
+//! table.
 //!
 //! Building a [`Spread`] visits every group, so callers keep it until the layout changes.
 

@@ -1,6 +1,8 @@
-//! Decides which further failures the cluster survives now: a majority of the voters remains, and so does a replica of every chunk.
+//! Decides which further failures the cluster survives now: a majority of the voters remains, and so does a
+//! replica of every chunk.
 //!
-//! The result is a lower bound. A member that lacks any chunks counts as holding none, and replicas on substitutes do not count.
+//! The result is a lower bound. A member that lacks any chunks counts as holding none, and replicas on
+//! substitutes do not count.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +24,8 @@ pub struct Working {
 /// The failures that the cluster survives, whichever members they hit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tolerance<'a> {
-    /// The number of nodes. The failure of a home disk stops its node, so this is also the number of arbitrary disks.
+    /// The number of nodes. The failure of a home disk stops its node, so this is also the number of
+    /// arbitrary disks.
     pub nodes: usize,
     /// The number of disks that hold only file data.
     pub added_disks: usize,
@@ -92,8 +95,8 @@ mod tests {
 
     use super::*;
 
-    /// Each letter of `states` is a member: `w` works, `l` lacks chunks, and `s` is silent. The first `voters` members vote.
-    /// Returns the tolerated nodes and added disks, and the critical zones.
+    /// Each letter of `states` is a member: `w` works, `l` lacks chunks, and `s` is silent. The first
+    /// `voters` members vote. Returns the tolerated nodes and added disks, and the critical zones.
     fn survives(states: &str, zones: &str, voters: Slot, spread: &Spread) -> (usize, usize, String) {
         let node = |slot| NodeId { slot, incarnation: 1 };
         let slots = |wanted: &str| {

@@ -1,13 +1,15 @@
 //! Chooses the voters of a cluster.
 //!
 //! Invariants:
-//! - The number of voters is odd. It depends on which members exist, and never falls because a member is silent or out.
-//! - At most f of the 2f + 1 voters are witnesses. The others can therefore hold f + 1 replicas, and if all data is in one zone, that
-//!   zone has a majority of the voters.
+//! - The number of voters is odd. It depends on which members exist, and never falls because a member is
+//!   silent or out.
+//! - At most f of the 2f + 1 voters are witnesses. The others can therefore hold f + 1 replicas, and if all
+//!   data is in one zone, that zone has a majority of the voters.
 //! - The choice is stable: applied to its own result, it changes nothing.
 //!
-//! A silent voter that is being removed goes out immediately if its vote cannot be moved yet. If the remaining data members are all
-//! in one zone, that zone first takes over the vote, and the data is then rebuilt inside it.
+//! A silent voter that is being removed goes out immediately if its vote cannot be moved yet. If the
+//! remaining data members are all in one zone, that zone first takes over the vote, and the data is then
+//! rebuilt inside it.
 
 use std::collections::BTreeSet;
 
@@ -55,8 +57,8 @@ pub fn anticipating(mut quorum: ContentQuorum) -> ContentQuorum {
     quorum
 }
 
-/// Chooses `count` voters among the `current` ones and the members that are `ready` to vote. Among equals, those earlier in `ready`
-/// are preferred. Returns `None` if there are too few.
+/// Chooses `count` voters among the `current` ones and the members that are `ready` to vote. Among equals,
+/// those earlier in `ready` are preferred. Returns `None` if there are too few.
 pub fn choose(
     table: &LayoutTable,
     current: &BTreeSet<Slot>,
@@ -83,8 +85,8 @@ pub(crate) fn staying(table: &LayoutTable) -> Vec<Slot> {
         .collect()
 }
 
-/// Returns the largest odd number of voters, up to `limit`, that `slots` can provide. Fewer are better if only they survive the loss
-/// of any zone.
+/// Returns the largest odd number of voters, up to `limit`, that `slots` can provide. Fewer are better if
+/// only they survive the loss of any zone.
 fn best_count(table: &LayoutTable, slots: &[Slot], limit: usize) -> usize {
     let counts = (1..=limit).step_by(2);
     let choices = counts.filter_map(|count| spread(table, slots, count, |_| false, |_| ()));
@@ -128,7 +130,8 @@ mod tests {
     use super::*;
     use crate::quorum::are_enough;
 
-    /// Each word is a member: its zone or `-`, followed by `w` for a witness, `o` if it is out, or `l` if it is leaving.
+    /// Each word is a member: its zone or `-`, followed by `w` for a witness, `o` if it is out, or `l` if it
+    /// is leaving.
     fn table(members: &str) -> LayoutTable {
         let record = |word: &str| MemberRecord {
             capacity_bytes: 1 << 30,

@@ -1,6 +1,7 @@
 //! The rules of the record of certificates. They are idempotent, and do no I/O.
 //!
-//! Invariant: the cluster issues no certificate that it cannot list. A renewal adds to the provenance of a key, and never replaces it.
+//! Invariant: the cluster issues no certificate that it cannot list. A renewal adds to the provenance of a
+//! key, and never replaces it.
 
 use quorumfs_metadata::identities::{CertificateRecord, Credentials, Identities, Provenance};
 use quorumfs_node_gateway::files::error::ErrorCode;
@@ -42,7 +43,8 @@ pub(crate) fn describe(
     })
 }
 
-/// Records a certificate in PEM format that the cluster has just signed. Its requester must not get it unless this succeeds.
+/// Records a certificate in PEM format that the cluster has just signed. Its requester must not get it unless
+/// this succeeds.
 pub(crate) fn record_issued(
     (identities, credentials): (&Identities, &mut Credentials),
     tls: &Certificates,
@@ -66,7 +68,8 @@ pub(crate) fn record_issued(
     )
 }
 
-/// Adds a certificate, and returns whether the record has room for it. One without provenance only extends any that it renews.
+/// Adds a certificate, and returns whether the record has room for it. One without provenance only extends
+/// any that it renews.
 pub(super) fn record(
     identities: &Identities,
     credentials: &mut Credentials,

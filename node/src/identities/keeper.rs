@@ -1,10 +1,12 @@
-//! The background work on identities. Each node enforces revocations, renews its certificate, reports its key and those of its clients,
-//! and follows rotations. The leader also revokes the keys of former members, replaces stolen secrets, advances rotations and drops old
-//! invitations.
+//! The background work on identities. Each node enforces revocations, renews its certificate, reports its key
+//! and those of its clients, and follows rotations. The leader also revokes the keys of former members,
+//! replaces stolen secrets, advances rotations and drops old invitations.
 //!
 //! Invariants:
-//! - A node follows a rotation only after catching up. One that replays the log would otherwise install a retired CA.
-//! - Revocations and renewals need no leader, so a node whose certificate has expired while it was off can return.
+//! - A node follows a rotation only after catching up. One that replays the log would otherwise install a
+//!   retired CA.
+//! - Revocations and renewals need no leader, so a node whose certificate has expired while it was off can
+//!   return.
 //! - An idle cluster sends no messages for any of this.
 
 use std::collections::BTreeSet;
@@ -30,7 +32,8 @@ const GATHER_TIME: Duration = Duration::from_millis(100);
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A certificate is renewed this long before it expires, because a peer's clock may be a year ahead.
 const RENEW_BEFORE: Duration = Duration::from_hours(390 * 24);
-/// The delay after a failure to replace a certificate that is only too long or lacks an extension. The files may be permanently read-only.
+/// The delay after a failure to replace a certificate that is only too long or lacks an extension. The files
+/// may be permanently read-only.
 const REPLACE_RETRY: Duration = Duration::from_hours(1);
 
 type Parts = (Arc<LeaderCalls>, Arc<Certificates>);
@@ -56,7 +59,8 @@ pub(crate) fn start(calls: &Arc<LeaderCalls>) {
     }
 }
 
-/// Makes the TLS layer reject the certificates that this node knows to be revoked, or cannot trust after a theft.
+/// Makes the TLS layer reject the certificates that this node knows to be revoked, or cannot trust after a
+/// theft.
 pub(crate) fn enforce_revocations(context: &Context, tls: &Certificates) {
     tls.set_rejections(|| {
         let view = context.view();
@@ -64,7 +68,8 @@ pub(crate) fn enforce_revocations(context: &Context, tls: &Certificates) {
     });
 }
 
-/// Waits until the removed members in `slots` have lost their keys, unless this node is among them and would never hear of it.
+/// Waits until the removed members in `slots` have lost their keys, unless this node is among them and would
+/// never hear of it.
 pub(crate) async fn await_revocations(context: &Context, slots: &BTreeSet<u16>) {
     if let Some(tls) = context.transport.certificates()
         && !slots.contains(&context.consensus.id().slot)
@@ -121,7 +126,8 @@ async fn work_with_leader((calls, tls): Parts, departed: &mut BTreeSet<NodeId>) 
     let (context, earlier) = (&*calls.context, std::mem::take(departed));
     if context.feature_level() >= level::IDENTITIES && context.consensus.why_not_participating().is_none() {
         if rules::is_shut_out(&context.view().identities(), context.consensus.id()) {
-            // This node may lead until the others have elected another, and must not choose their new secrets.
+            // This node may lead until the others have elected another, and must not choose their new
+            // secrets.
             return Ok(Step::Idle);
         }
         if context.consensus.is_leader() {
@@ -199,8 +205,8 @@ async fn report(context: &Context, tls: &Arc<Certificates>) -> anyhow::Result<()
     Ok(())
 }
 
-/// Does the leader's work, and returns the former members. Only those that the `earlier` step has also found lose their keys, so that
-/// a node that has requested its own removal still gets the response.
+/// Does the leader's work, and returns the former members. Only those that the `earlier` step has also found
+/// lose their keys, so that a node that has requested its own removal still gets the response.
 async fn tidy(calls: &LeaderCalls, earlier: &BTreeSet<NodeId>) -> anyhow::Result<BTreeSet<NodeId>> {
     let context = &*calls.context;
     let departed = |identities: &Identities| {
@@ -215,7 +221,8 @@ async fn tidy(calls: &LeaderCalls, earlier: &BTreeSet<NodeId>) -> anyhow::Result
     for node in &found & earlier {
         confirmed.extend(context.consensus.confirms_removal(node).await.then_some(node));
     }
-    // Voiding comes first, so that a node with an earlier clock cannot redeem an invitation whose token is being removed.
+    // Voiding comes first, so that a node with an earlier clock cannot redeem an invitation whose token is
+    // being removed.
     let unused = known
         .invitations
         .iter()

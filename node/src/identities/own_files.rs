@@ -1,6 +1,7 @@
 //! Rewrites this node's TLS files. All functions block.
 //!
-//! Invariant: each file is replaced atomically, and the three fit together after every step, so the node can start after a crash.
+//! Invariant: each file is replaced atomically, and the three fit together after every step, so the node can
+//! start after a crash.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;

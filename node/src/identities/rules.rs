@@ -1,8 +1,10 @@
 //! The rules by which the identities change. They are idempotent, and do no I/O.
 //!
 //! Invariants:
-//! - Only an administrator revokes a key that a member uses, so nodes may share a certificate, and keep it when they lose a disk.
-//! - A rotation enters a stage only after every member has completed the previous one, so any two members accept each other.
+//! - Only an administrator revokes a key that a member uses, so nodes may share a certificate, and keep it
+//!   when they lose a disk.
+//! - A rotation enters a stage only after every member has completed the previous one, so any two members
+//!   accept each other.
 //! - An invitation is bound to the first key that redeems it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +21,8 @@ use quorumfs_runtime::tls::{CertificateFacts, Fingerprint, fingerprints_in};
 const INVITATIONS_MAX: usize = 256;
 const REVOKED_MAX: usize = 1024;
 const SLOT_MAX: u16 = 255;
-/// An invitation is kept for this long after its expiry, to explain a refusal and to let an interrupted join resume.
+/// An invitation is kept for this long after its expiry, to explain a refusal and to let an interrupted join
+/// resume.
 const KEPT_AFTER_EXPIRY: Duration = Duration::from_hours(7 * 24);
 
 /// Why the identities were not changed.
@@ -59,7 +62,8 @@ pub(crate) fn next_authority() -> anyhow::Result<Authority> {
     new_authority().map(|(certificate, key)| authority_of(certificate, key))
 }
 
-/// Returns the CA that certifies new nodes. An administrator may have replaced the stored one by editing the nodes' files.
+/// Returns the CA that certifies new nodes. An administrator may have replaced the stored one by editing the
+/// nodes' files.
 pub(crate) fn issuer(
     identities: &Identities,
     own: Option<CertificateFacts>,
@@ -78,8 +82,9 @@ pub(crate) fn issuer(
     }
 }
 
-/// Voids the invitations, whose use or revocation the recovery may have lost. Former members may rejoin with their keys, so only those
-/// are remembered that an administrator can still give up. A rotation repeats its stage.
+/// Voids the invitations, whose use or revocation the recovery may have lost. Former members may rejoin with
+/// their keys, so only those are remembered that an administrator can still give up. A rotation repeats its
+/// stage.
 pub(super) fn after_recovery(identities: &mut Identities, awaited: &BTreeSet<u16>) {
     identities.nodes.retain(|node, _| awaited.contains(&node.slot));
     void_invitations(identities);
@@ -270,7 +275,8 @@ pub(super) fn note_key(identities: &mut Identities, node: NodeId, key: Fingerpri
     known.current = Some(key);
 }
 
-/// Takes the keys of new members from their invitations, because a node may be removed before it has caught up and reported.
+/// Takes the keys of new members from their invitations, because a node may be removed before it has caught
+/// up and reported.
 pub(crate) fn note_members(identities: &mut Identities, members: &[Member]) {
     for invitation in identities.invitations.values() {
         if let (Some(seat), Some(key)) = (&invitation.node, invitation.redeemed_by) {
@@ -284,7 +290,8 @@ pub(crate) fn note_members(identities: &mut Identities, members: &[Member]) {
     }
 }
 
-/// Returns the former members whose keys are due for revocation. A successor in the same slot may turn out to have the same key.
+/// Returns the former members whose keys are due for revocation. A successor in the same slot may turn out to
+/// have the same key.
 pub(super) fn departed(
     identities: &Identities,
     members: &BTreeSet<NodeId>,
@@ -410,7 +417,8 @@ pub(crate) fn cancel_rotation(identities: &mut Identities) -> Result<(), Identit
     Ok(())
 }
 
-/// Takes the steps of a rotation that need no administrator. `is_contained` says that the thief was shut out before it began.
+/// Takes the steps of a rotation that need no administrator. `is_contained` says that the thief was shut out
+/// before it began.
 pub(super) fn advance(identities: &mut Identities, members: &BTreeSet<NodeId>, is_contained: bool) {
     let Some(rotation) = identities
         .rotation

@@ -1,6 +1,7 @@
 //! Reads and replaces the identities from any member.
 //!
-//! Invariant: a change is decided on a state that includes all acknowledged ones, and is committed only if no other came between.
+//! Invariant: a change is decided on a state that includes all acknowledged ones, and is committed only if no
+//! other came between.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +19,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Long enough for an election, and for a new cluster to raise its feature level.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns the identities in `view`, without what a disaster recovery or the revocation of a token has voided.
+/// Returns the identities in `view`, without what a disaster recovery or the revocation of a token has
+/// voided.
 pub(crate) fn read(context: &Context, view: &View) -> Identities {
     let mut identities = Identities::clone(&view.identities());
     let cluster = context.consensus.cluster();
@@ -31,9 +33,10 @@ pub(crate) fn read(context: &Context, view: &View) -> Identities {
     identities
 }
 
-/// Returns the nodes that a rotation waits for. Those that have not returned since a recovery need the old CA to rejoin, and may have
-/// the only replica of some data. A node whose key is revoked is left out, and so is a silent one from a cancellation: it would only
-/// keep a CA that has signed no node, until the next rotation.
+/// Returns the nodes that a rotation waits for. Those that have not returned since a recovery need the old CA
+/// to rejoin, and may have the only replica of some data. A node whose key is revoked is left out, and so is
+/// a silent one from a cancellation: it would only keep a CA that has signed no node, until the next
+/// rotation.
 pub(crate) fn participants(context: &Context, identities: &Identities) -> BTreeSet<NodeId> {
     let is_shut_out = |node: &NodeId| rules::is_shut_out(identities, *node);
     let mut members = context.member_ids();
@@ -57,8 +60,8 @@ pub(crate) fn participants(context: &Context, identities: &Identities) -> BTreeS
 pub(crate) type Change<'a> =
     dyn Fn(&mut Identities, &mut Credentials) -> Result<(), IdentityError> + Sync + 'a;
 
-/// Commits `change`, and returns the new identities. `change` must be idempotent, because it is repeated if a response is lost. Its
-/// effect on the credentials is dropped until all nodes know them.
+/// Commits `change`, and returns the new identities. `change` must be idempotent, because it is repeated if a
+/// response is lost. Its effect on the credentials is dropped until all nodes know them.
 pub(crate) async fn update(context: &Context, change: &Change<'_>) -> Result<Identities, IdentityError> {
     let retry = Retry::every(RETRY_INTERVAL).within(TIMEOUT);
     loop {
@@ -114,7 +117,8 @@ fn decide(context: &Context, change: &Change<'_>) -> Result<Decision, IdentityEr
     Ok(Decision::Changed(next, is_recorded.then_some(credentials)))
 }
 
-/// Has the leader commit `next`, together with `credentials` if they have changed too. Fails if another change came first.
+/// Has the leader commit `next`, together with `credentials` if they have changed too. Fails if another
+/// change came first.
 async fn propose(
     context: &Context,
     next: &Identities,

@@ -3,7 +3,8 @@
 //! A node's disk has the keys of the CA and of S3, so revoking its own key is not enough:
 //!
 //! 1. [`report`] revokes its keys. From then on, the old CA counts only for known keys ([`rejections`]).
-//! 2. The leader stops sending to the node, and only then [replaces the secrets](replace_secrets) and begins a rotation.
+//! 2. The leader stops sending to the node, and only then [replaces the secrets](replace_secrets) and begins
+//!    a rotation.
 //! 3. The exposure ends with that rotation.
 //!
 //! Invariant: no new secret is in a log entry that the stolen node can receive.
@@ -53,7 +54,8 @@ pub(super) fn rejections(identities: &Identities, credentials: &Credentials) -> 
         let members = identities.nodes.values().flat_map(rules::keys_in_use);
         let earlier = credentials.certificates.iter().filter(|known| {
             // The former keys of nodes may be in long invitations, or beside the CA on the stolen disk.
-            // An administrator's may be there too, unless the cluster knows where it was made, and no application needs it.
+            // An administrator's may be there too, unless the cluster knows where it was made, and no
+            // application needs it.
             let is_needed =
                 known.role == "mount" || (known.role == "admin" && !known.provenance.0.is_empty());
             is_needed && Some(known.recorded) < exposure.since
@@ -80,8 +82,8 @@ pub(crate) fn has_exposed_secrets(credentials: &Credentials) -> bool {
         .is_some_and(|exposure| exposure.safe_authority.is_none())
 }
 
-/// Replaces the key of S3 and share links, and begins a rotation to `next` in place of any other. The caller must already enforce the
-/// [`rejections`] of this state.
+/// Replaces the key of S3 and share links, and begins a rotation to `next` in place of any other. The caller
+/// must already enforce the [`rejections`] of this state.
 pub(super) fn replace_secrets(
     identities: &mut Identities,
     credentials: &mut Credentials,
@@ -96,7 +98,8 @@ pub(super) fn replace_secrets(
     if !holds_authority(identities) {
         return;
     }
-    // The nodes trust each other at every stage of the earlier rotation, and the new one ends with only its own CA.
+    // The nodes trust each other at every stage of the earlier rotation, and the new one ends with only its
+    // own CA.
     let may_have_switched = identities.rotation.as_ref().is_some_and(|earlier| {
         earlier.may_have_switched || matches!(earlier.stage, Stage::Issue | Stage::Retire)
     });

@@ -1,4 +1,5 @@
-//! Creates a node's components, each after those that it uses. A `start` function also starts the component's background work.
+//! Creates a node's components, each after those that it uses. A `start` function also starts the component's
+//! background work.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,7 +14,8 @@ use quorumfs_runtime::{Step, StepResult};
 /// Interval at which a new node checks whether its log has been initialized.
 const TOOK_PART_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Records in the data directory that a log exists. If the log later disappears, the node knows that it has lost its Raft state.
+/// Records in the data directory that a log exists. If the log later disappears, the node knows that it has
+/// lost its Raft state.
 async fn note_took_part((node, consensus): (Arc<Node>, Consensus)) -> StepResult {
     if !node.directory().took_part() {
         if consensus.is_empty() {
@@ -34,7 +35,8 @@ pub(super) async fn begin_log(
     membership: &Membership,
 ) -> anyhow::Result<()> {
     let is_new = consensus.is_empty();
-    // Only the initial members bootstrap the cluster, all with the same result. On a node that joined later, this list is empty.
+    // Only the initial members bootstrap the cluster, all with the same result. On a node that joined later,
+    // this list is empty.
     if is_new
         && membership
             .initial_members

@@ -2,7 +2,8 @@
 //!
 //! All start before the node knows its cluster, and report that the node is starting until then.
 //!
-//! Invariant: their connections together get half of the file descriptors. The rest is for storage and outgoing connections.
+//! Invariant: their connections together get half of the file descriptors. The rest is for storage and
+//! outgoing connections.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -42,8 +43,9 @@ use quorumfs_node_gateway::s3::S3Options;
 use quorumfs_node_gateway::s3::syntax::error::S3Error;
 use quorumfs_runtime::tls::Certificates;
 
-/// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput (measured). A client's stream
-/// of chunks may fill its window regardless of other load, so the window is no larger than necessary.
+/// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput
+/// (measured). A client's stream of chunks may fill its window regardless of other load, so the window is no
+/// larger than necessary.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 
@@ -75,8 +77,8 @@ impl From<TcpListener> for Port {
 }
 
 impl Listeners {
-    /// Fits the connections into a process that runs only this node and may open `files_max` files. Each port has a fixed share, so
-    /// that HTTP clients cannot displace peers and mounts.
+    /// Fits the connections into a process that runs only this node and may open `files_max` files. Each port
+    /// has a fixed share, so that HTTP clients cannot displace peers and mounts.
     pub fn within(mut self, files_max: u64) -> Listeners {
         let quarter = (files_max / 4).clamp(4, CONNECTIONS_MAX as u64) as usize;
         self.grpc.connections_max = quarter;

@@ -1,8 +1,9 @@
-//! Log-only mode, for a node that starts with an intact log but lost or incorrect metadata. The node keeps voting until it is allowed
-//! to discard its state. It applies nothing and serves only Raft messages.
+//! Log-only mode, for a node that starts with an intact log but lost or incorrect metadata. The node keeps
+//! voting until it is allowed to discard its state. It applies nothing and serves only Raft messages.
 //!
-//! Without this mode, two such nodes out of three would wait forever: the third could not become leader alone, and only a leader can
-//! allow a rebuild. They cannot simply discard their logs, which may hold the only record of acknowledged entries.
+//! Without this mode, two such nodes out of three would wait forever: the third could not become leader
+//! alone, and only a leader can allow a rebuild. They cannot simply discard their logs, which may hold the
+//! only record of acknowledged entries.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,8 +32,8 @@ pub struct LogOnly<'a> {
 }
 
 impl LogOnly<'_> {
-    /// Starts voting if the log is usable. `why` is the reason that the metadata was lost, and `known` is its last known position.
-    /// Returns how the node should restart once it has permission.
+    /// Starts voting if the log is usable. `why` is the reason that the metadata was lost, and `known` is its
+    /// last known position. Returns how the node should restart once it has permission.
     pub async fn begin(self, why: StateDiscarded, known: Position) -> StartAgain {
         let failed = match self.start(known).await {
             Ok(Ok(consensus)) => {
@@ -50,7 +51,8 @@ impl LogOnly<'_> {
         StartAgain::AsNew(why)
     }
 
-    /// Starts Raft on a new placeholder; [`tidy`] has removed any earlier one. The outer error concerns the placeholder.
+    /// Starts Raft on a new placeholder; [`tidy`] has removed any earlier one. The outer error concerns the
+    /// placeholder.
     async fn start(&self, known: Position) -> anyhow::Result<Result<Consensus, ConsensusError>> {
         let path = self.node.directory().path().join(STAND_IN_FILE);
         let metadata =

@@ -1,5 +1,5 @@
-//! The node's own client session, through which the HTTP API reads and writes files. It is opened once there is a leader, and closed
-//! when the node stops.
+//! The node's own client session, through which the HTTP API reads and writes files. It is opened once there
+//! is a leader, and closed when the node stops.
 
 use std::path::Path;
 use std::sync::Arc;

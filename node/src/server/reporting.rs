@@ -1,4 +1,5 @@
-//! The jobs that report on a node from its start: rates, the summary in the log, notifications and the history of the last hour.
+//! The jobs that report on a node from its start: rates, the summary in the log, notifications and the
+//! history of the last hour.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,10 +13,12 @@ use quorumfs_proto::level;
 /// Maximum time to wait for Raft to shut down, after the services have been told to stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum time to look for a leader. That covers a transfer of leadership, and delays the last node of a cluster only a little.
+/// Maximum time to look for a leader. That covers a transfer of leadership, and delays the last node of a
+/// cluster only a little.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Asks the leader to have the mounts commit, because this node's stop may end the quorum. Waits for at most 8 s.
+/// Asks the leader to have the mounts commit, because this node's stop may end the quorum. Waits for at most
+/// 8 s.
 pub(super) async fn let_mounts_commit(node: &Node) {
     let Some(parts) = node.parts() else { return };
     let is_needed = {

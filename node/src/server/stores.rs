@@ -1,4 +1,5 @@
-//! Opens the data directory, its metadata and chunk stores and the further disks, and derives the Raft options.
+//! Opens the data directory, its metadata and chunk stores and the further disks, and derives the Raft
+//! options.
 
 use std::sync::Arc;
 
@@ -57,7 +58,8 @@ pub async fn open_disks(
     Ok(manager)
 }
 
-/// Opens both stores. A metadata error is returned separately, because log-only mode still needs the chunk store.
+/// Opens both stores. A metadata error is returned separately, because log-only mode still needs the chunk
+/// store.
 pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     let data = config.data.clone();
     let content_options = ContentOptions {
@@ -89,7 +91,8 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     opened.await.context("cannot open the data directory")?
 }
 
-/// Returns this node's Raft options. The log is sized in proportion to the disk, which it shares with the chunk store.
+/// Returns this node's Raft options. The log is sized in proportion to the disk, which it shares with the
+/// chunk store.
 pub fn consensus_options(
     config: &Config,
     node: &Node,

@@ -1,7 +1,8 @@
 //! Assesses cluster health: a state, a one-sentence summary, and the reasons.
 //!
-//! [`assess`] is the only function that determines the state. `/status`, `/health/status`, `/readyz`, the metrics, the history, the
-//! dashboard, the webhook and `quorumfs status` all show its result, so they cannot disagree. `problem` has the kinds of problem.
+//! [`assess`] is the only function that determines the state. `/status`, `/health/status`, `/readyz`, the
+//! metrics, the history, the dashboard, the webhook and `quorumfs status` all show its result, so they cannot
+//! disagree. `problem` has the kinds of problem.
 //!
 //! This module does no I/O: the caller collects the [`Facts`].
 
@@ -163,7 +164,8 @@ impl Facts {
         matches!(self.obstacle, Some(Obstacle::NoLeader(_))) && !self.voters.is_quorum(is_reachable)
     }
 
-    /// Whether the node has nothing left that it could fetch. Nodes list their lost chunks only if not every node holds everything.
+    /// Whether the node has nothing left that it could fetch. Nodes list their lost chunks only if not every
+    /// node holds everything.
     fn lacks_only_lost_chunks(&self, report: &MemberReport) -> bool {
         let lost = if reports(&self.members).any(|other| other.said.lost.is_some()) {
             report
@@ -333,7 +335,8 @@ impl Facts {
     }
 
     fn notices(&self) -> Vec<String> {
-        // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it is healthy.
+        // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it
+        // is healthy.
         let mut notices = Vec::from_iter(self.recovered_files().as_ref().map(Finding::text));
         notices.extend(self.overdue_backups().iter().map(Finding::text));
         notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
@@ -369,7 +372,8 @@ impl Facts {
                 )
             }));
         }
-        // One notice is enough: only file timestamps depend on clocks, and all nodes tend to have the same problem.
+        // One notice is enough: only file timestamps depend on clocks, and all nodes tend to have the same
+        // problem.
         match &self.clock_problems[..] {
             [] => {}
             [only] => notices.push(only.clone()),

@@ -1,8 +1,9 @@
 //! This node's history of the cluster: the last hour of rates for the dashboard's plots, and recent events.
 //!
-//! Events are derived by comparing consecutive [`Situation`]s from the caller, so other modules need not report them. A condition
-//! that begins and ends between two situations goes unnoticed. Samples and events are bounded, and are saved in the data directory so
-//! that the lead-up to a crash can be examined. Nothing depends on that file: it is not flushed, and it is replaced if unreadable.
+//! Events are derived by comparing consecutive [`Situation`]s from the caller, so other modules need not
+//! report them. A condition that begins and ends between two situations goes unnoticed. Samples and events
+//! are bounded, and are saved in the data directory so that the lead-up to a crash can be examined. Nothing
+//! depends on that file: it is not flushed, and it is replaced if unreadable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};

@@ -1,9 +1,11 @@
-//! Sends the problems that the [health assessment](super::cluster_health) finds to the administrator's webhook.
+//! Sends the problems that the [health assessment](super::cluster_health) finds to the administrator's
+//! webhook.
 //!
-//! In each tick, [`ledger`] chooses one sender among the nodes with the same URL, [`damping`] decides whether there is news, and
-//! [`message`] delivers it. Nothing here needs a leader or depends on the date.
+//! In each tick, [`ledger`] chooses one sender among the nodes with the same URL, [`damping`] decides whether
+//! there is news, and [`message`] delivers it. Nothing here needs a leader or depends on the date.
 //!
-//! Invariant: a message is recorded before it is sent, and removed after the receiver has accepted it. A crash in between repeats it.
+//! Invariant: a message is recorded before it is sent, and removed after the receiver has accepted it. A
+//! crash in between repeats it.
 
 mod damping;
 mod ledger;
@@ -117,7 +119,8 @@ impl Notifier {
     pub fn resume(&self) -> Progress {
         let mut progress = Progress::default();
         progress.own.ledger = self.load();
-        // The resolver stores the address, so that a failure that includes the name server can still be reported.
+        // The resolver stores the address, so that a failure that includes the name server can still be
+        // reported.
         quorumfs_flow::RESOLVER.prefetch(self.host());
         progress
     }
@@ -150,7 +153,8 @@ impl Notifier {
                     .any(|member| problem.sources.contains(&member.id.slot))
         });
 
-        // A starting node first listens, so that a crash loop does not silence its peers. Then it lets them learn of it.
+        // A starting node first listens, so that a crash loop does not silence its peers. Then it lets them
+        // learn of it.
         (*ticks, *calm_ticks) = (ticks.saturating_add(1), calm_ticks.saturating_add(1));
         let share = |own: &Shared| {
             if *ticks >= SETTLE_TICKS / 2
@@ -214,7 +218,8 @@ impl Notifier {
             .unwrap_or(empty)
     }
 
-    /// Saves the ledger if the disk permits. Without the file, a restart of all nodes announces the ongoing problems again.
+    /// Saves the ledger if the disk permits. Without the file, a restart of all nodes announces the ongoing
+    /// problems again.
     async fn save(&self, ledger: &Ledger) {
         let (file, bytes) = (self.file.clone(), encode(ledger));
         let saving = quorumfs_runtime::blocking(move || {

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - A store is opened only beside this node's marker. The sweeper would erase all chunks of another cluster.
-//! - A marker is never created beside existing chunks, and on the root filesystem only by force, because that is where the
-//!   directory of an unmounted disk lies.
+//! - A marker is never created beside existing chunks, and on the root filesystem only by force, because that
+//!   is where the directory of an unmounted disk lies.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,7 +19,8 @@ use super::records::{self, MARKER_FILE, Marker};
 
 /// The subdirectory of a disk that has its chunk store.
 pub(super) const STORE_DIRECTORY: &str = "content";
-/// The seconds without progress after which nobody waits for a disk to open. A sleeping hard disk needs about ten.
+/// The seconds without progress after which nobody waits for a disk to open. A sleeping hard disk needs about
+/// ten.
 pub(super) const OPEN_SILENCE_S: u64 = 20;
 /// The statfs(2) types of btrfs and ZFS, whose volumes have their own device numbers but share their space.
 const POOLED_TYPES: [u32; 2] = [0x9123_683e, 0x2fc1_2fc1];
@@ -72,7 +73,8 @@ pub struct Owner {
     pub slot: u16,
     /// The clusters that the node's cluster has replaced through a manual recovery.
     pub replaces: Vec<ClusterId>,
-    /// Makes older versions, which would not find the chunks on other disks, refuse the data directory. Blocking.
+    /// Makes older versions, which would not find the chunks on other disks, refuse the data directory.
+    /// Blocking.
     pub raise_version: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
 }
 
@@ -85,9 +87,11 @@ pub(super) enum Initialize {
 }
 
 impl Owner {
-    /// Returns the marker in `path`, if it has one. Fails unless the disk is this node's, or may become so. Blocking.
+    /// Returns the marker in `path`, if it has one. Fails unless the disk is this node's, or may become so.
+    /// Blocking.
     ///
-    /// A disk among `known_ids` follows its data directory into a recovered cluster, just as the home store does.
+    /// A disk among `known_ids` follows its data directory into a recovered cluster, just as the home store
+    /// does.
     pub(super) fn examine(
         &self,
         path: &Path,

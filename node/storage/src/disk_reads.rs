@@ -1,7 +1,7 @@
 //! Runs disk reads for clients and peers on a bounded number of threads.
 //!
-//! The allocator keeps up to 7 MiB for each thread that has handled file data. Tokio starts a new blocking thread whenever none is
-//! idle, so without a limit a burst of reads would create dozens.
+//! The allocator keeps up to 7 MiB for each thread that has handled file data. Tokio starts a new blocking
+//! thread whenever none is idle, so without a limit a burst of reads would create dozens.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,7 +30,8 @@ struct Queue {
 }
 
 impl DiskReads {
-    /// Runs `read` on a reader thread. It must not block on anything but the disk, and may be skipped if the caller stops waiting.
+    /// Runs `read` on a reader thread. It must not block on anything but the disk, and may be skipped if the
+    /// caller stops waiting.
     pub async fn run<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> T + Send + 'static,

@@ -1,6 +1,8 @@
-//! Counts the bad replicas of each disk, and tells a disk that keeps producing them from an accident. Does no I/O.
+//! Counts the bad replicas of each disk, and tells a disk that keeps producing them from an accident. Does no
+//! I/O.
 //!
-//! Invariant: a disk stops counting as failing only on evidence, which is one clean scrub pass for each pass that found errors.
+//! Invariant: a disk stops counting as failing only on evidence, which is one clean scrub pass for each pass
+//! that found errors.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -46,8 +48,8 @@ impl ErrorCounts {
         self.0.remove(&path.display().to_string());
     }
 
-    /// Records the end of a scrub pass over `disks`, and forgets old errors and the disks that the node no longer has. A pass
-    /// counts as clean only `calm_ms` after the last error.
+    /// Records the end of a scrub pass over `disks`, and forgets old errors and the disks that the node no
+    /// longer has. A pass counts as clean only `calm_ms` after the last error.
     pub fn end_pass(&mut self, disks: &[DiskStatus], now_unix_ms: u64, calm_ms: u64) {
         self.0.retain(|path, errors| {
             let Some(disk) = disks.iter().find(|disk| disk.path.display().to_string() == *path) else {

@@ -1,10 +1,13 @@
-//! A node's disks. The data directory has the *home store*, and each further disk has a chunk store of its own.
+//! A node's disks. The data directory has the *home store*, and each further disk has a chunk store of its
+//! own.
 //!
-//! [`Disks`] presents these stores as one, and `store` isolates each disk from the rest of the node. [`DiskManager`] opens, adds
-//! and removes disks, using the files of `records` and the checks of `admission`. `watchdog` detects disks that hang or vanish,
-//! and `mover` moves chunks between disks. `errors` counts their bad replicas. Each disk has a [`pacer`] for background jobs.
+//! [`Disks`] presents these stores as one, and `store` isolates each disk from the rest of the node.
+//! [`DiskManager`] opens, adds and removes disks, using the files of `records` and the checks of `admission`.
+//! `watchdog` detects disks that hang or vanish, and `mover` moves chunks between disks. `errors` counts
+//! their bad replicas. Each disk has a [`pacer`] for background jobs.
 //!
-//! Raft uses only the home store, so no other disk can delay the log. This crate does not know the metadata or other nodes.
+//! Raft uses only the home store, so no other disk can delay the log. This crate does not know the metadata
+//! or other nodes.
 
 mod admission;
 pub mod disk_reads;

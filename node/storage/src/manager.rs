@@ -1,7 +1,8 @@
 //! Opens, adds, drains, forgets and closes the disks of a node.
 //!
 //! Invariants:
-//! - A disk is in the disk list before it accepts a chunk. A listed directory without a marker is initialized only on request.
+//! - A disk is in the disk list before it accepts a chunk. A listed directory without a marker is initialized
+//!   only on request.
 //! - No two open stores share a filesystem, because its space would count twice.
 //! - No lock is held during I/O on a disk other than the home disk.
 //! - Nothing here deletes a file on a disk, so a forgotten disk can be added again with its chunks.
@@ -56,14 +57,16 @@ pub struct DiskManager {
     owner: Owner,
     /// The disks that the settings name.
     configured: Vec<PathBuf>,
-    /// Serializes changes. It is held while the file is written, so only blocking threads lock it. Locked before `usage`.
+    /// Serializes changes. It is held while the file is written, so only blocking threads lock it. Locked
+    /// before `usage`.
     list: Mutex<DiskList>,
     usage: Mutex<Usage>,
 }
 
 impl DiskManager {
-    /// Opens the disks of the disk list, and adds the new ones among `configured`. Waits while they make progress, so that
-    /// recovery does not fetch their chunks. A disk that cannot be opened is reported by [`Disks::list`].
+    /// Opens the disks of the disk list, and adds the new ones among `configured`. Waits while they make
+    /// progress, so that recovery does not fetch their chunks. A disk that cannot be opened is reported by
+    /// [`Disks::list`].
     ///
     /// # Errors
     /// The disk list cannot be read.
@@ -156,7 +159,8 @@ impl DiskManager {
         Ok(Step::Rest(TICK))
     }
 
-    /// Adds the disk at `path`, reopens a failed or read-only one, or cancels its drain. `force` permits the root filesystem.
+    /// Adds the disk at `path`, reopens a failed or read-only one, or cancels its drain. `force` permits the
+    /// root filesystem.
     pub async fn add(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
         let is_open = self.change(&path, |manager, list, path| {
             let Some(store) = manager.store_at(path) else {
@@ -310,7 +314,8 @@ impl DiskManager {
         }
     }
 
-    /// Opens a disk, and waits while that makes progress. `requested` is set if the administrator has asked for it.
+    /// Opens a disk, and waits while that makes progress. `requested` is set if the administrator has asked
+    /// for it.
     async fn open_disk(
         self: Arc<Self>,
         path: PathBuf,
@@ -356,7 +361,8 @@ impl DiskManager {
         Err(error)
     }
 
-    /// Records why a disk of this node is not in service. A directory whose addition has failed is not such a disk.
+    /// Records why a disk of this node is not in service. A directory whose addition has failed is not such a
+    /// disk.
     fn note_problem(&self, path: &Path, error: &DiskError) {
         let state = match error {
             DiskError::Missing(_) => DiskState::Missing,
@@ -453,7 +459,8 @@ fn refused(reason: impl std::fmt::Display) -> DiskError {
     DiskError::Refused(reason.to_string())
 }
 
-/// Closes a store after its last user. Closing waits for the disk, so none of those users may be the one who does it.
+/// Closes a store after its last user. Closing waits for the disk, so none of those users may be the one who
+/// does it.
 async fn close(content: Arc<ContentStore>) {
     while Arc::strong_count(&content) > 1 {
         sleep(CLOSE_POLL_INTERVAL).await;

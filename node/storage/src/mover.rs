@@ -1,7 +1,9 @@
-//! Moves chunks between the disks of a node: it empties draining and read-only disks, relieves the home store, and removes duplicates.
+//! Moves chunks between the disks of a node: it empties draining and read-only disks, relieves the home
+//! store, and removes duplicates.
 //!
 //! Invariants:
-//! - A copy is discarded only after another store has a verified copy on disk. A crash in between leaves a duplicate.
+//! - A copy is discarded only after another store has a verified copy on disk. A crash in between leaves a
+//!   duplicate.
 //! - There is one mover, so two copies are never discarded in reliance on each other.
 //! - The mover rests at least as long as it has worked, which leaves half of each disk's time to clients.
 
@@ -26,9 +28,11 @@ const BATCH_BYTES: u64 = 16 << 20;
 const PAGE_CHUNKS: usize = 1024;
 /// A batch that took longer was held up by a hanging disk or a paused process, which is no reason to rest.
 const REST_MAX: Duration = Duration::from_secs(5);
-/// A drain is interrupted after this many bytes, so that the home store does not wait for hours to be relieved.
+/// A drain is interrupted after this many bytes, so that the home store does not wait for hours to be
+/// relieved.
 const DRAIN_ROUND_BYTES: u64 = 1 << 30;
-/// Minimum time between reliefs of the home store, whose freed space may show only after its segments are rewritten.
+/// Minimum time between reliefs of the home store, whose freed space may show only after its segments are
+/// rewritten.
 const RELIEF_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after a drain within which other nodes usually replace the chunks that it could not read.
 const REPAIR_TIME: Duration = Duration::from_secs(20);
@@ -131,7 +135,8 @@ impl Mover {
         *relieved_at = Some(Instant::now());
     }
 
-    /// Moves about `bytes_max` of the chunks in `source` that have at least `length_min` bytes. Returns their size.
+    /// Moves about `bytes_max` of the chunks in `source` that have at least `length_min` bytes. Returns their
+    /// size.
     async fn move_out(
         &self,
         source: &Arc<Store>,
@@ -191,7 +196,8 @@ impl Mover {
         self.drop_moved(source, moved).await.and(result)
     }
 
-    /// Removes the duplicates that a crash has left, or that were fetched while their disk was away. The latter can take hours.
+    /// Removes the duplicates that a crash has left, or that were fetched while their disk was away. The
+    /// latter can take hours.
     pub(super) async fn remove_all_duplicates(&self, relieved_at: &mut Option<Instant>) {
         let mut after = None;
         loop {

@@ -1,7 +1,9 @@
-//! Paces the background jobs of one disk, so that together they leave as much of its time to clients as one job would.
+//! Paces the background jobs of one disk, so that together they leave as much of its time to clients as one
+//! job would.
 //!
-//! After each step, a job books the time that it has worked, and up to as much again for clients. It then rests until its own [`Pace`]
-//! allows the next step and the booked time is over. A step that uses several disks is booked on the one that it reads first.
+//! After each step, a job books the time that it has worked, and up to as much again for clients. It then
+//! rests until its own [`Pace`] allows the next step and the booked time is over. A step that uses several
+//! disks is booked on the one that it reads first.
 //!
 //! Invariants:
 //! - A job that runs alone keeps its own pace, and no job ever exceeds it.
@@ -56,7 +58,8 @@ impl Pacer {
         own_rest.max(booked.min(worked * (PARTS_MAX - 1)))
     }
 
-    /// Makes the other jobs give way to urgent work that has `worked` until `now`. Concurrent claims do not add up.
+    /// Makes the other jobs give way to urgent work that has `worked` until `now`. Concurrent claims do not
+    /// add up.
     pub fn claim(&self, now: Instant, worked: Duration) {
         let mut booked_until = self.booked_until.lock();
         *booked_until = (*booked_until).max(Some(now + worked.min(BOOKED_MAX)));
@@ -94,7 +97,8 @@ mod tests {
 
     const STEP: Duration = Duration::from_millis(100);
 
-    /// Runs jobs with these shares on one disk for the time of 1000 steps, and returns how many each has made.
+    /// Runs jobs with these shares on one disk for the time of 1000 steps, and returns how many each has
+    /// made.
     fn steps<const JOBS: usize>(shares: [u32; JOBS]) -> [u32; JOBS] {
         let (pacer, start) = (Pacer::default(), Instant::now());
         let (mut due, mut counts) = ([start; JOBS], [0; JOBS]);

@@ -1,9 +1,11 @@
-//! Keeps a node's files private to its user, because anyone who can read the log, metadata or segments can read every stored file.
+//! Keeps a node's files private to its user, because anyone who can read the log, metadata or segments can
+//! read every stored file.
 //!
-//! New files are created without access for other users ([`keep_new_files_private`]). The permissions of files from older versions
-//! are corrected when the data directory is opened ([`make_private`]).
+//! New files are created without access for other users ([`keep_new_files_private`]). The permissions of
+//! files from older versions are corrected when the data directory is opened ([`make_private`]).
 //!
-//! Directories get mode 0700 and files 0600. The correction goes up to four levels deep, and follows symbolic links.
+//! Directories get mode 0700 and files 0600. The correction goes up to four levels deep, and follows symbolic
+//! links.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -22,7 +24,8 @@ pub const FILE_MODE: u32 = 0o600;
 /// Maximum depth to visit. A data directory has two levels, and quarantined files are one level deeper.
 const DEPTH_MAX: usize = 4;
 
-/// Sets the umask so that only this user can access new files and directories. Must be called before any thread is started.
+/// Sets the umask so that only this user can access new files and directories. Must be called before any
+/// thread is started.
 pub fn keep_new_files_private() {
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
 }
@@ -34,8 +37,8 @@ pub fn create_private(path: &Path) -> io::Result<File> {
     options.mode(FILE_MODE).open(path)
 }
 
-/// If the process runs as root, permanently switches to the owner of `file`. Otherwise the service could not open the files that this
-/// process creates.
+/// If the process runs as root, permanently switches to the owner of `file`. Otherwise the service could not
+/// open the files that this process creates.
 pub fn become_owner_of(file: &Path) -> io::Result<()> {
     let owner = fs::metadata(file)?;
     if Uid::effective().is_root() {
@@ -45,8 +48,8 @@ pub fn become_owner_of(file: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the permissions of other users from `directory` and everything in it. A file that cannot be examined or changed is logged and
-/// left unchanged: a node must start even on a failing disk.
+/// Removes the permissions of other users from `directory` and everything in it. A file that cannot be
+/// examined or changed is logged and left unchanged: a node must start even on a failing disk.
 pub fn make_private(directory: &Path) {
     let mut failures = Failures::default();
     failures.note(directory, restrict(directory, DIRECTORY_MODE));
@@ -77,13 +80,15 @@ impl Failures {
     /// Stops at the first error of the listing, because a failing one may return errors forever.
     fn walk(&mut self, directory: &Path, depth: usize) -> io::Result<()> {
         let entries = match fs::read_dir(directory) {
-            // Root's `lost+found` cannot be listed, but other users cannot enter it either: the caller has checked its mode.
+            // Root's `lost+found` cannot be listed, but other users cannot enter it either: the caller has
+            // checked its mode.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Ok(()),
             entries => entries?,
         };
         for entry in entries {
             let path = entry?.path();
-            // Follow symlinks, because the chunk store may be on another disk. Skip files that have been deleted.
+            // Follow symlinks, because the chunk store may be on another disk. Skip files that have been
+            // deleted.
             let result = match fs::metadata(&path) {
                 Ok(found) if found.is_dir() => {
                     self.note(&path, restrict(&path, DIRECTORY_MODE));

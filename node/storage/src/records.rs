@@ -1,6 +1,7 @@
 //! The two files that describe disks: the marker on each disk, and the disk list in the data directory.
 //!
-//! Invariants: each file is replaced atomically and durably. A file of a newer version is rejected. All functions block.
+//! Invariants: each file is replaced atomically and durably. A file of a newer version is rejected. All
+//! functions block.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -15,7 +16,8 @@ pub(super) const LIST_FILE: &str = "disks.toml";
 /// The version of both formats.
 const VERSION: u32 = 1;
 
-/// Names the owner of a disk. It omits the incarnation, so that the chunks survive the loss of the data directory.
+/// Names the owner of a disk. It omits the incarnation, so that the chunks survive the loss of the data
+/// directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marker {
     pub cluster: String,
@@ -37,7 +39,8 @@ pub(super) struct DiskList {
     pub ids: BTreeSet<String>,
 }
 
-/// Rejects a disk list in the directory `data` that a newer version wrote. Other problems are detected when it is used.
+/// Rejects a disk list in the directory `data` that a newer version wrote. Other problems are detected when
+/// it is used.
 ///
 /// # Errors
 /// [`ErrorKind::Unsupported`].

@@ -1,8 +1,10 @@
 //! Presents the chunk stores of a node as one. The methods behave like those of [`ContentStore`].
 //!
 //! Invariants:
-//! - A chunk is held if a store that is in service holds it. A lookup never misses a chunk because it is moving.
-//! - A chunk may be in several stores. Discards go to all of them, and only [`Disks::drop_moved`] removes a single copy.
+//! - A chunk is held if a store that is in service holds it. A lookup never misses a chunk because it is
+//!   moving.
+//! - A chunk may be in several stores. Discards go to all of them, and only [`Disks::drop_moved`] removes a
+//!   single copy.
 //! - Methods that are not documented as blocking do no I/O on the caller's thread.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +55,8 @@ impl Duplicates {
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Disks {
     pub(super) home: Arc<Store>,
-    /// The open stores, home first. A lookup holds the lock until it has seen them all; nobody holds it during I/O.
+    /// The open stores, home first. A lookup holds the lock until it has seen them all; nobody holds it
+    /// during I/O.
     stores: RwLock<Vec<Arc<Store>>>,
     /// The disks without an open store, each with its problem. Locked after `stores`.
     pub(super) absent: Mutex<BTreeMap<PathBuf, (DiskState, String)>>,
@@ -109,8 +112,8 @@ impl Disks {
         self.store_of(id).pacer.clone()
     }
 
-    /// Returns a counter that increases whenever a disk enters or leaves service, or finishes a write that nobody waits for any
-    /// more, so that chunks may have appeared or vanished unnoticed.
+    /// Returns a counter that increases whenever a disk enters or leaves service, or finishes a write that
+    /// nobody waits for any more, so that chunks may have appeared or vanished unnoticed.
     pub fn generation(&self) -> watch::Receiver<u64> {
         self.home.generation.subscribe()
     }
@@ -219,7 +222,8 @@ impl Disks {
         ids
     }
 
-    /// Writes `chunk`; it is on a disk when this returns. If a disk is full, fails or stalls, the next one is tried.
+    /// Writes `chunk`; it is on a disk when this returns. If a disk is full, fails or stalls, the next one is
+    /// tried.
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
         if self.is_single() {
             return self.home.content.put(chunk).await;
@@ -240,15 +244,16 @@ impl Disks {
         Ok(())
     }
 
-    /// Whether recovery may store another `bytes`. While a disk is absent, its chunks must not take the headroom of the home disk,
-    /// which is usually the system disk.
+    /// Whether recovery may store another `bytes`. While a disk is absent, its chunks must not take the
+    /// headroom of the home disk, which is usually the system disk.
     pub fn has_room_to_recover(&self, bytes: u64) -> bool {
         let room = |store: &Arc<Store>| store.free_bytes().saturating_sub(store.headroom_bytes());
         let needed_bytes = bytes + self.recovering_bytes.load(Ordering::Relaxed);
         !self.lacks_disk() || self.stores().iter().map(room).sum::<u64>() >= needed_bytes
     }
 
-    /// Like [`Disks::put`], for a chunk that recovery has fetched. Fails unless there [is room](Disks::has_room_to_recover).
+    /// Like [`Disks::put`], for a chunk that recovery has fetched. Fails unless there
+    /// [is room](Disks::has_room_to_recover).
     pub async fn put_recovered(&self, chunk: Chunk) -> Result<(), ContentError> {
         if !self.lacks_disk() {
             return self.put(chunk).await;
@@ -287,7 +292,8 @@ impl Disks {
                 quorumfs_runtime::spawn(async move {
                     if put.await.is_ok() {
                         duplicates.add(id);
-                        // If the chunk was deleted meanwhile, it has now reappeared, like the chunks of a disk that returns.
+                        // If the chunk was deleted meanwhile, it has now reappeared, like the chunks of a
+                        // disk that returns.
                         if !others.iter().any(|other| other.content.contains(id)) {
                             home.next_generation();
                         }
@@ -309,7 +315,8 @@ impl Disks {
         Err(failure)
     }
 
-    /// Reads the verified blocks of `id` that contain the range: from memory, or on a thread of the chunk's disk.
+    /// Reads the verified blocks of `id` that contain the range: from memory, or on a thread of the chunk's
+    /// disk.
     pub async fn read_async(
         &self,
         id: ChunkId,
@@ -369,7 +376,8 @@ impl Disks {
             .try_for_each(|store| store.change(ContentStore::sync))
     }
 
-    /// Discards chunks from all stores, and returns the number of bytes freed. Fails if a silent disk keeps some. Blocking.
+    /// Discards chunks from all stores, and returns the number of bytes freed. Fails if a silent disk keeps
+    /// some. Blocking.
     pub fn discard(&self, permit: &Discard) -> Result<u64, ContentError> {
         let _discarding = self.discarding.lock();
         let mut result = Ok(0);
@@ -385,7 +393,8 @@ impl Disks {
         result
     }
 
-    /// Discards chunks from `source`, each only if the store beside it, which has a good copy, still holds it. Blocking.
+    /// Discards chunks from `source`, each only if the store beside it, which has a good copy, still holds
+    /// it. Blocking.
     pub(super) fn drop_moved(
         &self,
         source: &Arc<Store>,
@@ -437,8 +446,8 @@ impl Disks {
         self.stores().iter().flat_map(salvage).sum()
     }
 
-    /// Rewrites about `budget_bytes` of sparse segments on each disk, and also returns the time to rest at `bytes_per_s`. Fails only
-    /// if nothing was done. Blocking.
+    /// Rewrites about `budget_bytes` of sparse segments on each disk, and also returns the time to rest at
+    /// `bytes_per_s`. Fails only if nothing was done. Blocking.
     pub fn rewrite_sparse(
         &self,
         budget_bytes: u64,
@@ -479,7 +488,8 @@ impl Disks {
             .fold((0, 0), add)
     }
 
-    /// Returns the bytes that the stores in service have stored or discarded. The sum decreases when a disk leaves service.
+    /// Returns the bytes that the stores in service have stored or discarded. The sum decreases when a disk
+    /// leaves service.
     pub fn turnover_bytes(&self) -> u64 {
         self.sum(ContentStore::turnover_bytes)
     }
@@ -506,7 +516,8 @@ impl Disks {
         files
     }
 
-    /// Returns the space of the disks that accept chunks, less what the draining disks will need of it. Blocks on the home disk.
+    /// Returns the space of the disks that accept chunks, less what the draining disks will need of it.
+    /// Blocks on the home disk.
     pub fn space(&self) -> Result<Space, ContentError> {
         let mut all = self.home.measure()?;
         let mut draining_bytes = 0;

@@ -11,7 +11,8 @@ pub enum DiskState {
     /// The disk serves and accepts chunks.
     #[default]
     Active,
-    /// The filesystem refuses writes. The disk is emptied like a draining one, but the administrator has not given up its space.
+    /// The filesystem refuses writes. The disk is emptied like a draining one, but the administrator has not
+    /// given up its space.
     ReadOnly,
     /// The disk serves its chunks while they move to the node's other disks.
     Draining,

@@ -1,9 +1,10 @@
 //! One chunk store of a node, with the threads that wait for its disk.
 //!
 //! Invariants:
-//! - Only the home store does I/O on a caller's thread. The callers of any other store are released when it is taken out of
-//!   service, even if its disk never responds.
-//! - A store that was taken out is never used again. The home store is never taken out, because its failure stops the node.
+//! - Only the home store does I/O on a caller's thread. The callers of any other store are released when it
+//!   is taken out of service, even if its disk never responds.
+//! - A store that was taken out is never used again. The home store is never taken out, because its failure
+//!   stops the node.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -21,11 +22,13 @@ use tokio::sync::{SetOnce, watch};
 use crate::disk_reads::DiskReads;
 use crate::pacer::Pacer;
 
-/// Free space that does not count, so that the remainders of many full disks do not add up to space for a chunk.
+/// Free space that does not count, so that the remainders of many full disks do not add up to space for a
+/// chunk.
 const REMAINDER_BYTES: u64 = 2 * CHUNK_BYTES_MAX as u64;
 /// Copying and verifying more than this would delay the other tasks of the runtime.
 const CACHED_READ_BYTES_MAX: u32 = 64 << 10;
-/// How long a disk that has rejected a chunk counts as full. Under a quota, statvfs(3) would keep showing free space.
+/// How long a disk that has rejected a chunk counts as full. Under a quota, statvfs(3) would keep showing
+/// free space.
 const FULL_TIME: Duration = Duration::from_secs(30);
 /// Ticks of the watchdog without progress after which new chunks go to other disks.
 pub(super) const STALLED_TICKS: u64 = 2;
@@ -64,7 +67,8 @@ pub(super) struct Observed {
     pub drain_problem: Option<String>,
     /// When the drain last worked on the disk.
     pub drained_at: Option<Instant>,
-    /// The modification time of the store's directory and the number of operations, when its files were last checked.
+    /// The modification time of the store's directory and the number of operations, when its files were last
+    /// checked.
     pub files_checked: Option<(SystemTime, u64)>,
     /// The inputs with which a thorough search last found no segment to rewrite.
     nothing_to_rewrite: Option<[u64; 4]>,
@@ -127,8 +131,8 @@ impl Store {
         self.is_home
     }
 
-    /// Whether mounts on this machine may read the store's files themselves. Nothing could release a mount that waits for a
-    /// hanging disk, so the other disks are read only through the node.
+    /// Whether mounts on this machine may read the store's files themselves. Nothing could release a mount
+    /// that waits for a hanging disk, so the other disks are read only through the node.
     pub fn shares_locations(&self) -> bool {
         self.is_home
     }
@@ -166,7 +170,8 @@ impl Store {
         !self.failure.initialized()
     }
 
-    /// Takes the store out of service: its chunks no longer count as held, and all callers that wait for it get an error.
+    /// Takes the store out of service: its chunks no longer count as held, and all callers that wait for it
+    /// get an error.
     pub(super) fn take_out(&self, reason: &str) {
         if !self.is_home && self.failure.set(reason.into()).is_ok() {
             self.next_generation();
@@ -201,7 +206,8 @@ impl Store {
         }
     }
 
-    /// Returns the space that stays free while other disks have some. At home, the metadata and inline content need it.
+    /// Returns the space that stays free while other disks have some. At home, the metadata and inline
+    /// content need it.
     pub(super) fn headroom_bytes(&self) -> u64 {
         if self.is_home {
             self.observed.lock().space.capacity_bytes / 4
@@ -241,8 +247,8 @@ impl Store {
         result
     }
 
-    /// Reads a small range of a chunk if it is in memory, which costs less than switching to a reader thread and back. Even that may
-    /// wait for a hanging disk, so the other stores do not try.
+    /// Reads a small range of a chunk if it is in memory, which costs less than switching to a reader thread
+    /// and back. Even that may wait for a hanging disk, so the other stores do not try.
     pub(super) fn read_cached(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkRange> {
         (self.is_home && length <= CACHED_READ_BYTES_MAX)
             .then(|| self.content.read_cached(id, offset, length))?
@@ -280,7 +286,8 @@ impl Store {
         self.wait_for(move |store| store.changes.count(|| change(&store.content)))
     }
 
-    /// Rewrites sparse segments. The search for them reads inodes, so an added disk is spared until the result may differ. Blocking.
+    /// Rewrites sparse segments. The search for them reads inodes, so an added disk is spared until the
+    /// result may differ. Blocking.
     pub(super) fn rewrite_sparse(
         self: &Arc<Self>,
         budget_bytes: u64,
@@ -303,8 +310,8 @@ impl Store {
         Ok(done)
     }
 
-    /// Discards chunks, but does not wait for a silent disk, because callers hold locks that the whole node needs. Chunks that are
-    /// still held when this returns stay held. Blocking.
+    /// Discards chunks, but does not wait for a silent disk, because callers hold locks that the whole node
+    /// needs. Chunks that are still held when this returns stay held. Blocking.
     pub(super) fn discard(self: &Arc<Self>, permit: Discard) -> Result<u64, ContentError> {
         if self.is_home {
             return self.content.discard(&permit);

@@ -1,4 +1,5 @@
-//! Tests of several chunk stores as one. The stores share a filesystem here; the cluster tests use real disks.
+//! Tests of several chunk stores as one. The stores share a filesystem here; the cluster tests use real
+//! disks.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;

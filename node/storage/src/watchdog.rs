@@ -1,8 +1,9 @@
 //! Takes a disk out of service when it hangs, or when its files vanish.
 //!
-//! Invariants: a slow disk stays in service for as long as it makes progress. Silence is counted in ticks and not by the clock,
-//! so a paused process does not blame its disks. The checks write nothing. While a working disk is unused, they look only at inodes
-//! that the store keeps open, so they let it sleep even if the kernel has dropped its caches.
+//! Invariants: a slow disk stays in service for as long as it makes progress. Silence is counted in ticks and
+//! not by the clock, so a paused process does not blame its disks. The checks write nothing. While a working
+//! disk is unused, they look only at inodes that the store keeps open, so they let it sleep even if the
+//! kernel has dropped its caches.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -42,7 +43,8 @@ impl Silence {
     }
 }
 
-/// Watches one store. Each kind of work is judged separately, because cached reads succeed on a disk whose writes hang.
+/// Watches one store. Each kind of work is judged separately, because cached reads succeed on a disk whose
+/// writes hang.
 pub(super) struct Watchdog {
     pub store: Arc<Store>,
     ticks: u64,
@@ -96,7 +98,8 @@ impl Watchdog {
     }
 }
 
-/// Checks the disk and measures its space. An error that says nothing about the disk, such as a lack of memory, is ignored.
+/// Checks the disk and measures its space. An error that says nothing about the disk, such as a lack of
+/// memory, is ignored.
 fn check(store: &Store, all_files: bool) -> Result<(), String> {
     store.content.detect_read_only();
     match check_marker(store) {
@@ -123,7 +126,8 @@ fn check(store: &Store, all_files: bool) -> Result<(), String> {
 
 fn check_marker(store: &Store) -> io::Result<()> {
     let marker = store.path.join(MARKER_FILE);
-    // Only a read tells a read-only disk from one that is gone. On other disks, it would write the access time.
+    // Only a read tells a read-only disk from one that is gone. On other disks, it would write the access
+    // time.
     if store.content.is_read_only() {
         std::fs::read(marker).map(drop)
     } else {
@@ -131,7 +135,8 @@ fn check_marker(store: &Store) -> io::Result<()> {
     }
 }
 
-/// Checks that the store's files exist, if the disk was used or their directory has changed since the last check.
+/// Checks that the store's files exist, if the disk was used or their directory has changed since the last
+/// check.
 fn check_files(store: &Store) -> Result<(), String> {
     let modified = store
         .content

@@ -30,12 +30,12 @@ pub struct TokenRequest {
     /// Number of days until the token expires. By default, it never expires.
     #[schema(minimum = 1, maximum = 36_525)]
     pub days: Option<u32>,
-    /// Create a mount token, which permits mounting the directory and gives no access over HTTP. The directory must exist, and the
-    /// scope must be `read` or `write`.
+    /// Create a mount token, which permits mounting the directory and gives no access over HTTP. The
+    /// directory must exist, and the scope must be `read` or `write`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mount: bool,
-    /// The owner of everything that is created with the token, as `UID:GID`. It is not a login: file permissions do not restrict an
-    /// API token.
+    /// The owner of everything that is created with the token, as `UID:GID`. It is not a login: file
+    /// permissions do not restrict an API token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// Also return the token's S3 keys. A mount token has none.
@@ -64,12 +64,13 @@ pub struct TokenView {
     pub mount: bool,
     /// The owner of everything that is created with the token, as `UID:GID`.
     pub owner: Option<String>,
-    /// False while a new mount token does not work yet, because the nodes are counting the files in its directory.
+    /// False while a new mount token does not work yet, because the nodes are counting the files in its
+    /// directory.
     #[serde(default = "yes")]
     #[schema(required)]
     pub ready: bool,
-    /// Whether the directory of a mount token was deleted; `directory` is then its path at the token's creation. An administrator's
-    /// restore revives the token.
+    /// Whether the directory of a mount token was deleted; `directory` is then its path at the token's
+    /// creation. An administrator's restore revives the token.
     #[serde(default)]
     #[schema(required)]
     pub missing: bool,
@@ -97,10 +98,11 @@ pub struct CredentialView {
 /// A new token.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct NewToken {
-    /// The secret token; for a mount token, the mount string, which includes addresses and the CA. It cannot be retrieved again.
+    /// The secret token; for a mount token, the mount string, which includes addresses and the CA. It cannot
+    /// be retrieved again.
     pub token: String,
-    /// Present if the directory does not exist yet or shares files through hard links, or if the cluster also admits clients
-    /// without the mount token.
+    /// Present if the directory does not exist yet or shares files through hard links, or if the cluster also
+    /// admits clients without the mount token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The S3 keys, if they were requested.
@@ -155,9 +157,11 @@ pub struct MountView {
     pub token: Option<TokenView>,
     /// When the session was opened (RFC 3339).
     pub opened: String,
-    /// Seconds since it last called the leader or, unless it is active, since its session ended. An idle mount calls every five seconds.
+    /// Seconds since it last called the leader or, unless it is active, since its session ended. An idle
+    /// mount calls every five seconds.
     pub silent_s: u64,
-    /// Bytes that applications have read since it was mounted, except from the page cache; null without a recent report.
+    /// Bytes that applications have read since it was mounted, except from the page cache; null without a
+    /// recent report.
     pub read_bytes: Option<u64>,
     /// Bytes that applications have written since it was mounted; null without a recent report.
     pub written_bytes: Option<u64>,
@@ -165,8 +169,8 @@ pub struct MountView {
     pub rates: Option<crate::load::MountRates>,
     /// The number of files on which it holds locks, or manages them as their only user; counted up to 10,000.
     pub locked_files: usize,
-    /// The CAs that it will trust after a reboot, each as the SHA-256 of its certificate in hexadecimal. Empty if it has not reported
-    /// them to the current leader, as older versions never do.
+    /// The CAs that it will trust after a reboot, each as the SHA-256 of its certificate in hexadecimal.
+    /// Empty if it has not reported them to the current leader, as older versions never do.
     #[serde(default)]
     #[schema(required)]
     pub authorities: Vec<String>,

@@ -1,5 +1,6 @@
-//! Keeps the JSON names of earlier releases working. Reports use the standard names, and this module adds the released ones beside
-//! them, both in responses and in the OpenAPI document. For a client, it does the reverse.
+//! Keeps the JSON names of earlier releases working. Reports use the standard names, and this module adds the
+//! released ones beside them, both in responses and in the OpenAPI document. For a client, it does the
+//! reverse.
 //!
 //! Names are matched at any depth, so this must not be applied to JSON whose keys come from users.
 
@@ -37,7 +38,8 @@ const FIELDS: &[(&str, &str)] = &[
     ("scrub_pass_seconds_to_go", "coverage_seconds_to_go"),
     ("scrub_passes_completed", "coverages_completed"),
 ];
-/// Renamed fields and schemas that contain the cluster state. Their aliases use the released [`STATES`] and schemas.
+/// Renamed fields and schemas that contain the cluster state. Their aliases use the released [`STATES`] and
+/// schemas.
 const HEALTH: &[(&str, &str)] = &[
     ("health", "judgement"),
     ("indicators", "standing"),
@@ -86,7 +88,8 @@ fn add(json: &mut Value, parent: &str) {
     }
 }
 
-/// Replaces state names and schema references with their released forms. Other text, such as the name of a zone, stays.
+/// Replaces state names and schema references with their released forms. Other text, such as the name of a
+/// zone, stays.
 fn use_released_states(json: &mut Value, parent: &str) {
     match json {
         Value::Object(object) => object

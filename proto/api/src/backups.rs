@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The rule for the name of a job, which becomes part of the names of snapshots, directories and systemd units.
+/// The rule for the name of a job, which becomes part of the names of snapshots, directories and systemd
+/// units.
 pub const NAME_RULE: &str =
     "a job's name has 1 to 32 letters, digits, `-` and `_`, and begins with a letter or digit";
 
@@ -27,7 +28,8 @@ pub struct BackupJobRequest {
     /// The directory to back up; the default is the root.
     #[serde(default)]
     pub directory: String,
-    /// Whether runs may mount that directory, which makes it a boundary for renames and hard links. The root may always be mounted.
+    /// Whether runs may mount that directory, which makes it a boundary for renames and hard links. The root
+    /// may always be mounted.
     #[serde(default)]
     pub allow_mount: bool,
 }
@@ -106,7 +108,8 @@ pub struct BackupBegin {
 pub struct BackupFinish {
     /// The number of the run; null for an error that has prevented a run.
     pub run: Option<u64>,
-    /// Whether the destination has durably stored the pending snapshot, and needs it as the base of the next run.
+    /// Whether the destination has durably stored the pending snapshot, and needs it as the base of the next
+    /// run.
     #[serde(default)]
     pub stored: bool,
     /// Why the run has failed or is incomplete; null if it has succeeded. Only the first 500 bytes are kept.

@@ -1,6 +1,7 @@
 //! The body of an error response, and the errors that many routes have in common.
 //!
-//! A route lists such an error by name, and the comment of the error is its description in the OpenAPI document.
+//! A route lists such an error by name, and the comment of the error is its description in the OpenAPI
+//! document.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoResponses, ToSchema};

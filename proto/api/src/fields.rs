@@ -8,7 +8,8 @@ pub fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) -> Resu
     T::deserialize(field).map(Some)
 }
 
-/// Leaves a field at its default, whatever was sent. Unlike `skip_deserializing`, this keeps the field in the schema.
+/// Leaves a field at its default, whatever was sent. Unlike `skip_deserializing`, this keeps the field in the
+/// schema.
 pub fn unread<'de, T: Default, D: Deserializer<'de>>(field: D) -> Result<T, D::Error> {
     IgnoredAny::deserialize(field).map(|_| T::default())
 }

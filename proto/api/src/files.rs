@@ -43,11 +43,12 @@ pub struct FileEntry {
 /// The durability settings of the cluster.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct DurabilityView {
-    /// The default mode for mounts without the `durability` option. With `close`, a change is durable when close, mkdir or rename
-    /// returns. With `fsync`, it is durable after fsync(2) or within a second.
+    /// The default mode for mounts without the `durability` option. With `close`, a change is durable when
+    /// close, mkdir or rename returns. With `fsync`, it is durable after fsync(2) or within a second.
     #[schema(value_type = String, pattern = "^(close|fsync)$")]
     pub durability: Durability,
-    /// How long a mount may be unresponsive before it loses its write leases, in seconds. Other mounts may wait that long for it.
+    /// How long a mount may be unresponsive before it loses its write leases, in seconds. Other mounts may
+    /// wait that long for it.
     #[schema(minimum = 3, maximum = 60, value_type = u32, required)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub eviction_s: Option<u32>,
@@ -55,7 +56,8 @@ pub struct DurabilityView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = bool, required)]
     pub defer_appends: Option<bool>,
-    /// Whether mounts in `fsync` mode may defer O_TRUNC together with the new content, which makes overwriting small files much faster.
+    /// Whether mounts in `fsync` mode may defer O_TRUNC together with the new content, which makes
+    /// overwriting small files much faster.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = bool, required)]
     pub defer_rewrites: Option<bool>,
@@ -185,7 +187,8 @@ pub struct StoredFile {
 pub struct DirectoryUsage {
     /// The name; empty for the root.
     pub name: String,
-    /// The size of all files in bytes, excluding holes and replication. A file's size is divided equally among its hard links.
+    /// The size of all files in bytes, excluding holes and replication. A file's size is divided equally
+    /// among its hard links.
     pub bytes: u64,
     /// The number of entries other than directories.
     pub files: u64,
@@ -202,14 +205,15 @@ pub struct UsageReport {
     pub largest: Vec<DirectoryUsage>,
 }
 
-/// The header with which an administrator gives the `UID:GID` of a directory that MKCOL creates. A node that knows it repeats it in
-/// the response.
+/// The header with which an administrator gives the `UID:GID` of a directory that MKCOL creates. A node that
+/// knows it repeats it in the response.
 pub const OWNER_HEADER: &str = "x-quorumfs-owner";
 
 /// A directory that an administrator has made public.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct StatusPublicBucket {
-    /// The path at which it was made public, without a leading slash. Its last name is the name of the bucket.
+    /// The path at which it was made public, without a leading slash. Its last name is the name of the
+    /// bucket.
     pub path: String,
     /// Whether anybody can read it: the directory is still at that path, and not blocked.
     pub served: bool,

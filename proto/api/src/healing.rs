@@ -64,7 +64,8 @@ pub struct LastError {
 pub struct RepairStatus {
     /// Whether a scrub pass is running.
     pub running: bool,
-    /// Number of successful SHA-256 checks of local replicas since the node started. A replica counts each time it is checked.
+    /// Number of successful SHA-256 checks of local replicas since the node started. A replica counts each
+    /// time it is checked.
     pub verified_chunks: u64,
     /// Bytes of these replicas.
     pub verified_bytes: u64,
@@ -76,7 +77,8 @@ pub struct RepairStatus {
     pub obsolete: u64,
     /// Corrupt replicas without a good replacement.
     pub under_repair: u64,
-    /// Chunks of which every node has confirmed that it has no intact replica, including those that other members should hold.
+    /// Chunks of which every node has confirmed that it has no intact replica, including those that other
+    /// members should hold.
     pub unrepairable_chunks: u64,
     /// The files that contain these chunks, found by a bounded search (at most 1000).
     pub unrepairable_files: Vec<String>,
@@ -92,7 +94,8 @@ pub struct RepairStatus {
     pub scrub_pass_began_unix_ms: Option<u64>,
     /// Seconds until this scrub pass ends at the configured rate limit; null between passes.
     pub scrub_pass_seconds_to_go: Option<u64>,
-    /// Seconds that a full scrub pass takes at the rate limit. Every chunk is verified within this time plus the scrub interval.
+    /// Seconds that a full scrub pass takes at the rate limit. Every chunk is verified within this time plus
+    /// the scrub interval.
     pub scrub_pass_seconds: u64,
     /// Seconds between the starts of two passes. Unless it is configured, it grows with the stored data.
     #[serde(default)]
@@ -110,8 +113,8 @@ pub struct RepairStatus {
     pub last_scrub_pass_chunks: Option<u64>,
     /// Maximum number of bytes verified per second.
     pub bytes_per_s_max: u64,
-    /// Chunk store files that could not be read completely. They were quarantined, but may still contain readable chunks, so delete
-    /// them only when no chunk is missing.
+    /// Chunk store files that could not be read completely. They were quarantined, but may still contain
+    /// readable chunks, so delete them only when no chunk is missing.
     #[serde(default)]
     #[schema(required)]
     pub files_quarantined: Vec<String>,
@@ -132,7 +135,8 @@ pub enum FileState {
     Healthy,
     /// Some replicas were corrupt or missing; intact ones have been written.
     Repaired,
-    /// Some replicas are still corrupt or missing, or could not be examined, but every chunk has an intact replica.
+    /// Some replicas are still corrupt or missing, or could not be examined, but every chunk has an intact
+    /// replica.
     Degraded,
     /// At least one chunk has no intact replica on any reachable node.
     Damaged,
@@ -214,7 +218,8 @@ pub struct FileResult {
     pub size: u64,
     /// The state of the file.
     pub state: FileState,
-    /// Offset up to which data was verified; less than `size` if the file has more chunks than one request can verify.
+    /// Offset up to which data was verified; less than `size` if the file has more chunks than one request
+    /// can verify.
     pub verified_to: u64,
     /// The result of each member.
     pub nodes: Vec<NodeResult>,
@@ -231,11 +236,13 @@ pub enum WalkReason {
     Start,
     /// The metadata was replaced by a Raft snapshot.
     SnapshotInstalled,
-    /// The queue that notifies recovery of applied entries overflowed, or the metadata lookup of a new chunk failed.
+    /// The queue that notifies recovery of applied entries overflowed, or the metadata lookup of a new chunk
+    /// failed.
     EffectsDropped,
     /// The chunk store lost chunks whose IDs are unknown, or the metadata lookup of a missing chunk failed.
     ContentLost,
-    /// There were too many missing or excess chunks to track, or inline data was stored after its log entry had been applied.
+    /// There were too many missing or excess chunks to track, or inline data was stored after its log entry
+    /// had been applied.
     MoreMissing,
     /// The placement assigns other chunks to this node than before.
     PlacementChanged,
@@ -289,7 +296,8 @@ pub struct PassReport {
 pub struct SyncReport {
     /// Whether this request starts a pass.
     pub started: bool,
-    /// Whether a complete pass was running or about to start; this request then only retries the missing chunks.
+    /// Whether a complete pass was running or about to start; this request then only retries the missing
+    /// chunks.
     pub already_running: bool,
     /// The scope of the pass.
     pub began: PassKind,
@@ -306,7 +314,8 @@ pub struct RecoveryStatus {
     pub counted: bool,
     /// Number of files, directories and other inodes, without the root.
     pub total_files: u64,
-    /// Number of inodes without missing data on this node; null if the files of the missing chunks are not known.
+    /// Number of inodes without missing data on this node; null if the files of the missing chunks are not
+    /// known.
     pub local_files: Option<u64>,
     /// Chunks that files refer to.
     pub referenced_chunks: u64,
@@ -318,8 +327,8 @@ pub struct RecoveryStatus {
     pub held_bytes: u64,
     /// Number of replicas of each chunk.
     pub replica_count: usize,
-    /// Chunks held here but assigned to other nodes; they are deleted when those nodes hold them (at most 262144 are
-    /// counted).
+    /// Chunks held here but assigned to other nodes; they are deleted when those nodes hold them (at most
+    /// 262144 are counted).
     pub excess_chunks: u64,
     /// Referenced chunks that should be held here and are missing.
     pub missing_chunks: u64,
@@ -365,7 +374,8 @@ pub struct Replicated {
 pub struct Deleted {
     /// The chunk ID.
     pub chunk: String,
-    /// The disk space freed immediately, in bytes. The remaining space is freed when the chunk's segment file is removed.
+    /// The disk space freed immediately, in bytes. The remaining space is freed when the chunk's segment file
+    /// is removed.
     pub freed_bytes: u64,
 }
 

@@ -85,8 +85,8 @@ pub struct ResponseReport {
 pub struct NodeReport {
     /// The member's slot.
     pub slot: u16,
-    /// `healthy` if all observers reach the member, `unhealthy` if none does, `disputed` if some do, and `unknown` if there are no
-    /// probe results.
+    /// `healthy` if all observers reach the member, `unhealthy` if none does, `disputed` if some do, and
+    /// `unknown` if there are no probe results.
     pub state: MergedState,
     /// Slots of the nodes that reach the member.
     pub reached_by: Vec<u16>,
@@ -203,15 +203,15 @@ impl ClusterHealth {
 /// The state of this node's clock; for `/status` and `/health/status`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ClockReport {
-    /// `off`: no server is configured. `unsynchronized`: no server has responded, ever or recently. `synchronized`. `skewed`: more
-    /// than a second off.
+    /// `off`: no server is configured. `unsynchronized`: no server has responded, ever or recently.
+    /// `synchronized`. `skewed`: more than a second off.
     pub state: ClockState,
     /// The value to add to this node's clock to get the server's time, in microseconds.
     pub offset_us: Option<i64>,
     /// Round-trip time to the server, excluding its processing time, in microseconds.
     pub delay_us: Option<u64>,
-    /// Possible error of `offset_us`, in microseconds: half the delay, the server's own uncertainty, and the possible drift since
-    /// the response.
+    /// Possible error of `offset_us`, in microseconds: half the delay, the server's own uncertainty, and the
+    /// possible drift since the response.
     pub uncertainty_us: Option<u64>,
     /// The server of this estimate.
     pub server: Option<String>,
@@ -292,7 +292,8 @@ pub struct WebhookTest {
     pub host: String,
 }
 
-/// The further failures that the cluster survives now, whichever nodes they hit. Unreachable nodes and missing replicas reduce them.
+/// The further failures that the cluster survives now, whichever nodes they hit. Unreachable nodes and
+/// missing replicas reduce them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Survival {
     /// The number of disks, including those with a data directory, whose failure stops their node.
@@ -311,7 +312,8 @@ pub struct Survival {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = ClusterProblem)]
 pub struct Problem {
-    /// The kind of problem, such as `node_unreachable`. The manual's page on operations lists the codes, which never change.
+    /// The kind of problem, such as `node_unreachable`. The manual's page on operations lists the codes,
+    /// which never change.
     #[serde(default)]
     #[schema(required)]
     pub code: String,

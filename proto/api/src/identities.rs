@@ -85,7 +85,8 @@ pub struct AdoptRequest {
 pub struct AuthorityView {
     /// The certificates of the CAs that this node trusts, in PEM format.
     pub certificates: String,
-    /// The SHA-256 of the CA certificate with which the cluster issues certificates, in hexadecimal; null if it does not hold the key.
+    /// The SHA-256 of the CA certificate with which the cluster issues certificates, in hexadecimal; null if
+    /// it does not hold the key.
     pub fingerprint: Option<String>,
     /// The replacement of the CA that is in progress.
     pub rotation: Option<RotationView>,
@@ -98,8 +99,8 @@ pub struct AuthorityView {
 pub struct RotationView {
     /// The SHA-256 of the new CA's certificate, in hexadecimal.
     pub fingerprint: String,
-    /// `trust` adds the new CA, `issue` replaces the nodes' certificates, and `retire` removes the old CA. `withdraw` follows a
-    /// cancellation.
+    /// `trust` adds the new CA, `issue` replaces the nodes' certificates, and `retire` removes the old CA.
+    /// `withdraw` follows a cancellation.
     pub stage: String,
     /// The nodes that have not completed this stage, each with the reason.
     pub waiting_for: Vec<String>,
@@ -134,8 +135,8 @@ pub enum RotationAction {
 pub struct RotationRequest {
     /// The step to take.
     pub action: RotationAction,
-    /// Only with `begin`: when a node was stolen, in seconds since 1970. The rotation then also replaces all S3 keys and ends all
-    /// share links.
+    /// Only with `begin`: when a node was stolen, in seconds since 1970. The rotation then also replaces all
+    /// S3 keys and ends all share links.
     pub stolen_unix_s: Option<u32>,
 }
 
@@ -202,7 +203,8 @@ pub struct RevokeRequest {
     pub undo: bool,
 }
 
-/// A request to shut out a stolen machine. It may be repeated. The machine's tokens must be revoked separately.
+/// A request to shut out a stolen machine. It may be repeated. The machine's tokens must be revoked
+/// separately.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TheftRequest {
@@ -213,8 +215,9 @@ pub struct TheftRequest {
     /// The keys to revoke, as `GET /certificates` lists them.
     #[serde(default)]
     pub keys: Vec<String>,
-    /// Whether the machine is or was a node. All S3 keys and share links then change, and a rotation of the CA begins. Until that ends,
-    /// the old CA is trusted only for the members and for the certificates that were known at `stolen_unix_s`.
+    /// Whether the machine is or was a node. All S3 keys and share links then change, and a rotation of the
+    /// CA begins. Until that ends, the old CA is trusted only for the members and for the certificates that
+    /// were known at `stolen_unix_s`.
     #[serde(default)]
     pub node: bool,
     /// When it was stolen, in seconds since 1970.

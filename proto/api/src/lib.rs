@@ -1,13 +1,16 @@
-//! The bodies of the REST API's requests and responses, shared by the node and the `quorumfs` command. No other crate derives
-//! OpenAPI schemas. The comments of the types and fields are the descriptions in `/openapi.json`.
+//! The bodies of the REST API's requests and responses, shared by the node and the `quorumfs` command. No
+//! other crate derives OpenAPI schemas. The comments of the types and fields are the descriptions in
+//! `/openapi.json`.
 //!
 //! The command must work with nodes of earlier and later releases, so:
 //!
 //! - A request rejects unknown fields. A field that is added to one must be omitted unless it is used.
-//! - A response ignores unknown fields. A field that is added to one needs `serde(default)`, with `schema(required)`. If a client
-//!   could mistake the default for a fact, the field is an `Option` instead, with `schema(value_type)`.
-//! - An enum in a response has a `serde(other)` variant, or lies in an `unread` field, which decodes as its default. The exceptions
-//!   are [`health::ClusterState`] and [`healing::FileState`]: exit codes depend on them, so they cannot be extended.
+//! - A response ignores unknown fields. A field that is added to one needs `serde(default)`, with
+//!   `schema(required)`. If a client could mistake the default for a fact, the field is an `Option` instead,
+//!   with `schema(value_type)`.
+//! - An enum in a response has a `serde(other)` variant, or lies in an `unread` field, which decodes as its
+//!   default. The exceptions are [`health::ClusterState`] and [`healing::FileState`]: exit codes depend on
+//!   them, so they cannot be extended.
 //! - A renamed field is listed in [`aliases`].
 //!
 //! This crate knows no routes and does no I/O.

@@ -7,16 +7,16 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The virtual attribute of a mount's root that contains its [`Activity`] as JSON. The kernel checks no permissions for a name that
-/// begins with `system.`, so reading it needs no quorum.
+/// The virtual attribute of a mount's root that contains its [`Activity`] as JSON. The kernel checks no
+/// permissions for a name that begins with `system.`, so reading it needs no quorum.
 pub const ACTIVITY_ATTRIBUTE: &str = "system.quorumfs.activity";
 /// A mount collects its activity until the attribute has not been read for this many seconds.
 pub const ACTIVITY_IDLE_S_MAX: u64 = 10;
 /// The shortest period of an [`Activity`], in seconds. Within it, all readers get the previous one.
 pub const ACTIVITY_PERIOD_S_MIN: u64 = 1;
 
-/// Weighs work by its cost to the cluster, in requests. Each chunk of written data is an upload, and about a hundred deferred calls
-/// share one command.
+/// Weighs work by its cost to the cluster, in requests. Each chunk of written data is an upload, and about a
+/// hundred deferred calls share one command.
 fn weight(calls: f64, requests: f64, written_bytes: f64) -> f64 {
     requests + written_bytes / f64::from(CHUNK_BYTES_MAX) + calls / 100.0
 }
@@ -26,7 +26,8 @@ fn weight(calls: f64, requests: f64, written_bytes: f64) -> f64 {
 pub struct MountRates {
     /// Calls of applications per second, except those that the kernel's caches serve.
     pub calls_per_s: f64,
-    /// Queries, commands and fetches sent to the cluster per second; null if the mount's version does not count them.
+    /// Queries, commands and fetches sent to the cluster per second; null if the mount's version does not
+    /// count them.
     pub requests_per_s: Option<f64>,
     /// Bytes that applications read per second, except from the page cache.
     pub read_bytes_per_s: f64,
@@ -35,7 +36,8 @@ pub struct MountRates {
 }
 
 impl MountRates {
-    /// Returns the measure by which mounts are ranked. Without a count of requests, each call may have been one.
+    /// Returns the measure by which mounts are ranked. Without a count of requests, each call may have been
+    /// one.
     pub fn weight(&self) -> f64 {
         let requests = self.requests_per_s.unwrap_or(self.calls_per_s);
         weight(self.calls_per_s, requests, self.written_bytes_per_s)
@@ -70,7 +72,8 @@ impl Add for MountRates {
     }
 }
 
-/// Splits `mount on HOST:PATH (version VERSION, process ID)`, which is how released mounts describe themselves.
+/// Splits `mount on HOST:PATH (version VERSION, process ID)`, which is how released mounts describe
+/// themselves.
 pub fn location_and_version(description: &str) -> (&str, Option<&str>) {
     let rest = description.strip_prefix("mount on ").unwrap_or(description);
     match rest.rsplit_once(" (version ") {
@@ -93,7 +96,8 @@ pub struct Activity {
 /// The activity of all processes with the same name and user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramActivity {
-    /// Null for the kernel's own calls, for processes that the mount cannot see, and for those beyond its limits.
+    /// Null for the kernel's own calls, for processes that the mount cannot see, and for those beyond its
+    /// limits.
     pub name: Option<String>,
     /// The user; null if unknown.
     pub uid: Option<u32>,
@@ -101,7 +105,8 @@ pub struct ProgramActivity {
     pub pid: Option<u32>,
     /// The number of known processes.
     pub processes: usize,
-    /// The deepest directory that contains two thirds of the calls, in the form of [`PathActivity::path`]; null if unknown.
+    /// The deepest directory that contains two thirds of the calls, in the form of [`PathActivity::path`];
+    /// null if unknown.
     pub directory: Option<String>,
     /// The sum over all paths.
     #[serde(flatten)]
@@ -113,7 +118,8 @@ pub struct ProgramActivity {
 /// The activity of a program in one directory, without its subdirectories.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathActivity {
-    /// The directory, or the file if all calls concerned one. It begins with `/` for the mount's root, or with `…` if the start is unknown.
+    /// The directory, or the file if all calls concerned one. It begins with `/` for the mount's root, or
+    /// with `…` if the start is unknown.
     pub path: String,
     /// The work done there.
     #[serde(flatten)]

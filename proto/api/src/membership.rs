@@ -37,12 +37,14 @@ pub struct MembershipView {
     pub failures_tolerated: usize,
     /// The configured number of replicas of each chunk.
     pub replicas: u8,
-    /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most the nodes that store data.
+    /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most the
+    /// nodes that store data.
     pub replica_count: usize,
     /// The older name of `replica_count`.
     #[schema(deprecated)]
     pub copies: usize,
-    /// The reason why a removal is still pending, or null. Without a layout table, only the leader and the removal request report it.
+    /// The reason why a removal is still pending, or null. Without a layout table, only the leader and the
+    /// removal request report it.
     pub removal: Option<String>,
     /// In the response to a removal: how it lowers the replica count or the fault tolerance. Otherwise null.
     pub warning: Option<String>,
@@ -74,7 +76,8 @@ pub struct RemoveRequest {
     /// Whether to cancel the removal of these nodes instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cancel: bool,
-    /// Whether the nodes are permanently lost, and should be removed even if some data has no other replica. Needs a layout table.
+    /// Whether the nodes are permanently lost, and should be removed even if some data has no other replica.
+    /// Needs a layout table.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub accept_loss: bool,
 }
@@ -151,7 +154,8 @@ pub struct SetMemberRequest {
 /// How the cluster places its data.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct LayoutView {
-    /// Whether weights and zones are in effect. If not, data is spread evenly over the voters, and `members` is empty.
+    /// Whether weights and zones are in effect. If not, data is spread evenly over the voters, and `members`
+    /// is empty.
     pub enabled: bool,
     /// The log index of the table's last change; 0 unless `enabled`.
     pub epoch: u64,

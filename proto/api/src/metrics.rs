@@ -169,7 +169,8 @@ pub struct HttpRow {
     pub failures: u64,
     /// Number of responses in each class of statuses.
     pub statuses: Vec<StatusRow>,
-    /// Bytes of request bodies for uploads, of both bodies for S3, and of response bodies for all other endpoints.
+    /// Bytes of request bodies for uploads, of both bodies for S3, and of response bodies for all other
+    /// endpoints.
     pub bytes: u64,
     /// Time from the head of the request to the end of the response's body.
     #[serde(serialize_with = "as_latency")]

@@ -67,7 +67,8 @@ pub struct NodeSummary {
     pub commit_p50_us: u64,
     /// 99th percentile of the commit latency, in microseconds.
     pub commit_p99_us: u64,
-    /// Host, directory and process of each mount that contacted the node recently. All mounts contact the leader.
+    /// Host, directory and process of each mount that contacted the node recently. All mounts contact the
+    /// leader.
     #[serde(default)]
     #[schema(required)]
     pub mounts: Vec<String>,
@@ -81,7 +82,8 @@ pub struct NodeSummary {
     #[serde(default)]
     #[schema(required)]
     pub version: String,
-    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match. Informational only.
+    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match.
+    /// Informational only.
     pub outdated_settings: Option<String>,
     /// Why the node is not participating in consensus although it is reachable; null if it is participating.
     pub not_participating: Option<String>,
@@ -91,9 +93,11 @@ pub struct NodeSummary {
     pub expiring_certificates: Vec<String>,
     /// The node's leader priority; null if it runs an older release, which counts as the default.
     pub leader_priority: Option<u32>,
-    /// The node's round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0 on loopback.
+    /// The node's round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0
+    /// on loopback.
     pub majority_round_trip_us: Option<u64>,
-    /// Whether a flush of the node's log was slow in the last five minutes; if so, it is not made leader automatically.
+    /// Whether a flush of the node's log was slow in the last five minutes; if so, it is not made leader
+    /// automatically.
     #[serde(default)]
     #[schema(required)]
     pub slow_disk: bool,
@@ -142,7 +146,8 @@ pub struct LocalDisk {
     pub home: bool,
     /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
     pub state: String,
-    /// The cause and the remedy if the disk is read-only, missing or failed, or if its drain cannot continue; otherwise null.
+    /// The cause and the remedy if the disk is read-only, missing or failed, or if its drain cannot continue;
+    /// otherwise null.
     pub problem: Option<String>,
     /// The size of the filesystem.
     pub capacity_bytes: u64,
@@ -173,7 +178,8 @@ pub struct LocalDisks {
 pub struct DiskRequest {
     /// The absolute path of the disk's directory on the node.
     pub path: String,
-    /// Add a directory on the root filesystem, or forget a disk that is not drained. It has no effect on a drain.
+    /// Add a directory on the root filesystem, or forget a disk that is not drained. It has no effect on a
+    /// drain.
     #[serde(default)]
     pub force: bool,
 }

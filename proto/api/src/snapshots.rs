@@ -15,7 +15,8 @@ pub struct SnapshotView {
     pub name: String,
     /// The creation time (RFC 3339).
     pub time: String,
-    /// `manual`, `automatic` or `before_restore`. Manual snapshots are kept until a user deletes them; the other kinds expire.
+    /// `manual`, `automatic` or `before_restore`. Manual snapshots are kept until a user deletes them; the
+    /// other kinds expire.
     pub kind: String,
 }
 
@@ -40,7 +41,8 @@ pub struct CreatedSnapshot {
     /// The name, time and kind.
     #[serde(flatten)]
     pub snapshot: SnapshotView,
-    /// The names of the mount tokens whose mounts were still committing. The snapshot lacks their latest changes.
+    /// The names of the mount tokens whose mounts were still committing. The snapshot lacks their latest
+    /// changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfinished_tokens: Vec<String>,
 }
@@ -55,9 +57,11 @@ pub struct DetailedSnapshot {
     pub locked_until: Option<String>,
     /// The reason why it is never deleted early to free space, as text; null if it may be.
     pub protection: Option<String>,
-    /// The bytes that deleting only this snapshot would free, not counting replicas; null until they have been counted.
+    /// The bytes that deleting only this snapshot would free, not counting replicas; null until they have
+    /// been counted.
     pub unique_bytes: Option<u64>,
-    /// The bytes of deleted or overwritten data that it shares with other snapshots; null until they have been counted.
+    /// The bytes of deleted or overwritten data that it shares with other snapshots; null until they have
+    /// been counted.
     pub shared_bytes: Option<u64>,
 }
 
@@ -103,7 +107,8 @@ pub struct NewSnapshotLock {
     pub allow_long: bool,
 }
 
-/// The retention schedule of automatic snapshots. If all three counts are 0, no automatic snapshots are created.
+/// The retention schedule of automatic snapshots. If all three counts are 0, no automatic snapshots are
+/// created.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ScheduleView {
@@ -113,7 +118,8 @@ pub struct ScheduleView {
     pub hours: u16,
     /// Keep a snapshot from the start of each day, for this many days.
     pub days: u16,
-    /// The time zone for snapshot names and day boundaries, such as `Europe/Berlin`; null selects the leader's system time zone.
+    /// The time zone for snapshot names and day boundaries, such as `Europe/Berlin`; null selects the
+    /// leader's system time zone.
     pub time_zone: Option<String>,
 }
 
@@ -151,7 +157,8 @@ pub struct ExclusionView {
 pub struct ExclusionsView {
     /// The directories, sorted by path.
     pub exclusions: Vec<ExclusionView>,
-    /// Whether an exclusion is still being applied to existing files. A snapshot taken meanwhile may retain some of their data.
+    /// Whether an exclusion is still being applied to existing files. A snapshot taken meanwhile may retain
+    /// some of their data.
     pub in_progress: bool,
 }
 
@@ -196,7 +203,8 @@ pub struct PurgeProgress {
     pub obstacle: Option<String>,
 }
 
-/// The options of a restore. If neither `snapshot` nor `at` is given, the newest version that differs from the current one is restored.
+/// The options of a restore. If neither `snapshot` nor `at` is given, the newest version that differs from
+/// the current one is restored.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
@@ -204,10 +212,11 @@ pub struct RestoreRequest {
     pub snapshot: Option<String>,
     /// Selects the newest snapshot taken at or before this time (RFC 3339).
     pub at: Option<String>,
-    /// A new destination path from the root. Its parent must exist now or in the snapshot. By default, the path is restored in place.
+    /// A new destination path from the root. Its parent must exist now or in the snapshot. By default, the
+    /// path is restored in place.
     pub to: Option<String>,
-    /// The number of components before `.snapshots` in the path at which the version was found. This identifies the version if
-    /// directories have been renamed.
+    /// The number of components before `.snapshots` in the path at which the version was found. This
+    /// identifies the version if directories have been renamed.
     #[schema(maximum = 65535)]
     pub depth: Option<u16>,
     /// Change nothing, and report what the restore would do.
@@ -234,8 +243,8 @@ pub struct Restored {
     #[serde(default)]
     #[schema(required)]
     pub excluded: Vec<String>,
-    /// The public buckets in and above the destination, and those of the source that are not served. Null if they are unknown, and with
-    /// `dry_run`.
+    /// The public buckets in and above the destination, and those of the source that are not served. Null if
+    /// they are unknown, and with `dry_run`.
     #[serde(default)]
     #[schema(required)]
     pub public_buckets: Option<Vec<crate::files::StatusPublicBucket>>,
@@ -293,7 +302,8 @@ impl From<SnapshotSettings> for SnapshotSettingsView {
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewSnapshotSettings {
-    /// The number of days for which the schedule locks each daily snapshot; 0 for no locks. Existing locks are never shortened.
+    /// The number of days for which the schedule locks each daily snapshot; 0 for no locks. Existing locks
+    /// are never shortened.
     #[schema(maximum = 366)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lock_days: Option<u16>,
@@ -326,7 +336,8 @@ pub struct VersionView {
 pub struct VersionsView {
     /// Whether the path currently exists.
     pub exists: bool,
-    /// The versions, newest first. A file is listed once per distinct version, and a directory once per snapshot.
+    /// The versions, newest first. A file is listed once per distinct version, and a directory once per
+    /// snapshot.
     pub versions: Vec<VersionView>,
     /// The last 1,000 entries that were deleted from the directory or renamed, newest first.
     pub deleted: Vec<VersionView>,
@@ -337,7 +348,8 @@ pub struct VersionsView {
 /// The deleted or overwritten data of the files directly in one directory.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RetainedInDirectory {
-    /// The directory's path in the snapshot; empty for the root. Null stands for all other directories, and files without a name.
+    /// The directory's path in the snapshot; empty for the root. Null stands for all other directories, and
+    /// files without a name.
     pub path: Option<String>,
     /// The bytes that only this snapshot retains.
     pub unique_bytes: u64,

@@ -90,7 +90,8 @@ pub struct StatusReport {
     pub cluster_id: Option<String>,
     /// The software version.
     pub version: String,
-    /// The cluster's feature level, which rises when all members have been upgraded. Releases before 0.4.0 omit it.
+    /// The cluster's feature level, which rises when all members have been upgraded. Releases before 0.4.0
+    /// omit it.
     pub feature_level: Option<u32>,
     /// This node.
     pub node: StatusNode,
@@ -116,7 +117,8 @@ pub struct StatusReport {
     pub writable: bool,
     /// Why the cluster is not writable, or else a warning for the administrator.
     pub reason: Option<String>,
-    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match. Informational only.
+    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match.
+    /// Informational only.
     pub outdated_settings: Option<String>,
     /// The node's Raft term; each term has at most one leader.
     pub term: Option<u64>,
@@ -172,7 +174,8 @@ pub struct StatusReport {
 pub struct ClusterSpace {
     /// Used plus free space, in bytes.
     pub capacity_bytes: u64,
-    /// Bytes available for new file data: `fully_replicated_bytes`, or if that is 0, what fits until writes fail.
+    /// Bytes available for new file data: `fully_replicated_bytes`, or if that is 0, what fits until writes
+    /// fail.
     pub available_bytes: u64,
     /// Bytes that files and snapshots use or have reserved.
     #[serde(default)]
@@ -222,8 +225,8 @@ pub struct StatusClient {
 pub struct SnapshotUse {
     /// Number of snapshots.
     pub count: usize,
-    /// Bytes of file data that only snapshots reference, not counting replicas. With a large history, this is updated every few
-    /// minutes.
+    /// Bytes of file data that only snapshots reference, not counting replicas. With a large history, this is
+    /// updated every few minutes.
     pub kept_bytes: u64,
     /// Number of old metadata row versions that snapshots need.
     pub kept_rows: u64,

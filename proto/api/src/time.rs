@@ -1,7 +1,7 @@
 //! Timestamps in JSON.
 //!
-//! The calendar is implemented here because a timestamp can be any 64-bit number of seconds, while the range of `jiff` ends around
-//! the year 10000.
+//! The calendar is implemented here because a timestamp can be any 64-bit number of seconds, while the range
+//! of `jiff` ends around the year 10000.
 
 use quorumfs_proto::Timestamp;
 
@@ -18,9 +18,9 @@ pub fn rfc3339(time: Timestamp) -> String {
     )
 }
 
-/// Returns the date (year, month, day) `days` after 1970-01-01 in the proleptic Gregorian calendar: Howard Hinnant's
-/// `civil_from_days` (<https://howardhinnant.github.io/date_algorithms.html>). Years start in March here, so that the
-/// leap day is last.
+/// Returns the date (year, month, day) `days` after 1970-01-01 in the proleptic Gregorian calendar: Howard
+/// Hinnant's `civil_from_days` (<https://howardhinnant.github.io/date_algorithms.html>). Years start in March
+/// here, so that the leap day is last.
 fn civil_from_days(days: i128) -> (i128, i128, i128) {
     let days = days + 719_468;
     let era = days.div_euclid(146_097);

@@ -1,7 +1,9 @@
-//! The messages with which a backup lists a snapshot and fetches what it lacks. `node/docs/internals/formats.md` describes the exchange.
+//! The messages with which a backup lists a snapshot and fetches what it lacks.
+//! `node/docs/internals/formats.md` describes the exchange.
 //!
-//! A backup lists millions of entries every night, so these messages are binary [frames](frame). Nodes and backups of different
-//! releases exchange them, and manifests store them: append variants, and never change a struct.
+//! A backup lists millions of entries every night, so these messages are binary [frames](frame). Nodes and
+//! backups of different releases exchange them, and manifests store them: append variants, and never change a
+//! struct.
 
 use quorumfs_proto::{FileKind, Name, Timestamp, codec};
 use serde::{Deserialize, Serialize};
@@ -57,9 +59,11 @@ pub struct Version {
     pub size: u64,
     /// Whether a file that is not a directory has several names.
     pub is_linked: bool,
-    /// Suggests whether the data has changed. It is no proof, because a recovery can reuse inode numbers and versions.
+    /// Suggests whether the data has changed. It is no proof, because a recovery can reuse inode numbers and
+    /// versions.
     pub content_version: u64,
-    /// Changes with the inode's data or metadata. It includes the change time in nanoseconds, which a recovery does not repeat.
+    /// Changes with the inode's data or metadata. It includes the change time in nanoseconds, which a
+    /// recovery does not repeat.
     pub fingerprint: [u8; 8],
 }
 

@@ -1,4 +1,5 @@
-//! The messages and gRPC services of the Container Storage Interface that the volume plugin serves, generated from `proto/csi.proto`.
+//! The messages and gRPC services of the Container Storage Interface that the volume plugin serves, generated
+//! from `proto/csi.proto`.
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, clippy::unwrap_used)]
 

@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The number of bytes that count as progress. The pings of an idle connection take half a minute to add up to this.
+/// The number of bytes that count as progress. The pings of an idle connection take half a minute to add up
+/// to this.
 const STEP_BYTES: usize = 1 << 10;
 
 /// The time of the latest progress. Clones share it.

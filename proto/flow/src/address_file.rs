@@ -1,7 +1,8 @@
-//! A file of hints that let a process find its cluster after a restart. Each line has a key and its values, separated by spaces.
+//! A file of hints that let a process find its cluster after a restart. Each line has a key and its values,
+//! separated by spaces.
 //!
-//! Invariants: no caller waits for the disk. The file is replaced atomically, and only when a value has changed. A missing, damaged
-//! or unwritable file costs only the hints.
+//! Invariants: no caller waits for the disk. The file is replaced atomically, and only when a value has
+//! changed. A missing, damaged or unwritable file costs only the hints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
 //! Opens TCP connections over links that lose packets.
 //!
-//! The kernel retransmits a lost SYN after a second, which is too late for a failover, and a busy slow link loses many SYNs. So
-//! further attempts run concurrently with the first. Each begins with a different address of the host, in case one address drops
-//! all packets.
+//! The kernel retransmits a lost SYN after a second, which is too late for a failover, and a busy slow link
+//! loses many SYNs. So further attempts run concurrently with the first. Each begins with a different address
+//! of the host, in case one address drops all packets.
 
 use std::io;
 use std::net::SocketAddr;

@@ -3,7 +3,8 @@
 //! - [`Activity`] records when bytes last moved, so that timeouts can measure silence instead of duration.
 //! - [`connect()`] opens a TCP connection quickly even if packets are lost.
 //! - [`Resolver`] translates host names, also while the name server is slow or down.
-//! - [`Watched`] is a TCP connection for HTTP/2 that ends after a time of silence, and keeps the queues of the network short.
+//! - [`Watched`] is a TCP connection for HTTP/2 that ends after a time of silence, and keeps the queues of
+//!   the network short.
 //! - [`Window`] limits the bytes in flight by the measured throughput.
 //! - [`LinkMeter`] measures the speed and the queue of the link to one peer.
 //!
@@ -32,5 +33,6 @@ pub use resolver::{RESOLVER, Resolver};
 pub use watched::Watched;
 pub use window::{Window, WindowPermit};
 
-/// The size from which the duration of a transfer depends on the bandwidth rather than on round trips and flushes.
+/// The size from which the duration of a transfer depends on the bandwidth rather than on round trips and
+/// flushes.
 pub const BULK_BYTES_MIN: usize = 256 << 10;

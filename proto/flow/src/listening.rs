@@ -1,12 +1,13 @@
 //! Keeps an HTTP/2 connection reading while its socket is full.
 //!
-//! The `h2` crate reads no further frame until it has buffered a ping or the response to one, and it cannot buffer anything while
-//! a large data frame waits for the socket. On a slow link that takes seconds, in which responses and progress reports lie
-//! unread, and the peer seems to have stalled. So a write to a full socket waits only if a read has just found no data, or if the
-//! buffer here is full. Otherwise its bytes are kept in that buffer, and sent before any later ones.
+//! The `h2` crate reads no further frame until it has buffered a ping or the response to one, and it cannot
+//! buffer anything while a large data frame waits for the socket. On a slow link that takes seconds, in which
+//! responses and progress reports lie unread, and the peer seems to have stalled. So a write to a full socket
+//! waits only if a read has just found no data, or if the buffer here is full. Otherwise its bytes are kept
+//! in that buffer, and sent before any later ones.
 //!
-//! Kept bytes are sent by every operation that waits, reads included, so one task must do both the reading and the writing, as in
-//! `h2`.
+//! Kept bytes are sent by every operation that waits, reads included, so one task must do both the reading
+//! and the writing, as in `h2`.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -18,11 +19,11 @@ use tokio::time::Instant;
 
 use crate::pacing::Pacing;
 
-/// Maximum number of buffered bytes; at this limit, writes always wait. A peer has only one ping outstanding, for which one frame
-/// must be buffered.
+/// Maximum number of buffered bytes; at this limit, writes always wait. A peer has only one ping outstanding,
+/// for which one frame must be buffered.
 const KEPT_BYTES_MAX: usize = 512 << 10;
-/// A read and a write within this time are assumed to belong to the same poll of the caller. A wrong guess only costs a memory
-/// copy.
+/// A read and a write within this time are assumed to belong to the same poll of the caller. A wrong guess
+/// only costs a memory copy.
 const SAME_POLL: Duration = Duration::from_millis(5);
 
 /// A paced stream that notices when its peer makes room.
@@ -74,7 +75,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Listening<S> {
         }
     }
 
-    /// Returns whether the stream has accepted bytes after it was full, since the previous call of this method.
+    /// Returns whether the stream has accepted bytes after it was full, since the previous call of this
+    /// method.
     pub(crate) fn take_has_drained(&mut self) -> bool {
         std::mem::take(&mut self.outlet.has_drained)
     }

@@ -1,8 +1,9 @@
 //! Measures the link to one peer from the transfers that it acknowledges.
 //!
-//! The *service time* of a transfer runs from its start, or from the end of the transfer before it, to its acknowledgement. The rest of
-//! its duration is queueing delay. Only bulk transfers are measured, because small ones show the round trip and not the bandwidth.
-//! The acknowledgement follows the peer's flush, so a slow disk looks like a slow link.
+//! The *service time* of a transfer runs from its start, or from the end of the transfer before it, to its
+//! acknowledgement. The rest of its duration is queueing delay. Only bulk transfers are measured, because
+//! small ones show the round trip and not the bandwidth. The acknowledgement follows the peer's flush, so a
+//! slow disk looks like a slow link.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,13 @@ const MIB: f64 = (1 << 20) as f64;
 const SAMPLE_WEIGHT: f64 = 0.25;
 /// The age at which a measurement is forgotten, so that a link that was avoided is tried again.
 const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(30);
-/// A link is avoided if transferring 1 MiB takes at least this many seconds, and more than [`OUTPACED_FACTOR`] times as long as on
-/// another link.
+/// A link is avoided if transferring 1 MiB takes at least this many seconds, and more than
+/// [`OUTPACED_FACTOR`] times as long as on another link.
 const OUTPACED_S_PER_MIB: f64 = 0.5;
 /// Connections that share one slow link differ by less than this factor.
 const OUTPACED_FACTOR: f64 = 8.0;
-/// The maximum factor by which the stall timeout grows on a slow link, where a lost packet delays a response for longer.
+/// The maximum factor by which the stall timeout grows on a slow link, where a lost packet delays a response
+/// for longer.
 const PATIENCE_FACTOR_MAX: u32 = 4;
 
 /// The measurements of one link. Clones share them.
@@ -143,7 +145,8 @@ impl LinkMeter {
         silence >= Duration::from_secs_f64(before_silence).clamp(patience, PATIENCE_FACTOR_MAX * patience)
     }
 
-    /// Returns how long to wait for a small response over this link, if `patience` is the limit on a fast one.
+    /// Returns how long to wait for a small response over this link, if `patience` is the limit on a fast
+    /// one.
     pub fn patience(&self, patience: Duration) -> Duration {
         let factor = self.0.lock().s_per_mib() / OUTPACED_S_PER_MIB;
         patience.mul_f64(factor.clamp(1.0, PATIENCE_FACTOR_MAX.into()))
@@ -167,7 +170,8 @@ impl Transfer {
         self.is_complete = true;
     }
 
-    /// Records that the peer has refused the transfer. The time that it took to decide says nothing about the link.
+    /// Records that the peer has refused the transfer. The time that it took to decide says nothing about the
+    /// link.
     pub fn refuse(self) {
         if self.bytes >= BULK_BYTES_MIN {
             let mut state = self.meter.0.lock();

@@ -1,7 +1,8 @@
 //! Makes the writes to a stream wait for space in a [`SendWindow`].
 //!
-//! The kernel has no event for an acknowledgement, so a write that waits polls the socket. That happens only on slow links and
-//! for the first megabyte of a connection. Bytes are never kept here: a write accepts only what it has passed to the stream.
+//! The kernel has no event for an acknowledgement, so a write that waits polls the socket. That happens only
+//! on slow links and for the first megabyte of a connection. Bytes are never kept here: a write accepts only
+//! what it has passed to the stream.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -14,7 +15,8 @@ use tokio::time::{Instant, Sleep};
 use crate::send_window::SendWindow;
 use crate::socket::RemoteSocket;
 
-/// The bounds of the interval at which a waiting write polls. Between them it polls four times in a round trip.
+/// The bounds of the interval at which a waiting write polls. Between them it polls four times in a round
+/// trip.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// The interval at which a connection with space in its window checks for congestion.
@@ -33,7 +35,8 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
-    /// Paces `socket`, to which nothing has been written yet. Returns `None` if the kernel reports too little.
+    /// Paces `socket`, to which nothing has been written yet. Returns `None` if the kernel reports too
+    /// little.
     pub(crate) fn new(socket: RemoteSocket) -> Option<Pacing> {
         Some(Pacing {
             acknowledged_bytes: socket.sample()?.acknowledged_bytes,
@@ -67,8 +70,8 @@ impl Pacing {
         self.window.bytes().saturating_sub(self.in_flight)
     }
 
-    /// Returns how many of `wanted` bytes may be written. Waits until all of them or a whole TCP segment fit into the window, or
-    /// nothing is in flight.
+    /// Returns how many of `wanted` bytes may be written. Waits until all of them or a whole TCP segment fit
+    /// into the window, or nothing is in flight.
     fn poll_space(&mut self, wanted: usize, context: &mut Context<'_>) -> Poll<usize> {
         loop {
             let now = Instant::now();

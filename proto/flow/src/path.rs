@@ -1,7 +1,7 @@
 //! Remembers the minimum round trip between two addresses for all connections of this process.
 //!
-//! The kernel tracks the minimum only per connection. A connection that is opened while the link is busy never sees an empty queue,
-//! and would mistake a wired network for a high-latency path.
+//! The kernel tracks the minimum only per connection. A connection that is opened while the link is busy
+//! never sees an empty queue, and would mistake a wired network for a high-latency path.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,11 +1,13 @@
 //! Keeps the queues of a wired network short by limiting TCP's receive window.
 //!
-//! A sender keeps a few hundred kilobytes in flight on each connection. On a wired network nearly all of that waits in the queue
-//! of a switch, and every Raft message and small call waits behind it, several times for each `fsync`. The receiver therefore
-//! limits its window to the data that arrives, at the recent peak rate, in two round trips plus [`QUEUE_TIME`]. While there is no
-//! queue, that is more than the sender uses, and the window grows.
+//! A sender keeps a few hundred kilobytes in flight on each connection. On a wired network nearly all of that
+//! waits in the queue of a switch, and every Raft message and small call waits behind it, several times for
+//! each `fsync`. The receiver therefore limits its window to the data that arrives, at the recent peak rate,
+//! in two round trips plus [`QUEUE_TIME`]. While there is no queue, that is more than the sender uses, and
+//! the window grows.
 //!
-//! Longer paths and Wi-Fi need their queues, because their delay varies, and get no limit here. Neither does loopback.
+//! Longer paths and Wi-Fi need their queues, because their delay varies, and get no limit here. Neither does
+//! loopback.
 
 use std::time::Duration;
 
@@ -17,12 +19,12 @@ use crate::socket::RemoteSocket;
 const WIRED_ROUND_TRIP_MAX: Duration = Duration::from_micros(500);
 /// The queueing delay that all connections over one link may cause together.
 const QUEUE_TIME: Duration = Duration::from_millis(1);
-/// The minimum of the window. A node receives on half a dozen connections concurrently, and each of them keeps this much in the
-/// queue. A smaller window costs noticeably more CPU time.
+/// The minimum of the window. A node receives on half a dozen connections concurrently, and each of them
+/// keeps this much in the queue. A smaller window costs noticeably more CPU time.
 const WINDOW_BYTES_MIN: usize = 32 << 10;
 const WINDOW_BYTES_MAX: usize = 32 << 20;
-/// The window is adjusted once this many bytes have arrived and `ADJUST_AFTER` has passed since the last adjustment. A shorter
-/// sample would measure how fast the socket's buffer is read.
+/// The window is adjusted once this many bytes have arrived and `ADJUST_AFTER` has passed since the last
+/// adjustment. A shorter sample would measure how fast the socket's buffer is read.
 const ADJUST_AFTER_BYTES: usize = 512 << 10;
 const ADJUST_AFTER: Duration = Duration::from_millis(20);
 
@@ -32,7 +34,8 @@ pub(crate) struct ReceiveWindow {
     socket: RemoteSocket,
     bytes: usize,
     since: Instant,
-    /// The recent peak of the throughput, in bytes per second. The mean would count the pauses between chunks.
+    /// The recent peak of the throughput, in bytes per second. The mean would count the pauses between
+    /// chunks.
     peak: f64,
     is_limited: bool,
 }

@@ -1,9 +1,12 @@
-//! The one resolver of a process. It caches what the system's resolver returns, and can keep that in a file for the next start.
+//! The one resolver of a process. It caches what the system's resolver returns, and can keep that in a file
+//! for the next start.
 //!
 //! Invariants:
-//! - A lookup runs on a thread of its own, so no timeout cancels it. Only a name without any known address is waited for.
+//! - A lookup runs on a thread of its own, so no timeout cancels it. Only a name without any known address is
+//!   waited for.
 //! - A failed lookup keeps the last good addresses.
-//! - A name is looked up only while it is in use, one lookup at a time, and less often while the result stays the same.
+//! - A name is looked up only while it is in use, one lookup at a time, and less often while the result stays
+//!   the same.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +37,8 @@ pub struct Resolver {
 #[derive(Debug, Default)]
 struct Name {
     addresses: Vec<IpAddr>,
-    /// Whether the addresses belong in the file. Those of a pool of time servers would rewrite it at every lookup.
+    /// Whether the addresses belong in the file. Those of a pool of time servers would rewrite it at every
+    /// lookup.
     is_stored: bool,
     error: String,
     is_looking: bool,
@@ -93,7 +97,8 @@ impl Resolver {
         self.wait(host, |name| !name.is_looking).await
     }
 
-    /// Starts to look up `host` if that is due, so that its address is known and stored before the name server fails.
+    /// Starts to look up `host` if that is due, so that its address is known and stored before the name
+    /// server fails.
     pub fn prefetch(&'static self, host: &str) {
         if literal(host).is_none() {
             self.entry(host).send_modify(|name| name.is_stored = true);
@@ -101,8 +106,8 @@ impl Resolver {
         }
     }
 
-    /// Whether another address has replaced `address` as that of `host`. A lookup may succeed for only one of IPv4 and IPv6, which says
-    /// nothing about the other.
+    /// Whether another address has replaced `address` as that of `host`. A lookup may succeed for only one of
+    /// IPv4 and IPv6, which says nothing about the other.
     pub(crate) fn has_moved(&'static self, host: &str, address: IpAddr) -> bool {
         if literal(host).is_some() {
             return false;

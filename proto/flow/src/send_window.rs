@@ -1,12 +1,15 @@
-//! Keeps the queue of a slow link short by limiting the bytes that a connection has sent and its peer has not acknowledged.
+//! Keeps the queue of a slow link short by limiting the bytes that a connection has sent and its peer has not
+//! acknowledged.
 //!
-//! TCP fills whatever buffer it finds, and the buffer of a slow link holds seconds. Heartbeats and progress reports would wait
-//! there until the leader is replaced and healthy peers count as stalled. So the window shrinks while the round trip exceeds its
-//! minimum by [`QUEUE_TIME`], and grows otherwise. On a fast link it soon grows beyond what TCP uses. Below that delay, a busy
-//! connection on a slow link still gives up the part of its window that brings no throughput ([`Trimming`]).
+//! TCP fills whatever buffer it finds, and the buffer of a slow link holds seconds. Heartbeats and progress
+//! reports would wait there until the leader is replaced and healthy peers count as stalled. So the window
+//! shrinks while the round trip exceeds its minimum by [`QUEUE_TIME`], and grows otherwise. On a fast link it
+//! soon grows beyond what TCP uses. Below that delay, a busy connection on a slow link still gives up the
+//! part of its window that brings no throughput ([`Trimming`]).
 //!
-//! A queue that stays long although the window is at its minimum belongs to other applications. The connection then tolerates a
-//! longer queue for a while, so that those applications do not get the whole link.
+//! A queue that stays long although the window is at its minimum belongs to other applications. The
+//! connection then tolerates a longer queue for a while, so that those applications do not get the whole
+//! link.
 //!
 //! This module does no I/O: samples and the time are arguments.
 
@@ -18,19 +21,22 @@ use crate::path::MINIMUM_LIFETIME;
 use crate::socket::Sample;
 use crate::trimming::Trimming;
 
-/// The queueing delay at which a link counts as congested: far below the shortest silence that causes an election or counts as a stall.
+/// The queueing delay at which a link counts as congested: far below the shortest silence that causes an
+/// election or counts as a stall.
 const QUEUE_TIME: Duration = Duration::from_millis(150);
-/// The queueing delay above which a window is trimmed, and the bytes in flight above which the link is too fast to need that.
+/// The queueing delay above which a window is trimmed, and the bytes in flight above which the link is too
+/// fast to need that.
 const TRIMMED_QUEUE_TIME: Duration = Duration::from_millis(30);
 const TRIMMED_BYTES_MAX: usize = 512 << 10;
 /// Enough packets for TCP to notice the loss of one without a timeout.
 const BYTES_MIN: usize = 6 << 10;
 const INITIAL_BYTES: usize = 16 << 10;
 const BYTES_MAX: usize = 32 << 20;
-/// On a path whose minimum round trip is at least this long, the window doubles with each round trip as in TCP slow start, unless
-/// there was recent congestion.
+/// On a path whose minimum round trip is at least this long, the window doubles with each round trip as in
+/// TCP slow start, unless there was recent congestion.
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(5);
-/// If the link is still congested after this time at the minimum, the tolerated delay is multiplied by [`TOLERANCE_FACTOR`].
+/// If the link is still congested after this time at the minimum, the tolerated delay is multiplied by
+/// [`TOLERANCE_FACTOR`].
 const AT_MINIMUM_TIME_MAX: Duration = Duration::from_secs(4);
 const TOLERANCE_FACTOR: u32 = 4;
 /// The time for which congestion, and a raised tolerance, are remembered.
@@ -67,7 +73,8 @@ impl SendWindow {
     /// Adjusts the window after the peer has acknowledged `acknowledged` of the `in_flight` bytes.
     pub(crate) fn adjust(&mut self, acknowledged: usize, in_flight: usize, sample: &Sample, now: Instant) {
         self.has_seen_short_queue |= sample.round_trip <= sample.min_round_trip + QUEUE_TIME / 2;
-        // If the delay never went away, the path may have become longer. Its old minimum then has to expire first.
+        // If the delay never went away, the path may have become longer. Its old minimum then has to expire
+        // first.
         let lifetime = if self.has_seen_short_queue {
             MEMORY
         } else {
@@ -92,7 +99,8 @@ impl SendWindow {
             return;
         }
         (self.congested_at, self.trimming) = (Some(now), None);
-        // This halves the window with each round trip. A connection that had little in flight has not caused the queue.
+        // This halves the window with each round trip. A connection that had little in flight has not caused
+        // the queue.
         let used = self.bytes.min(in_flight.max(INITIAL_BYTES));
         self.bytes = used.saturating_sub(acknowledged / 2).max(BYTES_MIN);
         if self.bytes == BYTES_MIN && now - *self.at_minimum_since.get_or_insert(now) > AT_MINIMUM_TIME_MAX {
@@ -112,8 +120,9 @@ impl SendWindow {
             && self.raised.is_none()
     }
 
-    /// Returns how many acknowledged bytes make the window grow by one. A traffic shaper lets a burst of a few hundred kilobytes
-    /// pass without any delay, and a window that had grown by that much would then fill its queue.
+    /// Returns how many acknowledged bytes make the window grow by one. A traffic shaper lets a burst of a
+    /// few hundred kilobytes pass without any delay, and a window that had grown by that much would then fill
+    /// its queue.
     fn growth_divisor(&self, sample: &Sample, now: Instant) -> usize {
         if self.congested_at.is_some_and(|at| now - at < MEMORY) {
             16
@@ -129,13 +138,15 @@ impl SendWindow {
 mod tests {
     use super::*;
 
-    /// The throughput of all connections in bytes per second, and the longest queueing delay after the first ten seconds.
+    /// The throughput of all connections in bytes per second, and the longest queueing delay after the first
+    /// ten seconds.
     struct Outcome {
         bytes_per_s: f64,
         delay_max_s: f64,
     }
 
-    /// Runs `connections` for five minutes over a link of `mbit`, on which other traffic causes a queueing delay of `foreign_s`.
+    /// Runs `connections` for five minutes over a link of `mbit`, on which other traffic causes a queueing
+    /// delay of `foreign_s`.
     fn share_link(connections: usize, mbit: f64, base_s: f64, foreign_s: f64) -> Outcome {
         let mut windows = Vec::from_iter((0..connections).map(|_| SendWindow::INITIAL));
         let (began, step, rate) = (Instant::now(), Duration::from_millis(10), mbit * 1e6 / 8.0);

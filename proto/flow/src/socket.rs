@@ -31,8 +31,8 @@ pub(crate) struct Sample {
 }
 
 impl RemoteSocket {
-    /// Returns the socket of `stream`; `None` if the peer is on this machine or an address is unavailable. `stream` must outlive
-    /// the result.
+    /// Returns the socket of `stream`; `None` if the peer is on this machine or an address is unavailable.
+    /// `stream` must outlive the result.
     pub(crate) fn of(stream: &TcpStream) -> Option<RemoteSocket> {
         let (local, peer) = (stream.local_addr().ok()?.ip(), stream.peer_addr().ok()?.ip());
         let (local, peer) = (local.to_canonical(), peer.to_canonical());

@@ -1,9 +1,10 @@
 //! Searches for the smallest window with which a connection keeps its throughput.
 //!
-//! A round trip also includes the time that acknowledgements spend in queues. For a connection in the middle of a replication
-//! chain, those queues are built by the connections before and after it. A window based on round trips alone would shrink in
-//! response until its own link is half idle. Round trips cannot show which connection causes a queue, but throughput can: a window
-//! that only fills its own queue can shrink without losing throughput.
+//! A round trip also includes the time that acknowledgements spend in queues. For a connection in the middle
+//! of a replication chain, those queues are built by the connections before and after it. A window based on
+//! round trips alone would shrink in response until its own link is half idle. Round trips cannot show which
+//! connection causes a queue, but throughput can: a window that only fills its own queue can shrink without
+//! losing throughput.
 //!
 //! This module does no I/O: the time is an argument.
 

@@ -1,10 +1,12 @@
 //! A TCP connection that fails when its peer is silent, and not when the link is merely slow.
 //!
-//! The keep-alive of HTTP/2 waits for the response to a ping, which queues behind bulk data. So pings only serve to generate
-//! traffic on an idle connection, and this module decides when a connection is dead. A sign of life is any byte that arrives, and
-//! any write that succeeds after the socket was full, because the peer must have acknowledged earlier bytes.
+//! The keep-alive of HTTP/2 waits for the response to a ping, which queues behind bulk data. So pings only
+//! serve to generate traffic on an idle connection, and this module decides when a connection is dead. A sign
+//! of life is any byte that arrives, and any write that succeeds after the socket was full, because the peer
+//! must have acknowledged earlier bytes.
 //!
-//! Mounts and nodes reconnect after that, so this module also limits how often a silent peer gets a new connection.
+//! Mounts and nodes reconnect after that, so this module also limits how often a silent peer gets a new
+//! connection.
 
 use std::io;
 use std::net::IpAddr;
@@ -23,17 +25,19 @@ use crate::receive_window::ReceiveWindow;
 use crate::resolver::RESOLVER;
 use crate::socket::RemoteSocket;
 
-/// The silence is counted in this many periods. A check that is late by a period or more counts as one period, because this process
-/// was paused. A shorter pause goes unnoticed, but the peer still has two periods after the first check.
+/// The silence is counted in this many periods. A check that is late by a period or more counts as one
+/// period, because this process was paused. A shorter pause goes unnoticed, but the peer still has two
+/// periods after the first check.
 const PERIODS: u32 = 4;
 /// The periods that pass before the first check. A connection with more frequent traffic needs no check.
 const UNCHECKED_PERIODS: u32 = PERIODS - 2;
-/// The silence that is allowed to a peer that may be short of CPU time or memory, because another handshake would only add to its work.
-/// A peer counts as such for this long after its machine has accepted the connection, and after each long silence that it has ended.
-/// It does not while packets go unacknowledged: over a link that was cut, a new connection works sooner than TCP's next retransmission.
+/// The silence that is allowed to a peer that may be short of CPU time or memory, because another handshake
+/// would only add to its work. A peer counts as such for this long after its machine has accepted the
+/// connection, and after each long silence that it has ended. It does not while packets go unacknowledged:
+/// over a link that was cut, a new connection works sooner than TCP's next retransmission.
 const PATIENCE: Duration = Duration::from_secs(12);
-/// The maximum number of unsent bytes in the kernel. Without a limit it queues megabytes, which take seconds on a slow link and
-/// hide the progress from this module.
+/// The maximum number of unsent bytes in the kernel. Without a limit it queues megabytes, which take seconds
+/// on a slow link and hide the progress from this module.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// A connection whose operations fail with [`io::ErrorKind::TimedOut`] after a time without a sign of life.
@@ -57,7 +61,8 @@ impl Watched {
     /// The timeout to give the keep-alive of HTTP/2, so that it never ends a connection.
     pub const PING_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-    /// Sets the options of a new connection and watches it; the bytes that it receives are recorded in `arrivals`.
+    /// Sets the options of a new connection and watches it; the bytes that it receives are recorded in
+    /// `arrivals`.
     pub fn new(stream: TcpStream, silence_max: Duration, arrivals: Activity) -> Watched {
         Watched::wrapping(stream, |stream| stream, silence_max, arrivals)
     }
@@ -70,22 +75,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Watched<S> {
         self
     }
 
-    /// Ends the connection once `host` has another address than `address`. Machines may have exchanged their addresses before the name
-    /// server knew it, and a connection to the wrong one would otherwise last.
+    /// Ends the connection once `host` has another address than `address`. Machines may have exchanged their
+    /// addresses before the name server knew it, and a connection to the wrong one would otherwise last.
     pub fn for_host(mut self, host: &str, address: IpAddr) -> Watched<S> {
         self.host = Some((host.to_owned(), address, Instant::now()));
         self
     }
 
-    /// Like [`Watched::new`], for a connection that is used through the result of `wrap`, which keeps it open.
+    /// Like [`Watched::new`], for a connection that is used through the result of `wrap`, which keeps it
+    /// open.
     pub fn wrapping(
         stream: TcpStream,
         wrap: impl FnOnce(TcpStream) -> S,
         silence_max: Duration,
         arrivals: Activity,
     ) -> Watched<S> {
-        // Errors are ignored: both options only improve latency, and setting them fails if the peer has already reset the
-        // connection.
+        // Errors are ignored: both options only improve latency, and setting them fails if the peer has
+        // already reset the connection.
         let _ = stream.set_nodelay(true);
         let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
         let socket = RemoteSocket::of(&stream);
@@ -227,7 +233,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 }
 
-/// Returns the timer that follows a sign of life. It has half a period to spare, so that a busy connection rarely replaces it.
+/// Returns the timer that follows a sign of life. It has half a period to spare, so that a busy connection
+/// rarely replaces it.
 fn first_check(period: Duration) -> Sleep {
     tokio::time::sleep(period * UNCHECKED_PERIODS + period / 2)
 }

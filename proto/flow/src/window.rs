@@ -1,8 +1,9 @@
 //! Limits the bytes in flight to what was transferred in about the last second.
 //!
-//! If the window is what limits the throughput, it doubles with each round trip. On a slow link it shrinks to a few chunks, so that
-//! little waits in queues and little is sent again after a failure. Small transfers have a lane of their own, in which they overtake
-//! the bulk transfers that still wait. Within a lane, transfers are admitted in order.
+//! If the window is what limits the throughput, it doubles with each round trip. On a slow link it shrinks to
+//! a few chunks, so that little waits in queues and little is sent again after a failure. Small transfers
+//! have a lane of their own, in which they overtake the bulk transfers that still wait. Within a lane,
+//! transfers are admitted in order.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +61,8 @@ impl Window {
     pub const TRANSFERS_MAX: usize =
         Self::BYTES_MAX / BULK_BYTES_MIN + SMALL_WINDOW_BYTES_MAX / Self::COST_BYTES_MIN;
 
-    /// Creates a window whose lanes never exceed `bytes_max`. Within that limit, the bulk lane never shrinks below `bulk_bytes_min`.
+    /// Creates a window whose lanes never exceed `bytes_max`. Within that limit, the bulk lane never shrinks
+    /// below `bulk_bytes_min`.
     pub fn new(bulk_bytes_min: usize, bytes_max: usize) -> Window {
         let bytes_max = bytes_max.clamp(Self::COST_BYTES_MIN, Self::BYTES_MAX);
         Window {
@@ -138,7 +140,8 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Keeps the window full over a link that takes the time `each` per MiB, and returns the MiB in flight at the end.
+    /// Keeps the window full over a link that takes the time `each` per MiB, and returns the MiB in flight at
+    /// the end.
     async fn in_flight_after(
         window: &Window,
         in_flight: &mut VecDeque<WindowPermit>,

@@ -1,4 +1,5 @@
-//! Connections over a slow link of the real kernel, which the simulation cannot show: it has no congestion control and no buffers.
+//! Connections over a slow link of the real kernel, which the simulation cannot show: it has no congestion
+//! control and no buffers.
 
 use std::process::Command;
 use std::time::Duration;

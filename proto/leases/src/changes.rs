@@ -1,7 +1,8 @@
 //! The log index of the last change of each inode that changed recently.
 //!
-//! Invariant: [`RecentChanges::is_current`] is true only if the inode was not changed after the given index, as far as
-//! changes were recorded. Changes that were dropped to bound the memory count as changes of all inodes.
+//! Invariant: [`RecentChanges::is_current`] is true only if the inode was not changed after the given index,
+//! as far as changes were recorded. Changes that were dropped to bound the memory count as changes of all
+//! inodes.
 
 use std::collections::VecDeque;
 
@@ -22,7 +23,8 @@ pub struct RecentChanges {
 }
 
 impl RecentChanges {
-    /// Creates a record of at most `changes_max` changes. All inodes may have changed up to the index `floor`.
+    /// Creates a record of at most `changes_max` changes. All inodes may have changed up to the index
+    /// `floor`.
     pub fn new(changes_max: usize, floor: u64) -> RecentChanges {
         RecentChanges {
             last: Map::new(),
@@ -50,8 +52,8 @@ impl RecentChanges {
         }
     }
 
-    /// Whether the state at `index` is known to include the last change of `inode`. False if the record does not reach back that
-    /// far.
+    /// Whether the state at `index` is known to include the last change of `inode`. False if the record does
+    /// not reach back that far.
     pub fn is_current(&self, inode: InodeNumber, index: u64) -> bool {
         index >= self.floor
             && self

@@ -1,10 +1,11 @@
 //! A client's view of its session's lease: how long it may serve from its cache.
 //!
-//! The lease is counted from when the request was sent, so it expires on the client before it does on the leader. Cached state is
-//! valid until the lease expires. A lease that begins after an expiry, or comes from another leader, gets a new number.
+//! The lease is counted from when the request was sent, so it expires on the client before it does on the
+//! leader. Cached state is valid until the lease expires. A lease that begins after an expiry, or comes from
+//! another leader, gets a new number.
 //!
-//! Invariant: if [`SessionLease::held`] returns the same number twice, the lease was held continuously in between, from one
-//! leader.
+//! Invariant: if [`SessionLease::held`] returns the same number twice, the lease was held continuously in
+//! between, from one leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -46,15 +47,16 @@ impl SessionLease {
         }
     }
 
-    /// Records a lease of `length` from the leader of `term`, for a request sent at `sent_at` whose response arrived at `now`.
-    /// Returns the lease number, or `None` if the grant is stale. The response must then not be cached, because the leader may
-    /// already consider the session's leases expired.
+    /// Records a lease of `length` from the leader of `term`, for a request sent at `sent_at` whose response
+    /// arrived at `now`. Returns the lease number, or `None` if the grant is stale. The response must then
+    /// not be cached, because the leader may already consider the session's leases expired.
     pub fn granted(&mut self, sent_at: Time, length: Duration, term: u64, now: Time) -> Option<u64> {
         let until = sent_at + (length - length / DRIFT_DIVISOR);
         if sent_at < self.began || until <= now || term < self.term {
             return None;
         }
-        // It is not enough that the lease was held when the request was sent: it may have expired before the response.
+        // It is not enough that the lease was held when the request was sent: it may have expired before the
+        // response.
         if self.until > now && term == self.term {
             self.until = self.until.max(until);
         } else {
@@ -89,13 +91,14 @@ impl SessionLease {
 
 /// A write lease that was not used for this time is returned when the leader checks for idle leases.
 const IDLE: Duration = Duration::from_millis(600);
-/// The same for a directory whose siblings are in use. It is limited because the lease blocks other mounts if its holder vanishes.
+/// The same for a directory whose siblings are in use. It is limited because the lease blocks other mounts if
+/// its holder vanishes.
 const IDLE_IN_BUSY_TREE: Duration = Duration::from_secs(10);
 
 /// The write leases of a session: the inodes whose changes it may defer. The leader bounds their number.
 ///
-/// A write lease can be used only while the session still holds the read lease that it came with. So a mount that has lost contact
-/// stops deferring long before it can be evicted.
+/// A write lease can be used only while the session still holds the read lease that it came with. So a mount
+/// that has lost contact stops deferring long before it can be evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "comparable", derive(Hash))]
 pub struct WriteLeases {
@@ -139,7 +142,8 @@ impl WriteLeases {
         self.terms
     }
 
-    /// Returns the write lease on `inode`, if the session may defer changes of it while it holds the lease with this number.
+    /// Returns the write lease on `inode`, if the session may defer changes of it while it holds the lease
+    /// with this number.
     pub fn use_for(&mut self, lease: u64, inode: InodeNumber, now: Time) -> Option<WriteLease> {
         if lease != self.lease {
             return None;
@@ -157,8 +161,8 @@ impl WriteLeases {
         }
     }
 
-    /// Returns `inodes` without the directories that have a sibling in use, because an application that spreads its files over them
-    /// will soon be back. `parents` pairs directories with their parents.
+    /// Returns `inodes` without the directories that have a sibling in use, because an application that
+    /// spreads its files over them will soon be back. `parents` pairs directories with their parents.
     pub fn without_busy_trees(
         &self,
         inodes: &[InodeNumber],
@@ -184,7 +188,8 @@ impl WriteLeases {
             .collect()
     }
 
-    /// Gives up those of `inodes` that are not in use, in response to the recall `number`, and returns these inodes.
+    /// Gives up those of `inodes` that are not in use, in response to the recall `number`, and returns these
+    /// inodes.
     pub fn give_up_idle(&mut self, number: u64, inodes: &[InodeNumber], now: Time) -> Vec<InodeNumber> {
         let is_idle =
             |inode: &&InodeNumber| self.inodes.get(inode).is_none_or(|(_, used)| now >= *used + IDLE);
@@ -308,8 +313,8 @@ mod tests {
         let mut lease = SessionLease::default();
         lease.granted(at(0), at(20), 1, at(0));
         let first = lease.held(at(1)).unwrap().1;
-        // The request was sent while the lease was held but the response arrived after it had expired: other sessions may have
-        // changed something in between.
+        // The request was sent while the lease was held but the response arrived after it had expired: other
+        // sessions may have changed something in between.
         lease.granted(at(10), at(20), 1, at(25));
         assert_eq!(lease.held(at(25)).unwrap(), (at(4), first + 1));
     }

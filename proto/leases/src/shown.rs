@@ -13,8 +13,8 @@ pub enum ShownInodes {
 }
 
 impl ShownInodes {
-    /// Returns the inodes that the reply to `query` reveals, including the directories in `passed`, which a path lookup has
-    /// traversed. A missing name also reveals the state of its directory.
+    /// Returns the inodes that the reply to `query` reveals, including the directories in `passed`, which a
+    /// path lookup has traversed. A missing name also reveals the state of its directory.
     pub fn by_query(query: &Query, answer: Option<&Reply>, passed: Vec<InodeNumber>) -> ShownInodes {
         let found = answer.into_iter().flat_map(Reply::found).map(|found| found.inode);
         let shown = passed.into_iter().chain(query.subject()).chain(found);
@@ -26,7 +26,8 @@ impl ShownInodes {
         ShownInodes::These(inodes)
     }
 
-    /// Returns the inodes whose state the rejection of `command` reveals: those that the command refers to by number.
+    /// Returns the inodes whose state the rejection of `command` reveals: those that the command refers to by
+    /// number.
     pub fn by_refusal(command: &Command) -> ShownInodes {
         let inodes = command.signatures().flat_map(Signature::inodes);
         ShownInodes::These(inodes.filter_map(Target::number).collect())

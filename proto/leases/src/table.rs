@@ -3,13 +3,14 @@
 //! A node keeps one table. While it does not lead, the table only records changes.
 //!
 //! Invariants:
-//! - A lease on an inode is granted only for a state that shows the inode's last change; every later change is announced to its
-//!   holder, unless the holder made the change itself.
+//! - A lease on an inode is granted only for a state that shows the inode's last change; every later change
+//!   is announced to its holder, unless the holder made the change itself.
 //! - While a recall is open, no other session gets a response that shows the change.
 //! - While a session has a write lease on an inode, no other session has a lease on it ([`writes`]).
-//! - The deadline of a session is extended only while none of its recalls has been open for the length of a lease. So a recall
-//!   ends after twice that time at the latest.
-//! - Memory is bounded by [`LeaseOptions::grants_max`], and by the number of commands in progress for recalls.
+//! - The deadline of a session is extended only while none of its recalls has been open for the length of a
+//!   lease. So a recall ends after twice that time at the latest.
+//! - Memory is bounded by [`LeaseOptions::grants_max`], and by the number of commands in progress for
+//!   recalls.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,26 +35,29 @@ pub struct LeaseOptions {
     pub length: Duration,
     /// Maximum number of leases of all sessions together; about 64 bytes each.
     pub grants_max: usize,
-    /// Maximum number of remembered changes. It should exceed the number that are applied while one response is pending.
+    /// Maximum number of remembered changes. It should exceed the number that are applied while one response
+    /// is pending.
     pub changes_max: usize,
-    /// An inode that is recalled this many times within [`LeaseOptions::contended_for`] is not leased for that duration. Calls on
-    /// it then cost one round trip each, but never wait for another session.
+    /// An inode that is recalled this many times within [`LeaseOptions::contended_for`] is not leased for
+    /// that duration. Calls on it then cost one round trip each, but never wait for another session.
     pub contended_recalls: u32,
     /// See [`LeaseOptions::contended_recalls`].
     pub contended_for: Duration,
-    /// For this time after another session has used a directory, no write lease is granted on it. An isolated use counts only
-    /// for [`LeaseOptions::idle_check`].
+    /// For this time after another session has used a directory, no write lease is granted on it. An isolated
+    /// use counts only for [`LeaseOptions::idle_check`].
     pub shared_for: Duration,
     /// The interval at which the leader checks whether a holder still uses a write lease.
     pub idle_check: Duration,
 }
 
-/// A session's lease on one inode. Void if its epoch is older than [`Session::valid_from`], or if it has yielded.
+/// A session's lease on one inode. Void if its epoch is older than [`Session::valid_from`], or if it has
+/// yielded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Grant {
     session: SessionId,
     epoch: u64,
-    /// The value of `next_recall` when the lease was last granted. Recalls with lower numbers predate this grant.
+    /// The value of `next_recall` when the lease was last granted. Recalls with lower numbers predate this
+    /// grant.
     before_recall: u64,
     standing: Standing,
 }
@@ -119,7 +123,8 @@ pub struct LeaseTable {
     revealed_through: u64,
     sessions: Map<SessionId, Session>,
     next_epoch: u64,
-    /// Recalls are numbered across sessions and terms, so that a late response never counts for another recall.
+    /// Recalls are numbered across sessions and terms, so that a late response never counts for another
+    /// recall.
     next_recall: u64,
     grants: Map<InodeNumber, SmallVec<[Grant; 1]>>,
     /// Number of grants, void ones included.
@@ -169,8 +174,8 @@ impl LeaseTable {
         self.grants_count
     }
 
-    /// Starts leading in `term`, or stops leading if `term` is 0. `living` lists the sessions that may hold leases from an earlier
-    /// leader; `applied` is the index of the last applied entry.
+    /// Starts leading in `term`, or stops leading if `term` is 0. `living` lists the sessions that may hold
+    /// leases from an earlier leader; `applied` is the index of the last applied entry.
     pub fn begin_term(
         &mut self,
         term: u64,
@@ -195,7 +200,8 @@ impl LeaseTable {
         self.inherited = living.map(|session| (session, until)).collect();
     }
 
-    /// Records the session's report of when its leases from earlier leaders expire. Returns whether that is sooner than assumed.
+    /// Records the session's report of when its leases from earlier leaders expire. Returns whether that is
+    /// sooner than assumed.
     pub fn report(&mut self, session: SessionId, expires_in: Duration, now: Time) -> bool {
         let Some(until) = self.inherited.get_mut(&session) else {
             return false;
@@ -205,7 +211,8 @@ impl LeaseTable {
         is_earlier
     }
 
-    /// Ends all leases of a closed session, whose client no longer serves applications or acknowledges recalls.
+    /// Ends all leases of a closed session, whose client no longer serves applications or acknowledges
+    /// recalls.
     pub fn close(&mut self, session: SessionId, now: Time) {
         self.report(session, Duration::ZERO, now);
         if let Some(holder) = self.sessions.get_mut(&session) {
@@ -215,8 +222,8 @@ impl LeaseTable {
         self.sharing.forget(session);
     }
 
-    /// Extends the deadline of `session` for a completed call that arrived at `arrived`. Returns false if the session gets no
-    /// lease.
+    /// Extends the deadline of `session` for a completed call that arrived at `arrived`. Returns false if the
+    /// session gets no lease.
     pub fn renew(&mut self, session: SessionId, arrived: Time, now: Time) -> bool {
         let until = arrived + self.options.length;
         if self.term == 0 || until <= now {
@@ -242,10 +249,11 @@ impl LeaseTable {
         true
     }
 
-    /// Returns the length of the lease to send with the response to a call that arrived at `arrived`, or zero for none.
+    /// Returns the length of the lease to send with the response to a call that arrived at `arrived`, or zero
+    /// for none.
     ///
-    /// If the call was served without a quorum check, `unconfirmed_for` is the lease time that remained when it was sent, and the
-    /// lease is not extended.
+    /// If the call was served without a quorum check, `unconfirmed_for` is the lease time that remained when
+    /// it was sent, and the lease is not extended.
     pub fn lease_with_reply(
         &mut self,
         session: SessionId,
@@ -261,7 +269,8 @@ impl LeaseTable {
         }
     }
 
-    /// Grants `session` leases on `inodes`, for a response with the state at index `as_of`. Returns true if all were granted.
+    /// Grants `session` leases on `inodes`, for a response with the state at index `as_of`. Returns true if
+    /// all were granted.
     pub fn grant(&mut self, session: SessionId, inodes: &[InodeNumber], as_of: u64, now: Time) -> bool {
         self.add_grants(session, inodes, as_of, false, now)
     }
@@ -328,11 +337,13 @@ impl LeaseTable {
         all
     }
 
-    /// Returns a recall of all leases of `session` if it has nearly used up its share, unless such a recall is already open.
+    /// Returns a recall of all leases of `session` if it has nearly used up its share, unless such a recall
+    /// is already open.
     pub fn recall_all_if_full(&mut self, session: SessionId, now: Time) -> Option<Recall> {
         let share = self.share_max();
         let holder = self.sessions.get_mut(&session)?;
-        // Recall at three quarters of the share, so that leases can still be granted while the recall is in flight.
+        // Recall at three quarters of the share, so that leases can still be granted while the recall is in
+        // flight.
         if holder.grants < share / 4 * 3 || holder.epoch != holder.valid_from {
             return None;
         }
@@ -344,8 +355,8 @@ impl LeaseTable {
         Some(holder.open(number, self.through, RecallScope::All, now))
     }
 
-    /// Records that the session `by` changed inodes in the log entry at `index`, which is not visible yet. Returns the recalls to
-    /// send.
+    /// Records that the session `by` changed inodes in the log entry at `index`, which is not visible yet.
+    /// Returns the recalls to send.
     pub fn changed(
         &mut self,
         index: u64,
@@ -391,7 +402,8 @@ impl LeaseTable {
             for grant in grants.iter().filter(|grant| grant.session != by) {
                 recalled.entry(grant.session).or_default().push(change.clone());
             }
-            // The holders of a directory keep their lease for its other names, and release it if they do not use those.
+            // The holders of a directory keep their lease for its other names, and release it if they do not
+            // use those.
             if change.other_names == OtherNames::Gone {
                 grants.retain(|grant| grant.session == by);
             }
@@ -424,7 +436,8 @@ impl LeaseTable {
         Some(holder.open(number, index, RecallScope::Inodes(inodes), now))
     }
 
-    /// Records that `session` has acknowledged a recall, and has also given up its leases on the directories in `released`.
+    /// Records that `session` has acknowledged a recall, and has also given up its leases on the directories
+    /// in `released`.
     pub fn returned(&mut self, session: SessionId, number: u64, released: &[InodeNumber]) {
         self.writes_returned(session, number, released);
         let Some(holder) = self.sessions.get_mut(&session) else {
@@ -444,7 +457,8 @@ impl LeaseTable {
                     remove_ended(&mut self.pending, recalled.inode, |pending| {
                         pending.session == session && pending.number == number
                     });
-                    // A change ends the lease on a file at once, so only a request to yield leaves an older grant.
+                    // A change ends the lease on a file at once, so only a request to yield leaves an older
+                    // grant.
                     if recalled.other_names == OtherNames::Gone
                         && let Some(grants) = self.grants.get_mut(&recalled.inode)
                         && let Some(grant) = grants.iter_mut().find(|grant| grant.session == session)
@@ -472,8 +486,9 @@ impl LeaseTable {
         open.map(|open| open.recall.clone()).collect()
     }
 
-    /// Checks whether a response to `session`, which reveals `shown` at index `as_of`, must wait because another session may
-    /// still serve an older state. If so, returns when to check again unless a lease is returned sooner.
+    /// Checks whether a response to `session`, which reveals `shown` at index `as_of`, must wait because
+    /// another session may still serve an older state. If so, returns when to check again unless a lease is
+    /// returned sooner.
     pub fn must_wait(
         &mut self,
         session: SessionId,
@@ -526,7 +541,8 @@ impl LeaseTable {
         others.map(|(_, until)| *until).max()
     }
 
-    /// Ends the leases and recalls of `session` if its deadline has passed. Returns false if its lease is still valid.
+    /// Ends the leases and recalls of `session` if its deadline has passed. Returns false if its lease is
+    /// still valid.
     fn end_if_expired(&mut self, session: SessionId, now: Time) -> bool {
         if self
             .sessions
@@ -591,7 +607,8 @@ fn is_valid(sessions: &Map<SessionId, Session>, grant: &Grant, now: Time) -> boo
         && holder.is_some_and(|holder| grant.epoch >= holder.valid_from && holder.until > now)
 }
 
-/// Removes the items of `inode` that have ended, and its entry with the last of them. Returns how many were removed.
+/// Removes the items of `inode` that have ended, and its entry with the last of them. Returns how many were
+/// removed.
 fn remove_ended<T>(
     map: &mut Map<InodeNumber, SmallVec<[T; 1]>>,
     inode: InodeNumber,

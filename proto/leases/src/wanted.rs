@@ -16,8 +16,8 @@ pub enum Holding {
     Appends,
 }
 
-/// The candidates for write leases after a command. A session that changes a directory or a file is likely to change it again. If
-/// the change was deferred, the session already has the lease.
+/// The candidates for write leases after a command. A session that changes a directory or a file is likely to
+/// change it again. If the change was deferred, the session already has the lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WantedWrites {
     /// Directories with a change that the client would have deferred if it had held a lease.
@@ -26,7 +26,8 @@ pub struct WantedWrites {
     pub files: Vec<InodeNumber>,
     /// Whether the command creates directories.
     pub new_directories: bool,
-    /// Whether the command creates a file synchronously, as in a shared directory. The file's `close` can still be deferred.
+    /// Whether the command creates a file synchronously, as in a shared directory. The file's `close` can
+    /// still be deferred.
     pub new_files: bool,
 }
 

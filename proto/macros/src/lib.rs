@@ -8,9 +8,9 @@ use syn::{ItemStruct, parse_macro_input};
 
 /// Implements `Send` and `Sync` for a struct, and fails to compile unless every field has both.
 ///
-/// The compiler would infer the same, but it repeats the inference for each future and handler that can reach the struct, and
-/// visits every type inside it each time. For a node's components that took half of the compile time. Derive this on large structs
-/// that many futures share.
+/// The compiler would infer the same, but it repeats the inference for each future and handler that can reach
+/// the struct, and visits every type inside it each time. For a node's components that took half of the
+/// compile time. Derive this on large structs that many futures share.
 ///
 /// ```
 /// #[derive(quorumfs_macros::ThreadSafe)]
@@ -40,9 +40,11 @@ pub fn thread_safe(item: TokenStream) -> TokenStream {
     .into()
 }
 
-/// Expands to the text for `--version`: the calling package's version and, in a Git checkout, the commit, as in `0.3.0 (1a2b3c4)`.
+/// Expands to the text for `--version`: the calling package's version and, in a Git checkout, the commit, as
+/// in `0.3.0 (1a2b3c4)`.
 ///
-/// Call it only in a `main.rs`, because every commit recompiles the caller. A build script would recompile the package's library too.
+/// Call it only in a `main.rs`, because every commit recompiles the caller. A build script would recompile
+/// the package's library too.
 #[proc_macro]
 pub fn version(_: TokenStream) -> TokenStream {
     let (suffix, files) = match commit::current() {

@@ -1,7 +1,7 @@
 //! Replaces a small file, so that a reader sees either its old or its new contents.
 //!
-//! The draft is `NAME.new` beside the file. That name is fixed, so a crash leaves at most one draft, and two writers of one file must
-//! exclude each other.
+//! The draft is `NAME.new` beside the file. That name is fixed, so a crash leaves at most one draft, and two
+//! writers of one file must exclude each other.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Write as _};
@@ -36,7 +36,8 @@ pub fn replace(path: &Path, contents: &[u8], mode: u32, flush: Flush) -> io::Res
     finish(file, contents, &draft, path, flush)
 }
 
-/// Durably creates or replaces a file in a directory of the administrator, with exactly this mode and group. Blocking.
+/// Durably creates or replaces a file in a directory of the administrator, with exactly this mode and group.
+/// Blocking.
 ///
 /// The draft is `NAME.qfs-new`, because `NAME.new` may be the administrator's. It is removed after a failure.
 pub fn install(path: &Path, contents: &[u8], mode: u32, group: Option<u32>) -> io::Result<()> {

@@ -1,4 +1,5 @@
-//! Attributes a client's requests to the call that caused them, also across the tasks that the call [spawns](crate::spawn).
+//! Attributes a client's requests to the call that caused them, also across the tasks that the call
+//! [spawns](crate::spawn).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,7 +1,8 @@
-//! The short text that invites a machine: where the cluster is, how to recognize it, and a secret that works once.
+//! The short text that invites a machine: where the cluster is, how to recognize it, and a secret that works
+//! once.
 //!
-//! After [`Invitation::PREFIX`] comes a [`pasted`] word of the secret, the fingerprint, the host, a line break, and the
-//! comma-separated addresses.
+//! After [`Invitation::PREFIX`] comes a [`pasted`] word of the secret, the fingerprint, the host, a line
+//! break, and the comma-separated addresses.
 //!
 //! Invariant: no error message and no `Debug` output contains any part of the secret.
 

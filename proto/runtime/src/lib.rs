@@ -1,5 +1,5 @@
-//! Runtime support that nodes and mounts share: supervised tasks and [`Worker`]s, the [`mount_table`], the [`mount_string`], and
-//! [`tls`] with certificates that are reloaded when their files change.
+//! Runtime support that nodes and mounts share: supervised tasks and [`Worker`]s, the [`mount_table`], the
+//! [`mount_string`], and [`tls`] with certificates that are reloaded when their files change.
 //!
 //! This crate does not know what the tasks do or what a certificate permits.
 

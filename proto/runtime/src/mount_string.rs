@@ -1,7 +1,9 @@
-//! The mount string: everything that a machine needs to mount with a mount token, as one word that survives copying and pasting.
+//! The mount string: everything that a machine needs to mount with a mount token, as one word that survives
+//! copying and pasting.
 //!
 //! After [`MountString::PREFIX`] comes a [`pasted`] word of a text. The text has the
-//! token on its first line and the comma-separated addresses on its second. The rest, if any, is the CA's certificate.
+//! token on its first line and the comma-separated addresses on its second. The rest, if any, is the CA's
+//! certificate.
 //!
 //! Invariant: no error message and no `Debug` output contains any part of the token.
 //!
@@ -15,7 +17,8 @@ use anyhow::Context as _;
 use crate::invitation::Invitation;
 use crate::pasted;
 
-/// Maximum number of bytes that are read from a token file, in case the path names a device or a large file by mistake.
+/// Maximum number of bytes that are read from a token file, in case the path names a device or a large file
+/// by mistake.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The contents of a mount string.

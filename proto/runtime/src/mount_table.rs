@@ -46,7 +46,8 @@ pub fn topmost<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
     mounts.iter().rev().find(|mount| mount.path == path)
 }
 
-/// Parses mountinfo (proc_pid_mountinfo(5)): `id parent major:minor root path options tags… - type source super`.
+/// Parses mountinfo (proc_pid_mountinfo(5)):
+/// `id parent major:minor root path options tags… - type source super`.
 pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
     let decode = |field: &[u8]| String::from_utf8_lossy(&unescape(field)).into_owned();
     let parse = |line: &[u8]| {

@@ -1,4 +1,5 @@
-//! Words that survive copying and pasting: a prefix, then unpadded URL-safe Base64 of some bytes and their CRC-32C (little-endian).
+//! Words that survive copying and pasting: a prefix, then unpadded URL-safe Base64 of some bytes and their
+//! CRC-32C (little-endian).
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

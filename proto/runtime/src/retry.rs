@@ -1,6 +1,8 @@
-//! Repeats a request that another process may not be ready for: the pause between attempts, and the time after which to give up.
+//! Repeats a request that another process may not be ready for: the pause between attempts, and the time
+//! after which to give up.
 //!
-//! State of this process is not polled: wait for its event. Background jobs are retried by their [`crate::worker`].
+//! State of this process is not polled: wait for its event. Background jobs are retried by their
+//! [`crate::worker`].
 
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
 //! Supervises named background tasks that run for the life of the process.
 //!
-//! A task that panics, or returns when it is meant to run forever, is restarted with exponential backoff, and the reason is
-//! recorded. Nodes show task states in `/status` and their metrics; mounts report failed tasks with their statistics. State that
-//! must survive a restart belongs in the shared value from which the task is created. If continuing would violate a guarantee, the
-//! task itself must end the process.
+//! A task that panics, or returns when it is meant to run forever, is restarted with exponential backoff, and
+//! the reason is recorded. Nodes show task states in `/status` and their metrics; mounts report failed tasks
+//! with their statistics. State that must survive a restart belongs in the shared value from which the task
+//! is created. If continuing would violate a guarantee, the task itself must end the process.
 //!
-//! [`spawn`] and [`blocking`] start short-lived work. They box it, so that tokio's task machinery is not compiled for each
-//! caller, where the copies would make up a sixth of the node's code.
+//! [`spawn`] and [`blocking`] start short-lived work. They box it, so that tokio's task machinery is not
+//! compiled for each caller, where the copies would make up a sixth of the node's code.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -82,7 +82,8 @@ impl fmt::Debug for Tasks {
 }
 
 impl Tasks {
-    /// Creates a supervisor that passes each task through `wrap` when it starts. Tests use this to inject failures.
+    /// Creates a supervisor that passes each task through `wrap` when it starts. Tests use this to inject
+    /// failures.
     pub fn wrapped(wrap: impl Fn(&'static str, Work) -> Work + Send + Sync + 'static) -> Tasks {
         Tasks {
             wrap: Some(Box::new(wrap)),
@@ -225,7 +226,8 @@ fn spawn_blocking_erased(
     Box::pin(tokio::task::spawn_blocking(work))
 }
 
-/// Installs a hook that logs each panic as one line, with the name of its task or thread. Call it once, after logging is set up.
+/// Installs a hook that logs each panic as one line, with the name of its task or thread. Call it once, after
+/// logging is set up.
 pub fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let task = NAME.try_with(|name| (*name).to_string());

@@ -7,7 +7,8 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-/// A future that survives cancellation. If it is dropped early inside a tokio runtime, a new task finishes the work.
+/// A future that survives cancellation. If it is dropped early inside a tokio runtime, a new task finishes
+/// the work.
 pub struct ToEnd<T: 'static> {
     work: Option<BoxFuture<'static, T>>,
     when_dropped: fn(BoxFuture<'static, T>) -> BoxFuture<'static, T>,

@@ -1,5 +1,6 @@
-//! Background jobs as a sequence of steps. A step does some work and says what comes next. The runner does everything between the
-//! steps: it waits for timers, events and leadership, retries after errors, and reports the job's status.
+//! Background jobs as a sequence of steps. A step does some work and says what comes next. The runner does
+//! everything between the steps: it waits for timers, events and leadership, retries after errors, and
+//! reports the job's status.
 //!
 //! Invariants:
 //! - Steps never overlap, and the runner never cancels one.
@@ -126,7 +127,8 @@ impl<Part: Clone + Send + Sync + 'static> Worker<Part> {
         self
     }
 
-    /// Makes a step after an event. `subscribe` is called before each step, and its future must notice every event since that call.
+    /// Makes a step after an event. `subscribe` is called before each step, and its future must notice every
+    /// event since that call.
     pub fn on(mut self, subscribe: fn(&Part) -> Event) -> Self {
         let part = self.part.clone();
         self.runner.events.push(Box::new(move || subscribe(&part)));
@@ -165,7 +167,8 @@ impl<Part: Clone + Send + Sync + 'static> Worker<Part> {
         self
     }
 
-    /// Logs errors through `log`, which gives them a level and the module that log filters select. By default they are warnings.
+    /// Logs errors through `log`, which gives them a level and the module that log filters select. By default
+    /// they are warnings.
     pub fn logging(mut self, log: fn(&str)) -> Self {
         self.runner.log = Some(log);
         self

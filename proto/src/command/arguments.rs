@@ -21,7 +21,8 @@ impl FileRange {
     /// Returns the offset after the last byte.
     ///
     /// # Errors
-    /// [`FsError::InvalidArgument`] if the range is empty, [`FsError::FileTooLarge`] if it ends beyond the maximum file size.
+    /// [`FsError::InvalidArgument`] if the range is empty, [`FsError::FileTooLarge`] if it ends beyond the
+    /// maximum file size.
     pub fn end(&self) -> Result<u64, FsError> {
         if self.length == 0 {
             return Err(FsError::InvalidArgument);
@@ -60,7 +61,8 @@ pub enum RenameMode {
     NoReplace,
     /// Exchanges the two inodes (RENAME_EXCHANGE).
     Exchange,
-    /// Like `Replace`, but leaves a character device 0:0 under the old name, which overlayfs reads as a deletion (RENAME_WHITEOUT).
+    /// Like `Replace`, but leaves a character device 0:0 under the old name, which overlayfs reads as a
+    /// deletion (RENAME_WHITEOUT).
     Whiteout,
 }
 
@@ -78,7 +80,8 @@ pub enum XattrMode {
 /// Whether an operation clears the setuid and setgid bits and the file capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Privileges {
-    /// They are kept, except that from feature level 3 on, a write or truncation always drops the file capabilities.
+    /// They are kept, except that from feature level 3 on, a write or truncation always drops the file
+    /// capabilities.
     Keep,
     /// They are dropped (FUSE_HANDLE_KILLPRIV_V2).
     Drop,
@@ -126,8 +129,8 @@ pub struct NewInode {
 }
 
 impl NewInode {
-    /// Returns the attributes of the inode when it is created at `now` with one name in `directory`, from which it may
-    /// inherit the group. Without a directory it inherits nothing.
+    /// Returns the attributes of the inode when it is created at `now` with one name in `directory`, from
+    /// which it may inherit the group. Without a directory it inherits nothing.
     pub fn attributes(
         &self,
         inode: InodeNumber,

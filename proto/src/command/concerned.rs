@@ -1,13 +1,13 @@
-//! Determines which existing inodes a command reads or writes. The leader recalls the write leases on them before it proposes the
-//! command, and `apply` asserts in debug builds that the command uses no others.
+//! Determines which existing inodes a command reads or writes. The leader recalls the write leases on them
+//! before it proposes the command, and `apply` asserts in debug builds that the command uses no others.
 
 use super::{Command, IfExists, Operation, Target};
 use crate::ids::InodeNumber;
 use crate::name::Name;
 
 impl Operation {
-    /// Whether the operation acts on an existing inode that it finds by name. Merely failing because the name exists does not
-    /// count.
+    /// Whether the operation acts on an existing inode that it finds by name. Merely failing because the name
+    /// exists does not count.
     fn finds_by_name(&self) -> bool {
         match self {
             Operation::Create { existing, .. } | Operation::Link { existing, .. } => {
@@ -19,14 +19,15 @@ impl Operation {
 }
 
 impl Command {
-    /// Whether the command works on inodes that it finds by name. A deferred operation states these inodes instead.
+    /// Whether the command works on inodes that it finds by name. A deferred operation states these inodes
+    /// instead.
     pub fn finds_by_name(&self) -> bool {
         self.with_deferred()
             .any(|(held, operation)| held.is_none() && operation.finds_by_name())
     }
 
-    /// Returns the inodes that the command refers to by number, or finds by a name that `lookup` resolves, in ascending order. The inodes
-    /// below a removed tree are not among them.
+    /// Returns the inodes that the command refers to by number, or finds by a name that `lookup` resolves, in
+    /// ascending order. The inodes below a removed tree are not among them.
     pub fn concerned_inodes(
         &self,
         mut lookup: impl FnMut(InodeNumber, &Name) -> Option<InodeNumber>,

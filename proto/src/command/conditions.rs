@@ -12,7 +12,8 @@ use crate::snapshot::SnapshotId;
 /// A precondition of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
-    /// The name still refers to the inode that the sender saw. Otherwise the command fails with [`crate::FsError::Stale`].
+    /// The name still refers to the inode that the sender saw. Otherwise the command fails with
+    /// [`crate::FsError::Stale`].
     Entry {
         /// The parent directory.
         parent: Target,
@@ -21,7 +22,8 @@ pub enum Condition {
         /// The expected inode, or `None` if the name must not exist.
         seen: Option<SeenInode>,
     },
-    /// No path lock forbids the change for the holder of `tokens`. Otherwise the command fails with [`crate::FsError::WouldBlock`].
+    /// No path lock forbids the change for the holder of `tokens`. Otherwise the command fails with
+    /// [`crate::FsError::WouldBlock`].
     Unlocked {
         /// The path, as components from the root.
         path: Vec<Name>,
@@ -30,36 +32,40 @@ pub enum Condition {
         /// The lock tokens that the sender presents.
         tokens: Vec<LockToken>,
     },
-    /// The command is part of a restore whose snapshot still exists. Otherwise it fails with [`crate::FsError::Stale`]. Such a
-    /// command may use the metadata reserve, and keeps the leader from deleting the snapshot.
+    /// The command is part of a restore whose snapshot still exists. Otherwise it fails with
+    /// [`crate::FsError::Stale`]. Such a command may use the metadata reserve, and keeps the leader from
+    /// deleting the snapshot.
     Restoring {
         /// The snapshot that is being restored.
         source: SnapshotId,
-        /// Whether quotas do not reject the command, because the sender has found that the completed restore fits.
+        /// Whether quotas do not reject the command, because the sender has found that the completed restore
+        /// fits.
         overdraws_quotas: bool,
     },
-    /// The directory is implicit, so S3 may remove it once it is empty. Otherwise the command fails with [`crate::FsError::Stale`].
+    /// The directory is implicit, so S3 may remove it once it is empty. Otherwise the command fails with
+    /// [`crate::FsError::Stale`].
     Implicit {
         /// The directory.
         directory: InodeNumber,
     },
     /// The command completes a multipart upload whose directory still has a name. Otherwise it fails with
-    /// [`crate::FsError::Stale`]. If the command removes that directory, the quotas that contain it disregard the parts, although
-    /// only later log entries free them. Such a command may use the metadata reserve.
+    /// [`crate::FsError::Stale`]. If the command removes that directory, the quotas that contain it disregard
+    /// the parts, although only later log entries free them. Such a command may use the metadata reserve.
     Completing {
         /// The directory of the parts.
         upload: InodeNumber,
         /// The total size of the parts.
         part_bytes: u64,
     },
-    /// The directory has no folder marker, and none of the settings of [`crate::object::ObjectLookup::has_settings`]. Otherwise the
-    /// command fails with [`crate::FsError::Stale`].
+    /// The directory has no folder marker, and none of the settings of
+    /// [`crate::object::ObjectLookup::has_settings`]. Otherwise the command fails with
+    /// [`crate::FsError::Stale`].
     Plain {
         /// The directory.
         directory: InodeNumber,
     },
-    /// This is the sender's current tenure. Otherwise the command fails with [`crate::FsError::Stale`], and the sender must check
-    /// what other clients have changed before it sends the command again.
+    /// This is the sender's current tenure. Otherwise the command fails with [`crate::FsError::Stale`], and
+    /// the sender must check what other clients have changed before it sends the command again.
     Tenure(Tenure),
     /// The data of the file has this version. Otherwise the command fails with [`crate::FsError::Stale`].
     Version {
@@ -84,7 +90,8 @@ pub struct SeenInode {
 pub struct SeenState {
     /// Its number.
     pub inode: InodeNumber,
-    /// The content version. For a file it is compared before the command, and for a directory before the operation.
+    /// The content version. For a file it is compared before the command, and for a directory before the
+    /// operation.
     pub content_version: u64,
     /// Its link count before the operation.
     pub links: u32,

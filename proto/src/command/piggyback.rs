@@ -1,7 +1,8 @@
-//! Piggybacking: a synchronous operation is sent in the same command as the deferred writes that were queued before it.
+//! Piggybacking: a synchronous operation is sent in the same command as the deferred writes that were queued
+//! before it.
 //!
-//! Deferred writes must never wait for another session. The leader therefore drops the piggybacked operation if it cannot be
-//! proposed immediately, and the sender detects this from the missing result.
+//! Deferred writes must never wait for another session. The leader therefore drops the piggybacked operation
+//! if it cannot be proposed immediately, and the sender detects this from the missing result.
 
 use super::{Command, Operation, Target};
 
@@ -11,8 +12,8 @@ impl Operation {
         matches!(self, Operation::Create { .. } | Operation::Rename { .. })
     }
 
-    /// Whether the operation sets an ACL that a piggybacked creation inherits. From [`crate::level::TEAMS`] on, such operations may
-    /// follow the deferred writes, and are dropped with the creation.
+    /// Whether the operation sets an ACL that a piggybacked creation inherits. From [`crate::level::TEAMS`]
+    /// on, such operations may follow the deferred writes, and are dropped with the creation.
     pub fn completes_piggyback(&self) -> bool {
         matches!(
             self,

@@ -1,8 +1,9 @@
-//! Signatures describe what an operation may touch, for code that must know this before the operation is applied.
+//! Signatures describe what an operation may touch, for code that must know this before the operation is
+//! applied.
 //!
-//! The leader uses them to recall write leases, check free space and check the feature level. A mount uses them to decide what it
-//! must not serve from its cache while the command is in flight. The actual changes are reported in the outcome. The state
-//! machine's tests check every applied command against its signatures.
+//! The leader uses them to recall write leases, check free space and check the feature level. A mount uses
+//! them to decide what it must not serve from its cache while the command is in flight. The actual changes
+//! are reported in the outcome. The state machine's tests check every applied command against its signatures.
 
 use super::{Command, Condition, Operation, RenameMode, Target};
 use crate::ids::InodeNumber;
@@ -168,7 +169,8 @@ impl<'a> Signature<'a> {
         self.names.into_iter().flatten()
     }
 
-    /// Returns the parent directories and other inodes that the operation refers to directly. Inodes found by name are excluded.
+    /// Returns the parent directories and other inodes that the operation refers to directly. Inodes found by
+    /// name are excluded.
     pub fn inodes(self) -> impl Iterator<Item = Target> {
         let directories = self.names().map(|(directory, ..)| directory);
         directories.chain(self.inodes.into_iter().flatten())
@@ -245,8 +247,8 @@ impl Command {
         inodes
     }
 
-    /// Whether every operation that needs space was deferred, and is therefore covered by the allowance of the sender's write
-    /// leases.
+    /// Whether every operation that needs space was deferred, and is therefore covered by the allowance of
+    /// the sender's write leases.
     pub fn is_within_allowance(&self) -> bool {
         let mut operations = self.with_deferred();
         self.is_deferred()

@@ -8,7 +8,8 @@ use crate::lease::Allowance;
 use crate::snapshot::SnapshotId;
 
 impl Command {
-    /// Whether the command needs little or no additional space. Such commands are accepted even if the disks are full.
+    /// Whether the command needs little or no additional space. Such commands are accepted even if the disks
+    /// are full.
     pub fn frees_space(&self) -> bool {
         self.chunks.is_empty() && !self.signatures().any(|signature| signature.needs_space)
     }
@@ -24,8 +25,8 @@ impl Command {
         })
     }
 
-    /// Whether the command only gives names to data that is already stored, as a restore and the completion of a multipart upload
-    /// do. It may then use the metadata reserve of full disks.
+    /// Whether the command only gives names to data that is already stored, as a restore and the completion
+    /// of a multipart upload do. It may then use the metadata reserve of full disks.
     pub fn may_use_metadata_reserve(&self) -> bool {
         let is_marker = |operation: &Operation| {
             matches!(
@@ -36,8 +37,8 @@ impl Command {
         self.chunks.is_empty() && self.operations.iter().any(is_marker)
     }
 
-    /// Whether the command changes metadata without deleting anything. That takes space if snapshots preserve the earlier rows.
-    /// Deferred changes do not count, because applications have already seen them.
+    /// Whether the command changes metadata without deleting anything. That takes space if snapshots preserve
+    /// the earlier rows. Deferred changes do not count, because applications have already seen them.
     pub fn adds_history(&self) -> bool {
         let adds = |operation: &Operation| match operation {
             Operation::Rename { .. } | Operation::Allocate { clears: false, .. } => true,
@@ -67,7 +68,8 @@ impl Command {
         }
     }
 
-    /// Returns the ranges of files that the command writes to; `None` if it does something else that needs space.
+    /// Returns the ranges of files that the command writes to; `None` if it does something else that needs
+    /// space.
     pub fn written_ranges(&self) -> Option<Vec<(InodeNumber, Range<u64>)>> {
         let mut written = Vec::new();
         for operation in &self.operations {

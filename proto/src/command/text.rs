@@ -1,5 +1,5 @@
-//! Formats a command for log messages. The text shows operations, names and inodes, but never file data, attribute values or
-//! tokens.
+//! Formats a command for log messages. The text shows operations, names and inodes, but never file data,
+//! attribute values or tokens.
 
 use std::fmt;
 

@@ -1,7 +1,8 @@
-//! Placement groups: every chunk belongs to one of [`GROUP_COUNT`] groups, and each group names the slots that hold its chunks.
+//! Placement groups: every chunk belongs to one of [`GROUP_COUNT`] groups, and each group names the slots
+//! that hold its chunks.
 //!
-//! The hashes use only integer arithmetic with a fixed key, so all nodes and mounts compute the same holders. They are part of the
-//! format.
+//! The hashes use only integer arithmetic with a fixed key, so all nodes and mounts compute the same holders.
+//! They are part of the format.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,7 +17,8 @@ use crate::ChunkId;
 pub const GROUP_COUNT: usize = 1024;
 const HASH_KEY: [u8; 16] = *b"QuorumFS chunks.";
 
-/// A member's [slot](crate::NodeId::slot). Groups name slots, so that a new incarnation holds the same chunks.
+/// A member's [slot](crate::NodeId::slot). Groups name slots, so that a new incarnation holds the same
+/// chunks.
 pub type Slot = u16;
 /// The number of a group, below [`GROUP_COUNT`].
 pub type GroupId = u16;
@@ -40,18 +42,19 @@ fn hasher_for(chunk: ChunkId) -> SipHasher13 {
     hasher
 }
 
-/// The holders of one group. Each chunk is on `copies` slots: the pinned ones, and those with the highest scores for it.
+/// The holders of one group. Each chunk is on `copies` slots: the pinned ones, and those with the highest
+/// scores for it.
 ///
-/// A *listed* group has exactly `copies` slots. A *hashed* group has more, which lets a table describe the placement that a cluster
-/// had without a table.
+/// A *listed* group has exactly `copies` slots. A *hashed* group has more, which lets a table describe the
+/// placement that a cluster had without a table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Group {
     /// The slots that hold chunks of this group.
     pub slots: BTreeSet<Slot>,
     /// The number of replicas of each chunk.
     pub copies: u8,
-    /// The slots of a hashed group that hold all its chunks. Pinning a slot moves chunks only to that slot, whereas listing the
-    /// group would also move them between its other slots.
+    /// The slots of a hashed group that hold all its chunks. Pinning a slot moves chunks only to that slot,
+    /// whereas listing the group would also move them between its other slots.
     pub pinned: BTreeSet<Slot>,
 }
 

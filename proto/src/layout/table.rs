@@ -1,7 +1,9 @@
-//! The layout table: the replicated record of each member's weight and zone, and of the holders of each placement group.
+//! The layout table: the replicated record of each member's weight and zone, and of the holders of each
+//! placement group.
 //!
-//! Invariants, which [`LayoutTable::changed`] maintains: there are [`GROUP_COUNT`] valid groups, every slot in a group or in the plan
-//! has a [`MemberRecord`], and the epoch never decreases. The order of fields and variants is part of the format.
+//! Invariants, which [`LayoutTable::changed`] maintains: there are [`GROUP_COUNT`] valid groups, every slot
+//! in a group or in the plan has a [`MemberRecord`], and the epoch never decreases. The order of fields and
+//! variants is part of the format.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +35,8 @@ pub struct MemberRecord {
     pub zone: Option<String>,
     /// Whether the member is meant to hold groups.
     pub participation: Participation,
-    /// The date, in seconds since 1970, until which the member's silence or missing disks cause no re-replication.
+    /// The date, in seconds since 1970, until which the member's silence or missing disks cause no
+    /// re-replication.
     pub maintenance_until_s: Option<i64>,
 }
 
@@ -63,19 +66,22 @@ pub enum Zone<'a> {
     Alone(Slot),
 }
 
-/// The cluster's settings for rebalancing. The first two variants encode like the optional time that earlier releases stored.
+/// The cluster's settings for rebalancing. The first two variants encode like the optional time that earlier
+/// releases stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LayoutSettings {
     /// The data of an absent member or disk is never re-replicated automatically.
     NeverRebuild,
     /// That data is re-replicated on other members after this many seconds.
     RebuildAfter(u32),
-    /// The planner is paused: data is hashed evenly over the voters, without weights, zones or automatic rebuilds.
+    /// The planner is paused: data is hashed evenly over the voters, without weights, zones or automatic
+    /// rebuilds.
     Paused,
 }
 
 impl LayoutSettings {
-    /// Returns how long a member or a disk may be absent before its data is re-replicated. `None` means never.
+    /// Returns how long a member or a disk may be absent before its data is re-replicated. `None` means
+    /// never.
     pub fn rebuild_after_s(self) -> Option<u32> {
         match self {
             LayoutSettings::RebuildAfter(seconds) => Some(seconds),
@@ -99,7 +105,8 @@ pub struct LayoutTable {
     pub members: BTreeMap<Slot, MemberRecord>,
     /// The holders of each group, indexed by [`GroupId`].
     pub groups: Vec<Group>,
-    /// The future holders of the groups that are being moved. New chunks go to both the current and the future holders.
+    /// The future holders of the groups that are being moved. New chunks go to both the current and the
+    /// future holders.
     pub plan: BTreeMap<GroupId, Group>,
     /// The settings.
     pub settings: LayoutSettings,
@@ -140,7 +147,8 @@ impl LayoutChange {
 }
 
 impl LayoutTable {
-    /// Returns a paused table in which all groups have the holders of `group`. The members have yet to report their sizes.
+    /// Returns a paused table in which all groups have the holders of `group`. The members have yet to report
+    /// their sizes.
     pub fn paused(group: Group) -> LayoutTable {
         let record = MemberRecord {
             capacity_bytes: 1,
@@ -154,7 +162,8 @@ impl LayoutTable {
         }
     }
 
-    /// Whether the planner is paused, as it is until `quorumfs layout enable` in an upgraded or hashed cluster.
+    /// Whether the planner is paused, as it is until `quorumfs layout enable` in an upgraded or hashed
+    /// cluster.
     pub fn is_paused(&self) -> bool {
         self.settings == LayoutSettings::Paused
     }
@@ -168,7 +177,8 @@ impl LayoutTable {
         }
     }
 
-    /// Returns the table that the log entry at `index` makes of `table`, or `None` if the change would break an invariant.
+    /// Returns the table that the log entry at `index` makes of `table`, or `None` if the change would break
+    /// an invariant.
     pub fn changed(table: Option<&LayoutTable>, change: &LayoutChange, index: u64) -> Option<LayoutTable> {
         if table.is_some() == matches!(change, LayoutChange::Begin { .. } | LayoutChange::BeginPaused(_)) {
             return None;

@@ -106,8 +106,8 @@ impl HistogramSnapshot {
         }
     }
 
-    /// Returns the values recorded after `earlier`, an older snapshot of the same distribution. The result's maximum is
-    /// known to 1/32.
+    /// Returns the values recorded after `earlier`, an older snapshot of the same distribution. The result's
+    /// maximum is known to 1/32.
     pub fn since(&self, earlier: &HistogramSnapshot) -> HistogramSnapshot {
         let buckets = self
             .buckets
@@ -145,8 +145,8 @@ impl HistogramSnapshot {
         }
     }
 
-    /// Returns a value that the fraction `quantile` (0 to 1) of the values does not exceed, at most 1/32 too large; 0
-    /// if there are no values. Never above [`HistogramSnapshot::max`].
+    /// Returns a value that the fraction `quantile` (0 to 1) of the values does not exceed, at most 1/32 too
+    /// large; 0 if there are no values. Never above [`HistogramSnapshot::max`].
     pub fn quantile(&self, quantile: f64) -> u64 {
         // The crate rejects only a quantile outside 0 to 1, which the clamp rules out.
         let bucket = self.buckets.quantile_bucket(quantile.clamp(0.0, 1.0));
@@ -156,8 +156,8 @@ impl HistogramSnapshot {
             .map_or(0, |bucket| bucket.end().min(self.max))
     }
 
-    /// Returns the number of values that are at most `value`, counting only whole buckets. The bucket of `value`, about 1/32 wide,
-    /// is left out unless `value` is its upper bound.
+    /// Returns the number of values that are at most `value`, counting only whole buckets. The bucket of
+    /// `value`, about 1/32 wide, is left out unless `value` is its upper bound.
     pub fn count_up_to(&self, value: u64) -> u64 {
         let below = |bucket: &histogram::Bucket| bucket.end() <= value;
         self.buckets

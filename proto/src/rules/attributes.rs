@@ -9,7 +9,8 @@ const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_EXECUTE: u16 = 0o0010;
 const MODE_BITS: u16 = 0o7777;
 
-/// Applies the changes in this order: truncation, owner (which drops privileges), then the mode and the times as given.
+/// Applies the changes in this order: truncation, owner (which drops privileges), then the mode and the times
+/// as given.
 pub(crate) fn set<R: Rows>(
     rows: &mut R,
     target: Target,
@@ -51,8 +52,8 @@ pub(crate) fn set<R: Rows>(
     Ok(OperationResult::found(inode))
 }
 
-/// Clears the setuid and setgid bits and the file capabilities, as a write, truncation or chown requires. Directories are left
-/// unchanged, and setgid is cleared only if the file is group-executable.
+/// Clears the setuid and setgid bits and the file capabilities, as a write, truncation or chown requires.
+/// Directories are left unchanged, and setgid is cleared only if the file is group-executable.
 pub fn drop_privileges<R: Rows>(rows: &mut R, inode: InodeNumber) -> Result<(), R::Error> {
     let Attributes {
         kind,
@@ -72,8 +73,8 @@ pub fn drop_privileges<R: Rows>(rows: &mut R, inode: InodeNumber) -> Result<(), 
     Ok(())
 }
 
-/// Returns `mode` without setuid, and without setgid if the file is group-executable. As on Linux, setgid is otherwise kept,
-/// because that combination used to request mandatory locking.
+/// Returns `mode` without setuid, and without setgid if the file is group-executable. As on Linux, setgid is
+/// otherwise kept, because that combination used to request mandatory locking.
 pub fn without_privileges(mode: u16) -> u16 {
     match mode & GROUP_EXECUTE {
         0 => mode & !SET_USER_ID,
@@ -81,8 +82,8 @@ pub fn without_privileges(mode: u16) -> u16 {
     }
 }
 
-/// Updates ctime for a change at `now`. The result is always later than `before`, the ctime before the command, because clients use
-/// ctime to decide which attributes are newer.
+/// Updates ctime for a change at `now`. The result is always later than `before`, the ctime before the
+/// command, because clients use ctime to decide which attributes are newer.
 pub fn stamp(attributes: &mut Attributes, now: Timestamp, before: Timestamp) {
     attributes.ctime = now.max(before.plus_nanoseconds(1)).max(attributes.ctime);
 }

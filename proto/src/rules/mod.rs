@@ -1,9 +1,11 @@
 //! The POSIX rules for operations on names and attributes, shared by nodes and mounts.
 //!
-//! A node runs the rules on its tables when it applies a command. A mount runs them on its leased cache, so that a system call can
-//! return before the change is committed. Both implement [`Rows`], and therefore reach the same result.
+//! A node runs the rules on its tables when it applies a command. A mount runs them on its leased cache, so
+//! that a system call can return before the change is committed. Both implement [`Rows`], and therefore reach
+//! the same result.
 //!
-//! The rules are part of the replicated state machine: any change to a result or to a written row needs a new feature level.
+//! The rules are part of the replicated state machine: any change to a result or to a written row needs a new
+//! feature level.
 //!
 //! This module is synchronous, and knows nothing about storage, sessions or file data.
 
@@ -30,7 +32,8 @@ pub struct Entry {
 
 /// The state that one operation reads and modifies. After an error, the caller must roll back all changes.
 pub trait Rows {
-    /// A filesystem error, or a failure to obtain a row: a storage fault on a node, or a cache miss on a mount.
+    /// A filesystem error, or a failure to obtain a row: a storage fault on a node, or a cache miss on a
+    /// mount.
     type Error: From<FsError>;
 
     /// Returns the time of the operation.
@@ -51,14 +54,15 @@ pub trait Rows {
     fn add_inode(&mut self, new: &NewInode, directory: InodeNumber) -> Result<InodeNumber, Self::Error>;
     /// Returns the value of an extended attribute; `None` if there is none.
     fn xattr(&mut self, inode: InodeNumber, name: &XattrName) -> Result<Option<Bytes>, Self::Error>;
-    /// Stores the value of an extended attribute, if the inode has room for it. Returns whether the attribute existed.
+    /// Stores the value of an extended attribute, if the inode has room for it. Returns whether the attribute
+    /// existed.
     fn put_xattr(&mut self, inode: InodeNumber, name: &XattrName, value: &Bytes)
     -> Result<bool, Self::Error>;
     /// Deletes the value of an extended attribute. Returns whether it existed.
     fn take_xattr(&mut self, inode: InodeNumber, name: &XattrName) -> Result<bool, Self::Error>;
 
-    /// Performs a check or update that needs state which only the nodes have. A mount returns an error whenever that state could
-    /// affect the result or the attributes.
+    /// Performs a check or update that needs state which only the nodes have. A mount returns an error
+    /// whenever that state could affect the result or the attributes.
     fn account(&mut self, accounting: Accounting<'_>) -> Result<(), Self::Error>;
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //!
-//! - An inode's `links` is the number of entries that refer to it. For a directory, it is 2 plus the number of subdirectories.
+//! - An inode's `links` is the number of entries that refer to it. For a directory, it is 2 plus the number
+//!   of subdirectories.
 //! - A directory's `size` is the number of its entries.
 //! - The `parent` pointers of directories lead to the root.
 
@@ -88,7 +89,8 @@ pub(crate) fn link<R: Rows>(
     })?;
     if let Some(entry) = entry {
         remove_entry(rows, (parent, name), entry)?;
-        // The operation does not say whether the sender has the replaced file open, so the sender is queried too.
+        // The operation does not say whether the sender has the replaced file open, so the sender is queried
+        // too.
         drop_link(rows, entry, Held::Open)?;
     }
     let attributes = rows.change(inode)?;
@@ -192,7 +194,8 @@ pub fn drop_link<R: Rows>(rows: &mut R, entry: Entry, held: Held) -> Result<bool
     Ok(last)
 }
 
-/// Updates the mtime, ctime and content version of a directory whose entries are being changed, and returns its attributes.
+/// Updates the mtime, ctime and content version of a directory whose entries are being changed, and returns
+/// its attributes.
 fn change_directory<R: Rows>(rows: &mut R, directory: InodeNumber) -> Result<&mut Attributes, R::Error> {
     let now = rows.now();
     let attributes = rows.change(directory)?;

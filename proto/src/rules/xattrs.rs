@@ -1,5 +1,5 @@
-//! The rules of extended attributes and ACLs. ACLs are extended attributes that stay consistent with the mode; the kernel on each
-//! mount's machine enforces them.
+//! The rules of extended attributes and ACLs. ACLs are extended attributes that stay consistent with the
+//! mode; the kernel on each mount's machine enforces them.
 
 use bytes::Bytes;
 
@@ -28,8 +28,8 @@ pub fn acl<R: Rows>(rows: &mut R, inode: InodeNumber, kind: AclKind) -> Result<O
     rows.xattr(inode, &kind.name())
 }
 
-/// Sets the mode of a new `inode` from its directory's `default` ACL (acl(5), "Object creation and default ACLs"). Returns the
-/// operations that set the ACLs of `created`.
+/// Sets the mode of a new `inode` from its directory's `default` ACL (acl(5), "Object creation and default
+/// ACLs"). Returns the operations that set the ACLs of `created`.
 pub fn inherit(default: &Acl, inode: &mut NewInode, created: Target) -> Vec<Operation> {
     if let NewKind::Symlink(_) = inode.kind {
         return Vec::new();

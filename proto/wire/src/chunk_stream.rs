@@ -1,11 +1,13 @@
-//! Streams of [`PutChunkRequest`] whose payloads are not copied when they are sent, and only once when they are received.
+//! Streams of [`PutChunkRequest`] whose payloads are not copied when they are sent, and only once when they
+//! are received.
 //!
-//! tonic's codec copies every message into a buffer of its own, at an address that does not allow a direct write to the disk. So the
-//! body of these streams bypasses the codec, in an extension of the request, and this module does gRPC's framing. The bytes on the
-//! wire are ordinary gRPC: either side may use tonic's codec instead.
+//! tonic's codec copies every message into a buffer of its own, at an address that does not allow a direct
+//! write to the disk. So the body of these streams bypasses the codec, in an extension of the request, and
+//! this module does gRPC's framing. The bytes on the wire are ordinary gRPC: either side may use tonic's
+//! codec instead.
 //!
-//! The sender encodes the payload as the last field, and the receiver aligns a large message to end on a page boundary. A payload that
-//! consists of whole pages therefore begins on one too. Only speed depends on that.
+//! The sender encodes the payload as the last field, and the receiver aligns a large message to end on a page
+//! boundary. A payload that consists of whole pages therefore begins on one too. Only speed depends on that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +41,8 @@ const METHODS: [&str; 2] = [
     "/quorumfs.v1.FileSystem/PutChunks",
     "/quorumfs.v1.Peer/PushChunks",
 ];
-/// The only method whose request tonic reads before the client is authenticated, and the maximum size of that request.
+/// The only method whose request tonic reads before the client is authenticated, and the maximum size of that
+/// request.
 const DISCOVER: &str = "/quorumfs.v1.FileSystem/Discover";
 const DISCOVER_BYTES_MAX: usize = 4096;
 
@@ -82,8 +85,8 @@ pub fn request(
     request
 }
 
-/// Returns the server layer that lets [`receive`] read chunk streams without tonic's codec. It also limits the memory that an
-/// unauthenticated request can occupy.
+/// Returns the server layer that lets [`receive`] read chunk streams without tonic's codec. It also limits
+/// the memory that an unauthenticated request can occupy.
 pub fn server_layer() -> MapRequestLayer<Rewrite> {
     MapRequestLayer::new(|mut request| {
         if METHODS.contains(&request.uri().path()) {
@@ -96,8 +99,8 @@ pub fn server_layer() -> MapRequestLayer<Rewrite> {
     })
 }
 
-/// Returns the chunks of `request`, and measures their arrival with `meter`. On a server without [`server_layer`], tonic's codec
-/// decodes them, and nothing is measured.
+/// Returns the chunks of `request`, and measures their arrival with `meter`. On a server without
+/// [`server_layer`], tonic's codec decodes them, and nothing is measured.
 pub fn receive(
     mut request: Request<Streaming<PutChunkRequest>>,
     meter: LinkMeter,
@@ -208,7 +211,8 @@ impl Reader {
     }
 }
 
-/// Returns the HTTP/2 settings of a connection to a node. Fails if `address` is not a valid authority of a URI.
+/// Returns the HTTP/2 settings of a connection to a node. Fails if `address` is not a valid authority of a
+/// URI.
 pub fn endpoint(address: &str, ping_interval: Duration, is_bulk: bool) -> Result<Endpoint, transport::Error> {
     // With `https` tonic would do the handshake itself.
     Ok(Endpoint::from_shared(format!("http://{address}"))?

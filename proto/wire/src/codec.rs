@@ -1,7 +1,7 @@
 //! A variant of tonic's prost codec that reserves buffer space for the whole message before encoding it.
 //!
-//! Without the reservation, the buffer grows just enough to fit a payload. Encoding the next field then reallocates the buffer,
-//! which copies the whole payload (up to 1 MiB) again.
+//! Without the reservation, the buffer grows just enough to fit a payload. Encoding the next field then
+//! reallocates the buffer, which copies the whole payload (up to 1 MiB) again.
 
 use prost::Message;
 use tonic::Status;

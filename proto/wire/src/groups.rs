@@ -1,6 +1,7 @@
 //! The transfer of the placement groups to a client: all of them at first, and then only those that change.
 //!
-//! Invariant: [`KnownGroups`] has either no groups or [`GROUP_COUNT`] valid ones. The digest is opaque to clients.
+//! Invariant: [`KnownGroups`] has either no groups or [`GROUP_COUNT`] valid ones. The digest is opaque to
+//! clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -12,7 +13,8 @@ use crate::messages::{GroupHolders, GroupUpdate};
 
 const DIGEST_KEY: &str = "quorumfs-groups";
 
-/// Returns the digest of the groups that the client of a stream has; `None` if the client does not understand groups.
+/// Returns the digest of the groups that the client of a stream has; `None` if the client does not understand
+/// groups.
 pub fn announced_digest<T>(request: &Request<T>) -> Option<u64> {
     request.metadata().get(DIGEST_KEY)?.to_str().ok()?.parse().ok()
 }
@@ -61,7 +63,8 @@ impl KnownGroups {
         request.metadata_mut().insert(DIGEST_KEY, self.digest.into());
     }
 
-    /// Applies `update`. If the result is invalid, all groups are forgotten, and the next stream brings them again.
+    /// Applies `update`. If the result is invalid, all groups are forgotten, and the next stream brings them
+    /// again.
     pub fn apply(&mut self, update: &GroupUpdate) {
         *self = std::mem::take(self).updated(update).unwrap_or_default();
     }

@@ -1,6 +1,7 @@
 //! The header in which a client presents its mount token. The token is opaque here, and is never printed.
 //!
-//! A node that does not know a token says which cluster it belongs to, because the token may be good in another one.
+//! A node that does not know a token says which cluster it belongs to, because the token may be good in
+//! another one.
 
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Status};

@@ -13,7 +13,8 @@ const VERBS_MAX: usize = 64;
 const VERB_BYTES_MAX: usize = 32;
 /// Maximum number of failed tasks accepted from a client.
 const TASKS_MAX: usize = 16;
-/// Maximum size of a task's name and of its error message. A longer message is truncated; a task with a longer name is dropped.
+/// Maximum size of a task's name and of its error message. A longer message is truncated; a task with a
+/// longer name is dropped.
 const TASK_BYTES_MAX: usize = 1 << 10;
 
 impl From<&ClientStatistics> for messages::ClientStatistics {

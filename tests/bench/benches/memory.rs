@@ -1,5 +1,6 @@
-//! Measures the memory that a node's allocator retains when one thread allocates read buffers and another frees them. It grows with
-//! the number of threads, not with the amount of data, which is why `node/storage/src/disk_reads.rs` limits the threads.
+//! Measures the memory that a node's allocator retains when one thread allocates read buffers and another
+//! frees them. It grows with the number of threads, not with the amount of data, which is why
+//! `node/storage/src/disk_reads.rs` limits the threads.
 //!
 //! Each thread count runs in its own process, because a later measurement would reuse the retained memory.
 

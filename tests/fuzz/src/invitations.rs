@@ -1,4 +1,5 @@
-//! The texts that `quorumfs join` accepts: no input makes a parser panic, and whatever is accepted survives being encoded and mailed.
+//! The texts that `quorumfs join` accepts: no input makes a parser panic, and whatever is accepted survives
+//! being encoded and mailed.
 
 use std::io::Read as _;
 
@@ -13,7 +14,8 @@ use quorumfs_runtime::pasted;
 mod invitation;
 use invitation::{NodeString, Pasted};
 
-/// Parses `input` as it is, and as the contents of each kind of text, because a mutation hardly ever has the right checksum.
+/// Parses `input` as it is, and as the contents of each kind of text, because a mutation hardly ever has the
+/// right checksum.
 pub fn check(input: &[u8]) {
     let mut compressed = Vec::new();
     ZlibEncoder::new(input, Compression::none())

@@ -1,9 +1,11 @@
 //! Fuzz targets: properties that the project's own parsers must satisfy for any input.
 //!
-//! Each public module has `check`, which panics if a property is violated, and `seeds`, valid inputs from which mutations start.
-//! `tests/properties.rs` runs them briefly with a fixed seed, and `scripts/fuzz.sh` runs them under libFuzzer.
+//! Each public module has `check`, which panics if a property is violated, and `seeds`, valid inputs from
+//! which mutations start. `tests/properties.rs` runs them briefly with a fixed seed, and `scripts/fuzz.sh`
+//! runs them under libFuzzer.
 //!
-//! Parsers that are private to their crate or program are included as source files, so that they need no public interface for this.
+//! Parsers that are private to their crate or program are included as source files, so that they need no
+//! public interface for this.
 
 pub mod invitations;
 pub mod log_frames;

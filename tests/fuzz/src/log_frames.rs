@@ -1,4 +1,5 @@
-//! Log frames: a scan returns only records that were written, and never mistakes corrupt flushed data for a torn tail.
+//! Log frames: a scan returns only records that were written, and never mistakes corrupt flushed data for a
+//! torn tail.
 
 #[allow(dead_code, reason = "only the parser is used")]
 #[path = "../../../node/consensus/src/wal/frame.rs"]

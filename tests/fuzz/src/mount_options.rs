@@ -1,4 +1,5 @@
-//! Mount options and the other small texts and values that mounts and nodes read: mount strings, quotas, ACLs and settings files.
+//! Mount options and the other small texts and values that mounts and nodes read: mount strings, quotas, ACLs
+//! and settings files.
 
 use quorumfs_proto::{Acl, settings_text};
 use quorumfs_runtime::mount_string::MountString;

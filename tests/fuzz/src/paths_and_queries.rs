@@ -1,4 +1,5 @@
-//! Paths, queries, share links, `Destination` and `Range`: an accepted path cannot leave its directory, and a range lies within its file.
+//! Paths, queries, share links, `Destination` and `Range`: an accepted path cannot leave its directory, and a
+//! range lies within its file.
 
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};

@@ -1,4 +1,5 @@
-//! S3 form uploads: a form means the same however it is split into frames, and no policy is valid by accident.
+//! S3 form uploads: a form means the same however it is split into frames, and no policy is valid by
+//! accident.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! S3 requests: keys are never rewritten, no signature is valid by accident, and a body means the same however it is split into frames.
+//! S3 requests: keys are never rewritten, no signature is valid by accident, and a body means the same
+//! however it is split into frames.
 
 use axum::http::{HeaderMap, Request};
 use bytes::Bytes;

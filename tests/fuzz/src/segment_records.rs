@@ -1,4 +1,5 @@
-//! Segment records and footers: an accepted record is within its bounds and represents exactly the bytes that were read.
+//! Segment records and footers: an accepted record is within its bounds and represents exactly the bytes that
+//! were read.
 
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, SessionId, Sha256};
@@ -31,7 +32,8 @@ pub fn check(input: &[u8]) {
     }
 }
 
-/// Corrects the checksums of a record at the beginning and of a footer at the end, which no mutation would get past.
+/// Corrects the checksums of a record at the beginning and of a footer at the end, which no mutation would
+/// get past.
 fn with_checksums(input: &[u8]) -> Vec<u8> {
     let mut bytes = input.to_vec();
     if let Some(header) = RecordHeader::claimed(input, SALT, POSITION)

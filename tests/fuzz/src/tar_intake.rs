@@ -1,7 +1,9 @@
-//! The tar streams that `quorumfs snapshot receive` and `quorumfs get` unpack: nothing outside their directory changes.
+//! The tar streams that `quorumfs snapshot receive` and `quorumfs get` unpack: nothing outside their
+//! directory changes.
 //!
-//! Few mutations of a tar stream would have valid checksums. So each line of an input describes a member, as `KIND|PATH|LINK|DATA|PATCH`.
-//! The data of a pax member is one record, and the patch is an offset in the header, in units of two bytes, and the bytes to write there.
+//! Few mutations of a tar stream would have valid checksums. So each line of an input describes a member, as
+//! `KIND|PATH|LINK|DATA|PATCH`. The data of a pax member is one record, and the patch is an offset in the
+//! header, in units of two bytes, and the bytes to write there.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -17,8 +19,8 @@ use crate::admin::files::unpack::unpack;
 const NOBODY: Uid = Uid::from_raw(65_534);
 const ABOUT: &[u8] = br#"0|snapshot.json||{"format":2,"snapshot":{"name":"a","time":""}}"#;
 
-/// Checks one input. A process running as root permanently becomes `nobody`, so that a stream that does escape cannot harm the
-/// machine.
+/// Checks one input. A process running as root permanently becomes `nobody`, so that a stream that does
+/// escape cannot harm the machine.
 pub fn check(input: &[u8]) {
     if geteuid().is_root() {
         setuid(NOBODY).expect("drop the privileges");

@@ -1,4 +1,5 @@
-//! WebDAV bodies and headers: whatever is accepted can be sent back as well-formed XML that has the same meaning.
+//! WebDAV bodies and headers: whatever is accepted can be sent back as well-formed XML that has the same
+//! meaning.
 
 use quorumfs_node_gateway::dav::syntax::bodies::{self, WantedProperties};
 use quorumfs_node_gateway::dav::syntax::conditions::IfHeader;
@@ -46,7 +47,8 @@ pub fn check(input: &[u8]) {
     );
 }
 
-/// Asserts that a client finds exactly the property `name` in a response with `element`, and returns its text.
+/// Asserts that a client finds exactly the property `name` in a response with `element`, and returns its
+/// text.
 fn text_in_response(name: &XmlName, element: &str) -> String {
     let response = [responses::BEGIN, element, responses::END].concat();
     let document =

@@ -1,4 +1,5 @@
-//! Calls, replies and streams of chunks: decoding and validation never panic, and our framing agrees with that of tonic.
+//! Calls, replies and streams of chunks: decoding and validation never panic, and our framing agrees with
+//! that of tonic.
 
 use std::convert::Infallible;
 use std::fmt::Debug;

@@ -1,4 +1,5 @@
-//! Runs each fuzz target on its seeds and on random mutations of them. A failure prints its input; `PROPTEST_RNG_SEED` repeats the run.
+//! Runs each fuzz target on its seeds and on random mutations of them. A failure prints its input;
+//! `PROPTEST_RNG_SEED` repeats the run.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,4 +1,5 @@
-//! Leases for the in-memory cluster. The real lease table ([`quorumfs_leases`]) decides, and function calls replace the messages.
+//! Leases for the in-memory cluster. The real lease table ([`quorumfs_leases`]) decides, and function calls
+//! replace the messages.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

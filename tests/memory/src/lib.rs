@@ -1,7 +1,8 @@
-//! An in-process cluster for tests, with fault injection. It runs the real state machine (`quorumfs_metadata`) and keeps chunks in
-//! a map.
+//! An in-process cluster for tests, with fault injection. It runs the real state machine
+//! (`quorumfs_metadata`) and keeps chunks in a map.
 //!
-//! Its replies and leases match those of a real cluster, because the same code produces them. It has no Raft log and no network.
+//! Its replies and leases match those of a real cluster, because the same code produces them. It has no Raft
+//! log and no network.
 
 mod leases;
 
@@ -218,8 +219,8 @@ impl MemoryCluster {
         }
     }
 
-    /// Asks every session about unlinked inodes, as the leader does periodically, and frees those that no session has
-    /// open.
+    /// Asks every session about unlinked inodes, as the leader does periodically, and frees those that no
+    /// session has open.
     pub fn reclaim(&self) {
         let sessions: Vec<SessionId> = self.state.lock().view().living_sessions().collect();
         for session in sessions {
@@ -385,7 +386,8 @@ impl MemoryCluster {
         }
     }
 
-    /// Evicts a session, as when its mount is stopped for longer than the eviction time. It gets new leases afterwards.
+    /// Evicts a session, as when its mount is stopped for longer than the eviction time. It gets new leases
+    /// afterwards.
     pub async fn evict(&self, session: u64) {
         let (session, change) = (SessionId(session), LeaseRecordChange::Evict);
         self.state.lock().apply(LogBody::WriteLeases { session, change });
@@ -440,7 +442,8 @@ impl Connection {
         }
     }
 
-    /// Sends the report that accompanies a response. All quotas count as tight, and full disks come as a surprise.
+    /// Sends the report that accompanies a response. All quotas count as tight, and full disks come as a
+    /// surprise.
     fn report(&self) {
         let (session, view) = (self.session(), self.cluster.state.lock().view());
         let tenure = if view.is_living(session) {

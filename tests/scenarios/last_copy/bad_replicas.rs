@@ -1,4 +1,5 @@
-//! A replica that cannot be read is kept and tried again, and known damage stays in the status until there is evidence of its end.
+//! A replica that cannot be read is kept and tried again, and known damage stays in the status until there is
+//! evidence of its end.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -264,7 +265,8 @@ fn rotting_disk_is_reported_until_scrubs_are_clean() {
     bootstrap(&cluster, 3);
     let disk = add_disk(&cluster, 3, &sandbox.path("disk"), LARGE_MIB);
     let files = write_files(&cluster, "files", 20);
-    // Each pass with errors takes a clean one to outweigh it, and a failing disk is scrubbed every few seconds.
+    // Each pass with errors takes a clean one to outweigh it, and a failing disk is scrubbed every few
+    // seconds.
     let mut corrupted = 0;
     for _ in 0..6 {
         for (path, offset) in files.iter().flat_map(|file| find_replicas(disk.path(), file)) {

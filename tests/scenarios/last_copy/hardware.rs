@@ -1,4 +1,5 @@
-//! Lost, full, hung and slow disks cost no snapshot and no headroom, and the status reports the replicas that they leave missing.
+//! Lost, full, hung and slow disks cost no snapshot and no headroom, and the status reports the replicas that
+//! they leave missing.
 
 use std::thread::sleep;
 use std::time::Duration;

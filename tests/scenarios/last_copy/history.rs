@@ -1,4 +1,5 @@
-//! A node that has files which its cluster lacks keeps them until an administrator decides, and garbage is freed nevertheless.
+//! A node that has files which its cluster lacks keeps them until an administrator decides, and garbage is
+//! freed nevertheless.
 
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -62,8 +63,8 @@ fn assert_rejoin_needs_consent(cluster: &Cluster, slot: usize) {
     assert_eq!(checksums(cluster.data_directory(slot)), before);
 }
 
-/// Lets node 2, which has lagged, and node 3, which is restored from an image, form a majority. Then starts node 1, which alone has
-/// the newer files. Returns the common files and the newer ones.
+/// Lets node 2, which has lagged, and node 3, which is restored from an image, form a majority. Then starts
+/// node 1, which alone has the newer files. Returns the common files and the newer ones.
 fn fork_history(sandbox: &Sandbox) -> (Cluster<'_>, Vec<SeededFile>, Vec<SeededFile>) {
     let cluster = Cluster::builder(sandbox).arguments(&QUICK).build();
     let homes = add_homes(&cluster, &[256; 3]);
@@ -130,7 +131,8 @@ fn newer_node_recovers_cluster() {
     assert_healed(&cluster, &[common, newer].concat());
 }
 
-/// Stops all nodes, and recovers the cluster from node 3, which has lagged. Returns the common files and the newer ones.
+/// Stops all nodes, and recovers the cluster from node 3, which has lagged. Returns the common files and the
+/// newer ones.
 fn recover_from_older_node(sandbox: &Sandbox) -> (Cluster<'_>, Vec<SeededFile>, Vec<SeededFile>) {
     let cluster = Cluster::builder(sandbox).arguments(&QUICK).build();
     add_homes(&cluster, &[256; 3]);

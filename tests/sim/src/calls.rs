@@ -1,4 +1,5 @@
-//! Wraps each call of a workload: traces it, checks how long it blocks (P6), and lets faults strike when it returns.
+//! Wraps each call of a workload: traces it, checks how long it blocks (P6), and lets faults strike when it
+//! returns.
 
 use std::fmt::Debug;
 use std::time::Duration;

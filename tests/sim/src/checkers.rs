@@ -1,8 +1,9 @@
 //! Checks the state that the nodes must reach without intervention once the faults have ended (P7, P8).
 //!
-//! No node exits with an error unless a disk fault was injected. All nodes become voters again and have the same metadata at the same
-//! log index, and the replica counts match the referenced chunks. One run in seven deletes everything, after which no chunk, snapshot
-//! or mount session may remain. No endpoint lists locks, so the check for leaked locks is that their sessions are gone.
+//! No node exits with an error unless a disk fault was injected. All nodes become voters again and have the
+//! same metadata at the same log index, and the replica counts match the referenced chunks. One run in seven
+//! deletes everything, after which no chunk, snapshot or mount session may remain. No endpoint lists locks,
+//! so the check for leaked locks is that their sessions are gone.
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
@@ -54,7 +55,8 @@ pub async fn chunks_are_in_place(nodes: &Nodes) {
     .await;
 }
 
-/// All nodes have the same metadata at one index. Each also checks its invariants, as in every audit of a run.
+/// All nodes have the same metadata at one index. Each also checks its invariants, as in every audit of a
+/// run.
 pub async fn states_are_equal(nodes: &Nodes) {
     let after = wait_until("a node tells its index", async || {
         number(&nodes.get(nodes.members()[0], "/status").await?, "/applied_index")

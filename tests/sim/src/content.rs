@@ -8,8 +8,8 @@ const HEADER_BYTES: usize = 8;
 /// The period of the pattern. A misplaced block is unlikely to be off by a multiple of it.
 const PERIOD_BYTES: u32 = 251;
 
-/// Returns a value that no other call returns. Small values are left to workloads that count, or the census would take their data
-/// for replicas of another file.
+/// Returns a value that no other call returns. Small values are left to workloads that count, or the census
+/// would take their data for replicas of another file.
 pub fn unique() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(10_001);
     NEXT.fetch_add(1, Ordering::Relaxed)

@@ -1,6 +1,8 @@
-//! Lets faults wait for the steps of a rebalance, a membership change or a drain. Most steps are recognized by their log lines.
+//! Lets faults wait for the steps of a rebalance, a membership change or a drain. Most steps are recognized
+//! by their log lines.
 //!
-//! Evictions are recognized in the same way. Cues do not depend on `--log`, which therefore does not change a run.
+//! Evictions are recognized in the same way. Cues do not depend on `--log`, which therefore does not change a
+//! run.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Injects and heals each kind of fault. Faults overlap, so one may end another early. Once all have ended, every machine is
-//! running.
+//! Injects and heals each kind of fault. Faults overlap, so one may end another early. Once all have ended,
+//! every machine is running.
 
 mod failover;
 
@@ -228,7 +228,8 @@ impl Faults<'_> {
                     let free_bytes = if fault == Fault::FullDisks {
                         one_of(&[0, 64 << 10, 10 << 20])
                     } else {
-                        // A node keeps 32 MiB of a simulated disk free, and needs more than that to grant write leases.
+                        // A node keeps 32 MiB of a simulated disk free, and needs more than that to grant
+                        // write leases.
                         one_of(&[31 << 20, (32 << 20) + (100 << 10), 33 << 20, 40 << 20, 72 << 20])
                     };
                     machine.fill_disk(Some(free_bytes));
@@ -322,7 +323,8 @@ impl Faults<'_> {
         self.site.nodes.revive(node);
     }
 
-    /// Simulating a day of heartbeats would take half an hour. Once the session has expired, only the clocks can tell the difference.
+    /// Simulating a day of heartbeats would take half an hour. Once the session has expired, only the clocks
+    /// can tell the difference.
     async fn let_a_day_pass(&self, sleeper: Machine, all: &[Machine]) {
         sleep_ms(70_000).await;
         // Another fault may have restarted or resumed the mount.
@@ -336,8 +338,8 @@ impl Faults<'_> {
         }
     }
 
-    /// A lost vote does harm only if the node is asked again in the same term, which random runs hardly ever produce. This fault
-    /// therefore checks the votes directly: a majority must remember the elected leader.
+    /// A lost vote does harm only if the node is asked again in the same term, which random runs hardly ever
+    /// produce. This fault therefore checks the votes directly: a majority must remember the elected leader.
     async fn blackout_at_election(&self) {
         let Some((old, old_term)) = self.site.nodes.leader().await else {
             return;
@@ -386,8 +388,8 @@ impl Faults<'_> {
         .await;
     }
 
-    /// The leader is spared, and the fault is injected when it has all entries. Nodes without metadata cannot lead, and do not vote
-    /// for a node that is behind.
+    /// The leader is spared, and the fault is injected when it has all entries. Nodes without metadata cannot
+    /// lead, and do not vote for a node that is behind.
     async fn rot_majority(&self) {
         let members = self.members();
         both_ways(&self.mounts.machines, &members, cut(), sleep_ms(3_000)).await;
@@ -396,7 +398,8 @@ impl Faults<'_> {
         };
         let others = members.iter().filter(|machine| **machine != leader.machine);
         others.clone().for_each(|machine| machine.kill());
-        // Compaction goes on without the mounts, and the followers may have written its entries before the leader.
+        // Compaction goes on without the mounts, and the followers may have written its entries before the
+        // leader.
         sleep_ms(3_000).await;
         leader.machine.kill();
         others

@@ -1,7 +1,8 @@
 //! Uses the [features](Feature) of a run through REST and a confined mount, while the faults strike.
 //!
-//! A request is repeated through any node until it succeeds, so an earlier attempt may still take effect later. No path is therefore
-//! given two different contents. Quotas and compaction are [workloads](crate::programs).
+//! A request is repeated through any node until it succeeds, so an earlier attempt may still take effect
+//! later. No path is therefore given two different contents. Quotas and compaction are
+//! [workloads](crate::programs).
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;

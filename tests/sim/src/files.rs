@@ -1,6 +1,8 @@
-//! Path-based calls on a mount's real filesystem code. This module replaces the kernel and the FUSE adapter, and caches nothing.
+//! Path-based calls on a mount's real filesystem code. This module replaces the kernel and the FUSE adapter,
+//! and caches nothing.
 //!
-//! The calls that move data return boxed futures, so that they are compiled here and not again, unoptimized, in the scenarios.
+//! The calls that move data return boxed futures, so that they are compiled here and not again, unoptimized,
+//! in the scenarios.
 
 mod open_file;
 
@@ -222,7 +224,8 @@ impl Mount {
         .await
     }
 
-    /// The kernel looks up a name before creating it, and a mount defers a creation only if it knows that the name is free.
+    /// The kernel looks up a name before creating it, and a mount defers a creation only if it knows that the
+    /// name is free.
     async fn require_free(&self, parent: InodeNumber, name: &[u8]) -> Outcome {
         match self.fs.lookup(parent, name).await {
             Err(FsError::NotFound) => Ok(()),

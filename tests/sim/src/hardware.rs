@@ -1,9 +1,11 @@
-//! One randomized run on unequal hardware: members with disks, weights and zones, which are changed and lost while mounts work.
+//! One randomized run on unequal hardware: members with disks, weights and zones, which are changed and lost
+//! while mounts work.
 //!
-//! The seed determines a [`plan`] of rounds. In each round an administrator makes one of the [`changes`], the site suffers one of the
-//! [`losses`], and [`outages`] strike at the steps that follow. Meanwhile, any of the [`Features`] and a few [`programs`] are in use.
-//! Some runs end with a [`disaster`], with [`bad_replicas`], or with nodes that are restored from [`images`]. A run is judged by the
-//! ground [`truth`]. It is short and has little data, so that many seeds fit in an hour.
+//! The seed determines a [`plan`] of rounds. In each round an administrator makes one of the [`changes`], the
+//! site suffers one of the [`losses`], and [`outages`] strike at the steps that follow. Meanwhile, any of the
+//! [`Features`] and a few [`programs`] are in use. Some runs end with a [`disaster`], with [`bad_replicas`],
+//! or with nodes that are restored from [`images`]. A run is judged by the ground [`truth`]. It is short and
+//! has little data, so that many seeds fit in an hour.
 
 mod bad_replicas;
 mod changes;

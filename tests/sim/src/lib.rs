@@ -1,47 +1,56 @@
-//! Deterministic fault injection for whole clusters on simulated machines. See `node/docs/internals/testing.md` for usage.
+//! Deterministic fault injection for whole clusters on simulated machines. See
+//! `node/docs/internals/testing.md` for usage.
 //!
-//! In a [`random_run`], the seed determines a [`plan`], the [`nodes`] and [`mounts`] start, and the workloads in [`programs`] run
-//! while [`faults`] are injected. The workloads and the [`checkers`] then verify the final state, and panic on a violation. Each
-//! run has its own process ([`seeds`]), whose output is its [`trace`]. Two seeds in five change and destroy unequal
-//! [`hardware`] instead. Both kinds use any subset of the [`features`], and are compared with the ground [`truth`]. With `--days`, a
-//! run is a [`year`] of use.
+//! In a [`random_run`], the seed determines a [`plan`], the [`nodes`] and [`mounts`] start, and the workloads
+//! in [`programs`] run while [`faults`] are injected. The workloads and the [`checkers`] then verify the
+//! final state, and panic on a violation. Each run has its own process ([`seeds`]), whose output is its
+//! [`trace`]. Two seeds in five change and destroy unequal [`hardware`] instead. Both kinds use any subset of
+//! the [`features`], and are compared with the ground [`truth`]. With `--days`, a run is a [`year`] of use.
 //!
 //! # Mutation testing
 //!
-//! Removing any one of these rules from the source has made a randomized run fail. The words in parentheses are a `--with` filter
-//! that finds such a run sooner. The first failing seed was always below 1,000, but seeds change with the source.
+//! Removing any one of these rules from the source has made a randomized run fail. The words in parentheses
+//! are a `--with` filter that finds such a run sooner. The first failing seed was always below 1,000, but
+//! seeds change with the source.
 //!
-//! - Raft: a vote is flushed before the reply, and an append before its acknowledgement (`Blackout`); reads wait for the barrier
-//!   (`Terminate`); a node that is behind the log installs a snapshot (`flood`); a node without metadata votes with its log, and a
-//!   quorum is confirmed before a node discards its state (`Rotten`).
-//! - Calls: a repeated call is not applied again; changes wait for recalls, which cover the inodes that a command finds by name;
-//!   writes under a lost lock are fenced (`LongAway`).
+//! - Raft: a vote is flushed before the reply, and an append before its acknowledgement (`Blackout`); reads
+//!   wait for the barrier (`Terminate`); a node that is behind the log installs a snapshot (`flood`); a node
+//!   without metadata votes with its log, and a quorum is confirmed before a node discards its state
+//!   (`Rotten`).
+//! - Calls: a repeated call is not applied again; changes wait for recalls, which cover the inodes that a
+//!   command finds by name; writes under a lost lock are fenced (`LongAway`).
 //! - Data: it is durable before metadata references it (`Blackout`); missing chunks are fetched.
-//! - Deferred changes (`Fsync`): they are committed in order (`MountCrash,diaries`), stay within the granted quota (`/quota`), and
-//!   stay queued on full disks (`/moves,FullDisks`); write leases last for the eviction time, and a new leader takes them over
-//!   (`/moves,MountAwayAtFailover`).
-//! - Evictions (`Fsync,/moves,MountEvicted`): late writes and removals require the version that their mount saw; after a rejection,
-//!   later entries remove nothing, the data goes to the recovery directory, and only the affected files report the error.
-//! - Placement, with `--hardware`: a chunk is acknowledged on f + 1 members, in two zones (`attic`), and never as a single replica
-//!   with a witness (`Witness,Full`); an excess replica is deleted only after all holders have confirmed the chunk; data gets its
-//!   replicas before the voters change (`Join`) or a member is removed (`Remove`); the status claims that a zone may fail only if a
-//!   majority votes outside it (`attic`).
-//! - Disks, with `--hardware`: a directory without a marker is a missing disk (`UnmountedDisk`; removed together with the next rule);
-//!   two stores do not share a filesystem, and another node's disk is rejected (`WrongDisk`); a node with marked disks does not
-//!   bootstrap a cluster (`homes: true`); the log depends only on the home store, and the chunks of a lost disk are fetched again
-//!   (`edDisk`); failed and hung disks are taken out and acknowledge no put (`FailedDisk`, `HungDisk`); the mover flushes a copy
-//!   before it discards the original (`Drain`); a discard goes to every disk (`tidiness: true`).
+//! - Deferred changes (`Fsync`): they are committed in order (`MountCrash,diaries`), stay within the granted
+//!   quota (`/quota`), and stay queued on full disks (`/moves,FullDisks`); write leases last for the eviction
+//!   time, and a new leader takes them over (`/moves,MountAwayAtFailover`).
+//! - Evictions (`Fsync,/moves,MountEvicted`): late writes and removals require the version that their mount
+//!   saw; after a rejection, later entries remove nothing, the data goes to the recovery directory, and only
+//!   the affected files report the error.
+//! - Placement, with `--hardware`: a chunk is acknowledged on f + 1 members, in two zones (`attic`), and
+//!   never as a single replica with a witness (`Witness,Full`); an excess replica is deleted only after all
+//!   holders have confirmed the chunk; data gets its replicas before the voters change (`Join`) or a member
+//!   is removed (`Remove`); the status claims that a zone may fail only if a majority votes outside it
+//!   (`attic`).
+//! - Disks, with `--hardware`: a directory without a marker is a missing disk (`UnmountedDisk`; removed
+//!   together with the next rule); two stores do not share a filesystem, and another node's disk is rejected
+//!   (`WrongDisk`); a node with marked disks does not bootstrap a cluster (`homes: true`); the log depends
+//!   only on the home store, and the chunks of a lost disk are fetched again (`edDisk`); failed and hung
+//!   disks are taken out and acknowledge no put (`FailedDisk`, `HungDisk`); the mover flushes a copy before
+//!   it discards the original (`Drain`); a discard goes to every disk (`tidiness: true`).
 //!
 //! Other rules concern rare coincidences, or are backed by a second rule. Removing one makes this test fail:
 //!
 //! - Holders confirm a chunk under the same epoch: `p2_a_member_with_an_outdated_table_deletes_no_replica`.
-//! - The replicas of a leaving member do not count: `only_distinct_staying_members_count_and_they_must_satisfy_each_voter_set`.
+//! - The replicas of a leaving member do not count:
+//!   `only_distinct_staying_members_count_and_they_must_satisfy_each_voter_set`.
 //! - A step is committed only after its receivers have confirmed it:
 //!   `a_receiver_that_dies_or_fills_is_waited_for_and_a_new_leader_continues`.
-//! - A chunk on unreachable holders is not reported as deleted: `a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down`.
+//! - A chunk on unreachable holders is not reported as deleted:
+//!   `a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down`.
 //! - A mount's silence counts only with a quorum, and a running mount keeps its connection open:
 //!   `p5_a_pause_of_the_quorum_does_not_end_a_write_lease`.
-//! - The queue holds only what can be committed in a second: `p5_files_closed_behind_an_uplink_of_2_mbit_are_found_by_other_mounts`.
+//! - The queue holds only what can be committed in a second:
+//!   `p5_files_closed_behind_an_uplink_of_2_mbit_are_found_by_other_mounts`.
 
 #![allow(missing_docs, reason = "the modules are public only for tests/scenarios")]
 
@@ -94,7 +103,8 @@ struct Arguments {
     /// Simulate changes and losses of members, disks and zones with every seed, instead of two in five
     #[arg(long, conflicts_with = "days")]
     hardware: bool,
-    /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all lines
+    /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all
+    /// lines
     #[arg(long, value_name = "TEXT")]
     trace: Option<String>,
     /// Log filter for nodes and mounts, in the syntax of a node's --log
@@ -109,7 +119,8 @@ struct Arguments {
     /// Number of concurrent runs (default: one per core)
     #[arg(long, value_name = "N")]
     jobs: Option<NonZero<usize>>,
-    /// Run the seed in this process, for a debugger, and print the whole trace (unset all QUORUMFS_* variables first)
+    /// Run the seed in this process, for a debugger, and print the whole trace (unset all QUORUMFS_*
+    /// variables first)
     #[arg(long, conflicts_with_all = ["count", "trace", "twice"])]
     here: bool,
 }

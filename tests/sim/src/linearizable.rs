@@ -1,7 +1,7 @@
 //! Decides whether the history of a register is linearizable, if no value is written twice.
 //!
-//! The test is that of Gibbons and Korach ("Testing shared memories", 1997), in quadratic time. The checker in stateright
-//! enumerates orderings, which is feasible only for short histories.
+//! The test is that of Gibbons and Korach ("Testing shared memories", 1997), in quadratic time. The checker
+//! in stateright enumerates orderings, which is feasible only for short histories.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,7 +58,8 @@ impl History {
 mod tests {
     use super::*;
 
-    /// 1 is written from second 0 to 1; a write of 2 begins at second 2. Each call is its value, begin and end.
+    /// 1 is written from second 0 to 1; a write of 2 begins at second 2. Each call is its value, begin and
+    /// end.
     fn allows(calls: &[(u32, u64, u64)]) -> bool {
         let (mut history, at) = (History::default(), Duration::from_secs);
         history.begin_write(1, at(0));

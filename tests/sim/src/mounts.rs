@@ -109,7 +109,8 @@ impl Mounts {
         self.had_full_disks.store(true, Relaxed);
     }
 
-    /// Keeps recording which mounts are away. It polls the machines, because faults overlap and end each other early.
+    /// Keeps recording which mounts are away. It polls the machines, because faults overlap and end each
+    /// other early.
     pub async fn watch(&self, nodes: &Nodes) {
         loop {
             let members = Vec::from_iter(nodes.members().iter().map(|node| node.machine));
@@ -160,7 +161,8 @@ impl Mounts {
         }))
         .await;
         if self.had_full_disks.load(Relaxed) {
-            // The mount keeps its queue while the disks are full, and may not have retried since they were emptied.
+            // The mount keeps its queue while the disks are full, and may not have retried since they were
+            // emptied.
             wait_until(
                 "a mount commits its queue after the disks were full (P6)",
                 async || {

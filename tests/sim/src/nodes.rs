@@ -1,4 +1,5 @@
-//! The nodes of a run. They are complete daemons, configured with flags and queried over REST as an administrator would.
+//! The nodes of a run. They are complete daemons, configured with flags and queried over REST as an
+//! administrator would.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -258,7 +259,8 @@ impl Nodes {
         self.all.iter().for_each(|node| self.revive(node));
     }
 
-    /// Restarts nodes that have exited, as the node itself or systemd would. Only a disk fault excuses an error exit.
+    /// Restarts nodes that have exited, as the node itself or systemd would. Only a disk fault excuses an
+    /// error exit.
     pub async fn supervise(&self, has_fault: impl Fn(Fault) -> bool) {
         loop {
             sleep_ms(200).await;

@@ -1,16 +1,19 @@
 //! The parameters of a run, drawn from its seed before it starts.
 //!
-//! Each run enables only some kinds of faults, because rare interleavings need many faults of a few kinds (swarm testing). No plan
-//! exceeds the failures that the guarantees tolerate.
+//! Each run enables only some kinds of faults, because rare interleavings need many faults of a few kinds
+//! (swarm testing). No plan exceeds the failures that the guarantees tolerate.
 //!
-//! The faults are SIGKILL, SIGTERM and SIGSTOP of nodes, and followers that stay stopped for longer than the eviction time;
-//! membership changes; an orderly shutdown of everything; power failures that lose or tear unflushed data; clock jumps and drift; busy CPUs; partitions, including
-//! one-way and single-pair ones; delay and packet loss; mount uplinks of 2 and 10 Mbit/s; slow, nearly full, full and wiped disks;
-//! flipped bits; and crashes and pauses of mounts, alone or together with the leader. A mount is away for 3 s, 20 s, 70 s or a day,
-//! usually right after a burst of work. A day lasts 75 simulated seconds, during which the clocks advance by a day.
+//! The faults are SIGKILL, SIGTERM and SIGSTOP of nodes, and followers that stay stopped for longer than the
+//! eviction time; membership changes; an orderly shutdown of everything; power failures that lose or tear
+//! unflushed data; clock jumps and drift; busy CPUs; partitions, including one-way and single-pair ones;
+//! delay and packet loss; mount uplinks of 2 and 10 Mbit/s; slow, nearly full, full and wiped disks; flipped
+//! bits; and crashes and pauses of mounts, alone or together with the leader. A mount is away for 3 s, 20 s,
+//! 70 s or a day, usually right after a burst of work. A day lasts 75 simulated seconds, during which the
+//! clocks advance by a day.
 //!
-//! A run has three or five equal nodes, with a layout table or with hashed placement. Links between nodes have no bandwidth limit,
-//! and runs with a slow uplink write no file larger than 70 kB. Two thirds of the mounts have `durability=fsync`.
+//! A run has three or five equal nodes, with a layout table or with hashed placement. Links between nodes
+//! have no bandwidth limit, and runs with a slow uplink write no file larger than 70 kB. Two thirds of the
+//! mounts have `durability=fsync`.
 
 use std::time::Duration;
 
@@ -54,7 +57,8 @@ pub enum Fault {
     NearlyFullDisks,
     /// A mount is killed, or loses power.
     MountCrash,
-    /// A mount is stopped or partitioned, for 3 s or another time of up to 6 s: its read leases expire, but it is not evicted.
+    /// A mount is stopped or partitioned, for 3 s or another time of up to 6 s: its read leases expire, but
+    /// it is not evicted.
     MountAway,
     /// The same for 20 s, so that it is evicted.
     MountEvicted,
@@ -105,8 +109,8 @@ const ROUGH: [Fault; 12] = [
     Fault::MountAway,
     Fault::MountAway,
 ];
-/// A run has at most one of these faults: together they would destroy a majority or hide violations from a checker. The numbers are
-/// weights.
+/// A run has at most one of these faults: together they would destroy a majority or hide violations from a
+/// checker. The numbers are weights.
 const GRAVE: [(Fault, u32); 13] = [
     (Fault::BlackoutAtElection, 4),
     (Fault::MountEvicted, 12),
@@ -246,7 +250,8 @@ impl Plan {
         }
     }
 
-    /// Returns further flags for the nodes. With the data that snapshots retain, a low recovery rate stands in for large disks.
+    /// Returns further flags for the nodes. With the data that snapshots retain, a low recovery rate stands
+    /// in for large disks.
     pub fn flags(&self) -> &'static str {
         if self.features.contains(&Feature::Snapshots) {
             "--recovery-mib-per-s 1"
@@ -285,7 +290,8 @@ impl Plan {
         }
     }
 
-    /// Whether it has a fault that is aimed at the write-back queue of a mount, and lasts long enough to conflict with it.
+    /// Whether it has a fault that is aimed at the write-back queue of a mount, and lasts long enough to
+    /// conflict with it.
     pub fn endangers_queues(&self) -> bool {
         matches!(
             self.grave,

@@ -1,7 +1,9 @@
-//! Does to a workload what the kernel does to real processes, and checks that their exclusive locks exclude each other (P5).
+//! Does to a workload what the kernel does to real processes, and checks that their exclusive locks exclude
+//! each other (P5).
 //!
-//! A child process inherits every descriptor, and its exit closes them. A signal interrupts a blocked call, whose work continues in
-//! the mount while the process repeats the call or dies. Only randomized runs enable this, because scenarios count requests.
+//! A child process inherits every descriptor, and its exit closes them. A signal interrupts a blocked call,
+//! whose work continues in the mount while the process repeats the call or dies. Only randomized runs enable
+//! this, because scenarios count requests.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -98,7 +100,8 @@ pub async fn killable<T>(mut calls: LocalBoxFuture<'_, T>) -> Option<T> {
     done
 }
 
-/// Records that a process was granted the exclusive lock on `inode`. The previous holder must have released or lost it.
+/// Records that a process was granted the exclusive lock on `inode`. The previous holder must have released
+/// or lost it.
 pub fn note_locked(inode: InodeNumber, risk: &'static Risk, handle: Handle) {
     // The reply to a mount that has been away may be older than the end of its session.
     if !IS_ENABLED.load(Relaxed) || risk.may_have_lost_session() {

@@ -1,5 +1,5 @@
-//! Workloads that run on all mounts concurrently. Each records the results of its calls outside the simulated machines, and checks
-//! them.
+//! Workloads that run on all mounts concurrently. Each records the results of its calls outside the simulated
+//! machines, and checks them.
 
 mod appends;
 mod change;
@@ -41,12 +41,13 @@ pub trait Program: Any + Send + Sync {
     fn needs_session(&self) -> bool {
         false
     }
-    /// Whether an eviction may make its deferred operations fail with EIO, because they conflict, remove or overwrite.
+    /// Whether an eviction may make its deferred operations fail with EIO, because they conflict, remove or
+    /// overwrite.
     fn may_be_rejected(&self) -> bool {
         true
     }
-    /// Whether other mounts change the files that it overwrites, replaces or removes. After an eviction, such a call may fail with EIO
-    /// even if nothing was deferred.
+    /// Whether other mounts change the files that it overwrites, replaces or removes. After an eviction, such
+    /// a call may fail with EIO even if nothing was deferred.
     fn may_conflict(&self) -> bool {
         false
     }

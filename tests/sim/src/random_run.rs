@@ -1,9 +1,11 @@
-//! One randomized run on equal nodes: starts the cluster, injects faults while the workloads run, and checks the result.
+//! One randomized run on equal nodes: starts the cluster, injects faults while the workloads run, and checks
+//! the result.
 //!
-//! In the runs where one node fails at a time (one in seven), a call may block for at most 3 s. In the others, a limit applies only
-//! after the faults have ended and all nodes participate again: 10 s, plus the eviction time if a mount has crashed. Lock and
-//! snapshot calls only have to return eventually. Calls may fail only after full disks, an eviction or a lost session. No mount may
-//! be evicted while at most one node fails.
+//! In the runs where one node fails at a time (one in seven), a call may block for at most 3 s. In the
+//! others, a limit applies only after the faults have ended and all nodes participate again: 10 s, plus the
+//! eviction time if a mount has crashed. Lock and snapshot calls only have to return eventually. Calls may
+//! fail only after full disks, an eviction or a lost session. No mount may be evicted while at most one node
+//! fails.
 
 use std::time::Duration;
 
@@ -54,7 +56,8 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
     execute(plan, programs).await;
 }
 
-/// Executes a run with only a service, for a scenario. Its only fault is the move of the service, if it `moves`.
+/// Executes a run with only a service, for a scenario. Its only fault is the move of the service, if it
+/// `moves`.
 pub fn run_service(script: Script, durability: Durability, moves: bool) {
     let plan = Box::new(Plan::plain(durability, moves.then_some(Fault::ServiceMoves)));
     let service: Box<dyn Program> = Box::new(Service::new(script, true));
@@ -144,7 +147,8 @@ async fn strike_and_recover(faults: Faults<'_>, features: &Features<'_>) {
     tell_fault("all faults have ended");
     checkers::all_take_part(&faults.site.nodes).await;
     if faults.mounts.has_any_crashed() {
-        // A leader that did not see the mount's connection close keeps its write leases for the eviction time.
+        // A leader that did not see the mount's connection close keeps its write leases for the eviction
+        // time.
         limit_pauses(LAST_PAUSE + EVICTION_TIME);
     } else {
         limit_pauses(LAST_PAUSE);

@@ -1,13 +1,17 @@
-//! Tracks which acknowledged operations of a mount may legitimately be lost or late, judging by the faults that have struck it so far.
+//! Tracks which acknowledged operations of a mount may legitimately be lost or late, judging by the faults
+//! that have struck it so far.
 //!
-//! Deferring must be invisible until a mount crashes or could be evicted. A checker takes a [`Receipt`] when an operation returns, and
-//! later asks the receipt which guarantees still apply. A risk is always recorded before its consequences can be observed.
+//! Deferring must be invisible until a mount crashes or could be evicted. A checker takes a [`Receipt`] when
+//! an operation returns, and later asks the receipt which guarantees still apply. A risk is always recorded
+//! before its consequences can be observed.
 //!
-//! After a crash, the operations since the last `fsync` may be lost, but only as a suffix. After a possible eviction they may take
-//! effect late or fail with EIO, and a quota may be exceeded, but their data must exist in place or below `/quorumfs-recovered`.
+//! After a crash, the operations since the last `fsync` may be lost, but only as a suffix. After a possible
+//! eviction they may take effect late or fail with EIO, and a quota may be exceeded, but their data must
+//! exist in place or below `/quorumfs-recovered`.
 //!
-//! A mount counts as possibly evicted once it has spent 9 s either stopped or partitioned from a node that can reach a quorum. That
-//! is the eviction time of 15 s, less the time that TCP needs to recover and a margin. Outages less than 4 s apart count as one.
+//! A mount counts as possibly evicted once it has spent 9 s either stopped or partitioned from a node that
+//! can reach a quorum. That is the eviction time of 15 s, less the time that TCP needs to recover and a
+//! margin. Outages less than 4 s apart count as one.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -20,7 +24,8 @@ use crate::trace::tell_fault;
 pub const EVICTION_TIME: Duration = Duration::from_secs(15);
 /// A mount whose link has healed may stay silent for this long: TCP retransmits at intervals of up to 3.2 s.
 const RECOVERY_TIME: Duration = Duration::from_secs(4);
-/// Covers the time from a mount's last message to the start of an outage, and clocks that run at different rates.
+/// Covers the time from a mount's last message to the start of an outage, and clocks that run at different
+/// rates.
 const MARGIN: Duration = Duration::from_secs(2);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -56,7 +61,8 @@ impl Risk {
         Box::leak(Box::new(Risk { defers, state }))
     }
 
-    /// Records whether the mount is stopped or partitioned at `now`. Outages with too little time between them to recover count as one.
+    /// Records whether the mount is stopped or partitioned at `now`. Outages with too little time between
+    /// them to recover count as one.
     pub fn observe(&self, is_away: bool, now: Duration) {
         let was_evictable = self.may_be_evicted();
         let mut state = self.state.lock();
@@ -121,7 +127,8 @@ impl Risk {
         self.state.lock().silence_max >= SESSION_TIMEOUT
     }
 
-    /// Whether the cluster may have forgotten the results of the mount's calls in flight, which then fail with EIO.
+    /// Whether the cluster may have forgotten the results of the mount's calls in flight, which then fail
+    /// with EIO.
     pub fn was_away_for_a_day(&self) -> bool {
         self.state.lock().was_away_for_a_day
     }

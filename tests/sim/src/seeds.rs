@@ -12,9 +12,11 @@ use nix::sys::resource::{Resource, setrlimit};
 use crate::Arguments;
 use crate::trace::{FAILURE, FAULT};
 
-/// A run that uses this much CPU time is stuck in a loop. A wall-clock limit could be exceeded on a busy machine.
+/// A run that uses this much CPU time is stuck in a loop. A wall-clock limit could be exceeded on a busy
+/// machine.
 const CPU_S_MAX: u64 = 600;
-/// Allocator tuning: only one thread runs at a time, freed memory is needed again immediately, and huge pages save page faults.
+/// Allocator tuning: only one thread runs at a time, freed memory is needed again immediately, and huge pages
+/// save page faults.
 const ALLOCATOR: &str = "glibc.malloc.arena_max=1:glibc.malloc.top_pad=67108864:glibc.malloc.mmap_threshold=33554432:\
     glibc.malloc.hugetlb=1:glibc.malloc.tcache_count=1000:glibc.malloc.mxfast=0";
 

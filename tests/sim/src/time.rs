@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quorumfs_machines::elapsed;
 
-/// Maximum time for a cluster to converge. A session expires within 75 s, and its resources are freed after that.
+/// Maximum time for a cluster to converge. A session expires within 75 s, and its resources are freed after
+/// that.
 const PATIENCE: Duration = Duration::from_secs(150);
 
 /// Runs `work` on this thread, as a mount on two cores does.
@@ -18,7 +19,8 @@ pub async fn sleep_ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-/// Waits until the next multiple of `round_ms`, so that all mounts act at the same moment. Returns the number of that round.
+/// Waits until the next multiple of `round_ms`, so that all mounts act at the same moment. Returns the number
+/// of that round.
 pub async fn next_round(round_ms: u64) -> u64 {
     let now_ms = elapsed().as_millis() as u64;
     let round = now_ms / round_ms + 1;

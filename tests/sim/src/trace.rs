@@ -1,4 +1,5 @@
-//! The trace of a run: faults, calls and the logs of all machines, written to standard output in the order in which they happened.
+//! The trace of a run: faults, calls and the logs of all machines, written to standard output in the order in
+//! which they happened.
 
 use std::fmt::{self, Display};
 use std::io::Write as _;
@@ -30,7 +31,8 @@ pub fn begin(log: Targets) {
             "{FAILURE}{} ({place})",
             panic.payload_as_str().unwrap_or("a panic")
         ));
-        // SAFETY: it ends the process. `exit` would run this thread's destructors, which let the simulation continue.
+        // SAFETY: it ends the process. `exit` would run this thread's destructors, which let the simulation
+        // continue.
         unsafe { libc::_exit(1) }
     }));
 }

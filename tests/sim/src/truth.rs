@@ -1,15 +1,16 @@
-//! The ground truth of a run, and the checks that compare the cluster with it. None of them may use the product's rules.
+//! The ground truth of a run, and the checks that compare the cluster with it. None of them may use the
+//! product's rules.
 //!
-//! The [`site`] knows the machines and what has struck them, and a [`census`] of the disks finds the replicas of the files that the
-//! [`user`] has written. Every randomized run checks that
+//! The [`site`] knows the machines and what has struck them, and a [`census`] of the disks finds the replicas
+//! of the files that the [`user`] has written. Every randomized run checks that
 //!
 //! - no [snapshot](snapshots) is deleted early while the disks have space;
 //! - no node deletes a replica that the [`floor`] needs;
 //! - the status makes no lasting false [`claims`] about the failures that the cluster would survive;
 //! - acknowledged data is durable, and repair finishes once the faults have ended ([`oracle`]).
 //!
-//! A run on unequal hardware also checks that the [last copy](last_copy) of a file is never freed without consent, and that the status
-//! is not healthy while known [`damage`] is unrepaired.
+//! A run on unequal hardware also checks that the [last copy](last_copy) of a file is never freed without
+//! consent, and that the status is not healthy while known [`damage`] is unrepaired.
 
 mod census;
 pub mod claims;

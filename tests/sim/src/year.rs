@@ -1,16 +1,19 @@
 //! Months of mixed use on small disks, with the default snapshot schedule.
 //!
-//! The run checks that a write never fails while the live data and the protected snapshots fit, that no protected snapshot is lost,
-//! and that snapshots keep their contents. A [`user`] works for a few seconds at a time, and the [`oracle`] judges each call. In
-//! between, all machines are suspended for hours, which costs no heartbeats.
+//! The run checks that a write never fails while the live data and the protected snapshots fit, that no
+//! protected snapshot is lost, and that snapshots keep their contents. A [`user`] works for a few seconds at
+//! a time, and the [`oracle`] judges each call. In between, all machines are suspended for hours, which costs
+//! no heartbeats.
 //!
-//! One mount works about twice a day on three nodes with disks of 256 MiB. It edits documents, overwrites an image, replaces scratch
-//! files, and reads, locks and creates snapshots. Every few months, a flood of writes destroys the documents and keeps the disks full
-//! for three days; the last good state must survive it. Leaders are killed, and dates are wrong by up to a year for 3 s.
+//! One mount works about twice a day on three nodes with disks of 256 MiB. It edits documents, overwrites an
+//! image, replaces scratch files, and reads, locks and creates snapshots. Every few months, a flood of writes
+//! destroys the documents and keeps the disks full for three days; the last good state must survive it.
+//! Leaders are killed, and dates are wrong by up to a year for 3 s.
 //!
-//! A write may fail only with ENOSPC, and only if the live data and the protected snapshots exceed 192 MiB. The rest of each disk is
-//! left for the log, the metadata, the reserves and dead bytes that await compaction. A deletion never fails. One deletion that is in
-//! flight when the machines are suspended is judged by the time before the suspension.
+//! A write may fail only with ENOSPC, and only if the live data and the protected snapshots exceed 192 MiB.
+//! The rest of each disk is left for the log, the metadata, the reserves and dead bytes that await
+//! compaction. A deletion never fails. One deletion that is in flight when the machines are suspended is
+//! judged by the time before the suspension.
 
 mod oracle;
 mod user;
@@ -293,7 +296,8 @@ impl Year<'_> {
         self.user.look().await;
     }
 
-    /// A program destroys the documents and fills the disks, and nobody notices for a weekend. The last good state must survive.
+    /// A program destroys the documents and fills the disks, and nobody notices for a weekend. The last good
+    /// state must survive.
     async fn flood(&mut self) {
         self.pass(DAY_S).await;
         tell_fault("a flood begins");

@@ -1,7 +1,8 @@
 //! Fills the data directory of a stopped node with files, for `tests/bench/layout-scale`.
 //!
-//! It applies commands to the real stores without Raft, which is many times faster than a mount. The result looks like an installed
-//! Raft snapshot: the metadata is ahead of the log. All members must get a copy of both stores before any of them starts again.
+//! It applies commands to the real stores without Raft, which is many times faster than a mount. The result
+//! looks like an installed Raft snapshot: the metadata is ahead of the log. All members must get a copy of
+//! both stores before any of them starts again.
 
 use std::path::Path;
 

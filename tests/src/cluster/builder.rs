@@ -165,8 +165,8 @@ impl<'a> ClusterBuilder<'a> {
                     .iter()
                     .filter(|(of, _, _)| *of == slot)
                     .map(|(_, name, value)| (name.clone(), value.clone()))
-                    // Scheduled snapshots would make results depend on when a test starts. A command-line flag overrides this
-                    // variable.
+                    // Scheduled snapshots would make results depend on when a test starts. A command-line
+                    // flag overrides this variable.
                     .chain([("QUORUMFS_USUAL_SCHEDULE".into(), "false".into())])
                     .chain(
                         self.guard

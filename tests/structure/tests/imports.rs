@@ -1,11 +1,14 @@
-//! Checks that no two files of a crate import each other, directly or through other files, and that imports respect the layers.
+//! Checks that no two files of a crate import each other, directly or through other files, and that imports
+//! respect the layers.
 //!
-//! Cargo rules out cycles between crates, but nothing does within one. This test builds a graph of the files of every target
-//! in the workspace. A path in a file's code leads to the file that defines the item, through any re-exports on the way.
+//! Cargo rules out cycles between crates, but nothing does within one. This test builds a graph of the files
+//! of every target in the workspace. A path in a file's code leads to the file that defines the item, through
+//! any re-exports on the way.
 //!
-//! These are not dependencies: declaring a module, re-exporting an item without using it, using an item that an enclosing
-//! module defines, and anything under `#[cfg(test)]`. Method calls and macro arguments are invisible to the check.
-//! The graph is written to `target/imports.dot` (Graphviz: `dot -Tsvg target/imports.dot`).
+//! These are not dependencies: declaring a module, re-exporting an item without using it, using an item that
+//! an enclosing module defines, and anything under `#[cfg(test)]`. Method calls and macro arguments are
+//! invisible to the check. The graph is written to `target/imports.dot` (Graphviz:
+//! `dot -Tsvg target/imports.dot`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -40,7 +43,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Maximum number of `use` declarations followed for one path. It ends the recursion on a declaration like `use time::time`.
+/// Maximum number of `use` declarations followed for one path. It ends the recursion on a declaration like
+/// `use time::time`.
 const HOPS_MAX: usize = 8;
 
 #[derive(Default)]
@@ -78,7 +82,8 @@ impl Crate<'_> {
         );
     }
 
-    /// Returns the module that defines `path`, as written in `module`, or `None` for an item of another crate.
+    /// Returns the module that defines `path`, as written in `module`, or `None` for an item of another
+    /// crate.
     fn resolve(&self, module: &[String], path: &[String], hops: usize) -> Option<Segments> {
         let Some((name, rest)) = path.split_first() else {
             return Some(module.to_vec());

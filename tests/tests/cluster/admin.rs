@@ -29,7 +29,8 @@ fn an_audit_accounts_for_every_node() {
 
 #[test]
 fn commands_bypass_frozen_leader() {
-    // The connection to the frozen node fails after 6 s at the earliest, which would hide a command that waits for it.
+    // The connection to the frozen node fails after 6 s at the earliest, which would hide a command that
+    // waits for it.
     const DELAY_MAX: Duration = Duration::from_secs(2);
     let sandbox = Sandbox::light("admin-frozen");
     let cluster = Cluster::start_for_faults(&sandbox);

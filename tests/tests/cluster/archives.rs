@@ -1,8 +1,9 @@
 //! The data of a crashed three-node cluster of each earlier release opens, and everything in it is intact.
 //!
-//! `archives/COMMIT/data.tar.xz` has the data directories `node-1` to `node-3`. All processes were killed at once, while one node
-//! was behind and removed files were open. `files.txt.xz` is the output of `archives/describe.sh` for the acknowledged state.
-//! `token`, where the release had tokens, may read `rest/`.
+//! `archives/COMMIT/data.tar.xz` has the data directories `node-1` to `node-3`. All processes were killed at
+//! once, while one node was behind and removed files were open. `files.txt.xz` is the output of
+//! `archives/describe.sh` for the acknowledged state. `token`, where the release had tokens, may read
+//! `rest/`.
 
 use std::path::Path;
 

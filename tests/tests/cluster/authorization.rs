@@ -24,8 +24,8 @@ const REQUESTS: [(&str, &str, &str); 12] = [
     ("GET", "/tokens", ""),
 ];
 
-/// For each caller, which of [`REQUESTS`] are allowed (`+`), rejected for lack of credentials (`?`), or rejected for insufficient
-/// permissions (`-`).
+/// For each caller, which of [`REQUESTS`] are allowed (`+`), rejected for lack of credentials (`?`), or
+/// rejected for insufficient permissions (`-`).
 const TABLE: [(&str, &str); 9] = [
     ("nobody", "++??????????"),
     ("token read", "+++++++-----"),
@@ -118,7 +118,8 @@ fn credentials_grant_only_their_scope() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}\n{REQUESTS:#?}");
 
-    // Every node knows the tokens. A revoked token is rejected, and a node's own token is valid only on that node.
+    // Every node knows the tokens. A revoked token is rejected, and a node's own token is valid only on that
+    // node.
     cluster.wait_at_rest();
     let tokens: Vec<Token> = cluster.http(2).get("/tokens").expect(&[200]).json();
     assert_eq!(tokens.len(), 5);

@@ -1,4 +1,5 @@
-//! Backup jobs: their commands, their token and their snapshots. `notifications` tests the alarm's way to the webhook.
+//! Backup jobs: their commands, their token and their snapshots. `notifications` tests the alarm's way to the
+//! webhook.
 
 use std::fs;
 
@@ -7,7 +8,8 @@ use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::{Cluster, Sandbox, shell};
 use serde_json::{Value, json};
 
-/// Runs `script` in the sandbox as an administrator, and returns its output. `set_up NAME DIR OPTION…` adds and initializes a job.
+/// Runs `script` in the sandbox as an administrator, and returns its output. `set_up NAME DIR OPTION…` adds
+/// and initializes a job.
 fn run(sandbox: &Sandbox, cluster: &Cluster<'_>, script: &str) -> String {
     let token = cluster.data_directory(1).join("admin-token");
     let prelude = r#"exec 2>&1; export QUORUMFS_BACKUP_STATE="$PWD/state"

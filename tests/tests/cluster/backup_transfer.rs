@@ -67,7 +67,8 @@ fn random_change(random: &mut Random, home: &std::path::Path) -> String {
     format!("mkdir -p d/e f; {change}; rm {data}\n")
 }
 
-/// Runs a job for so many nights, each with changes and one fault. Once its cause is gone, the next run must succeed.
+/// Runs a job for so many nights, each with changes and one fault. Once its cause is gone, the next run must
+/// succeed.
 fn nights(name: &str, count: u64) {
     const FAULTS: u64 = 9;
     let sandbox = Sandbox::heavy(name);

@@ -1,4 +1,5 @@
-//! The messages and safeguards that an administrator meets when nodes are lost or removed, or a disk is too small.
+//! The messages and safeguards that an administrator meets when nodes are lost or removed, or a disk is too
+//! small.
 
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
@@ -8,7 +9,8 @@ use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::healing::{ask, number};
 use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
 
-/// Waits until the command prints `sentence` for a node, and checks that all of the node's endpoints report it as not writable.
+/// Waits until the command prints `sentence` for a node, and checks that all of the node's endpoints report
+/// it as not writable.
 #[track_caller]
 fn assert_stopped(cluster: &Cluster<'_>, slot: usize, sentence: &str) {
     assert_eq!(cluster.wait_status(slot, sentence).0, 2);

@@ -60,7 +60,8 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
         let name = format!("file-{number}");
         Content::new(number, FILE_BYTES).assert_equals(posix::open_uncached(&at(number)), &name);
     }
-    // Every node reports the lack of space, whichever is the leader. Nodes that shorten their logs have room for a little more.
+    // Every node reports the lack of space, whichever is the leader. Nodes that shorten their logs have room
+    // for a little more.
     let mut fillers = 1000..;
     for slot in cluster.slots() {
         wait_for(
@@ -138,7 +139,8 @@ fn one_full_disk_stops_nobody_and_is_made_whole_when_it_has_room() {
 fn a_small_disk_full_of_small_files_takes_deletes_and_is_made_whole_by_itself() {
     const LARGE_BYTES: u64 = 8 << 20;
     const LARGE_FILES: u64 = 48;
-    // These files are inlined in commands. They total twice the former in-memory backlog, and more than the log has space for.
+    // These files are inlined in commands. They total twice the former in-memory backlog, and more than the
+    // log has space for.
     const SMALL_BYTES: u64 = 32 << 10;
     const SMALL_FILES: u64 = 6_000;
     const WRITERS: u64 = 4;
@@ -181,7 +183,8 @@ fn a_small_disk_full_of_small_files_takes_deletes_and_is_made_whole_by_itself() 
     for number in 1..LARGE_FILES {
         fs::remove_file(large(number)).expect("deleting works");
     }
-    // The node recovers without intervention. Removed files are kept until the killed node's session has ended.
+    // The node recovers without intervention. Removed files are kept until the killed node's session has
+    // ended.
     wait_for("what is left is held by all", Duration::from_secs(150), || {
         cluster.slots().all(|slot| {
             cluster

@@ -1,5 +1,5 @@
-//! Operator mistakes and bad input produce a clear message, and cause no data loss or panic. Every sandbox checks the logs of its
-//! processes for panics.
+//! Operator mistakes and bad input produce a clear message, and cause no data loss or panic. Every sandbox
+//! checks the logs of its processes for panics.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -58,8 +58,8 @@ fn node_flags_that_cannot_be_are_named() {
     assert_says(&said, &["--bogus"]);
     let members = cluster.members();
     let http = cluster.http(1).address();
-    // One invalid setting is enough to show that the binary reports them. The individual messages are tested in
-    // `node/cluster/src/config`.
+    // One invalid setting is enough to show that the binary reports them. The individual messages are tested
+    // in `node/cluster/src/config`.
     let mut command = Command::new(binary("quorumfs-node"));
     command
         .args(["--slot", "4", "--members", &members, "--http", http, "--data"])
@@ -100,7 +100,8 @@ fn a_data_folder_is_used_by_its_own_slot_and_by_one_process_only() {
     let sandbox = Sandbox::light("bad-slot");
     let cluster = Cluster::start_for_faults(&sandbox);
     cluster.kill(3);
-    // Start slot 3 with the data directory of slot 2, first while node 2 is running and then while it is stopped.
+    // Start slot 3 with the data directory of slot 2, first while node 2 is running and then while it is
+    // stopped.
     let mut command = Command::new(binary("quorumfs-node"));
     let members = cluster.members();
     let arguments = [

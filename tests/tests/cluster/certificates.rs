@@ -1,4 +1,5 @@
-//! The life cycle of certificates on machines that `init` and `join` have set up: revocation, renewal and the rotation of the CA.
+//! The life cycle of certificates on machines that `init` and `join` have set up: revocation, renewal and the
+//! rotation of the CA.
 
 use quorumfs_tests::Sandbox;
 
@@ -55,7 +56,8 @@ fn certificates_renew_themselves() {
     run(a, "chmod 755 /etc/quorumfs/node-tls");
     eventually(a, "quorumfs status");
 
-    // A certificate without key identifiers, as earlier releases issued, is replaced. So is one that has expired while the node was off.
+    // A certificate without key identifiers, as earlier releases issued, is replaced. So is one that has
+    // expired while the node was off.
     const IS_FIT: &str = "openssl s_client -connect a:8081 </dev/null | openssl x509 >shown.pem
         openssl verify -x509_strict -purpose sslserver -CAfile /etc/quorumfs/ca/ca.pem shown.pem
         date_of() { date +%s -d \"$(openssl x509 -in shown.pem -noout -$1 | cut -d= -f2)\"; }

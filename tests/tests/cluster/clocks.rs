@@ -19,7 +19,8 @@ use serde_json::Value;
 /// Frequent probes keep the detection time short.
 const QUICK: [&str; 2] = ["--probe-interval-ms", "300"];
 
-/// Starts a real NTP server on loopback at `port`. It claims to be synchronized, and never adjusts the system clock.
+/// Starts a real NTP server on loopback at `port`. It claims to be synchronized, and never adjusts the system
+/// clock.
 fn chrony(sandbox: &Sandbox, port: u16) -> ManagedProcess {
     if Command::new("chronyd").arg("--version").output().is_err() {
         shell("apt-get update -qq && apt-get install -y -qq chrony >/dev/null 2>&1");

@@ -1,5 +1,6 @@
-//! The nodes confine a client with a mount token for `a/`, even if it speaks gRPC directly and knows every inode number, chunk ID and
-//! session ID of `b/`. The same calls succeed in `a/`, which shows that they fail for no other reason.
+//! The nodes confine a client with a mount token for `a/`, even if it speaks gRPC directly and knows every
+//! inode number, chunk ID and session ID of `b/`. The same calls succeed in `a/`, which shows that they fail
+//! for no other reason.
 
 mod calls;
 mod client;

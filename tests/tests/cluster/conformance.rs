@@ -8,11 +8,12 @@ use quorumfs_tests::environment::tool;
 use quorumfs_tests::mount_tokens::MountToken;
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox};
 
-/// The pjdfstest cases that are expected to fail, each with its reason. A case that passes must be removed from the list.
+/// The pjdfstest cases that are expected to fail, each with its reason. A case that passes must be removed
+/// from the list.
 const KNOWN_FAILURES: &[(&str, &str)] = &[];
 
-/// The pjdfstest configuration: the optional features to test, which do not include birth time, and a nap that is longer than the
-/// timestamp granularity of one nanosecond.
+/// The pjdfstest configuration: the optional features to test, which do not include birth time, and a nap
+/// that is longer than the timestamp granularity of one nanosecond.
 const PJDFSTEST_CONFIGURATION: &str = r#"
 [features]
 posix_fallocate = {}
@@ -51,8 +52,8 @@ fn pjdfstest_finds_nothing_new_inside_a_scope() {
     });
 }
 
-/// Runs the suite on the result of `mount`. `label` is short, since a socket's path is limited to 107 bytes, and the suite's own
-/// names are long.
+/// Runs the suite on the result of `mount`. `label` is short, since a socket's path is limited to 107 bytes,
+/// and the suite's own names are long.
 fn pjdfstest(label: &str, mount: fn(&Sandbox, &Cluster) -> Mount) {
     let Some(program) = tool("pjdfstest") else { return };
     let sandbox = Sandbox::heavy(label);
@@ -124,8 +125,8 @@ fn fsx_finds_nothing() {
             .arg(mount.path(&name));
         let output = std::thread::scope(|scope| {
             let running = scope.spawn(|| command.output().expect("run fsx"));
-            // In the last run, leaders are killed repeatedly, but only after the mount has made progress with each. Otherwise fsx
-            // would never finish on a busy machine.
+            // In the last run, leaders are killed repeatedly, but only after the mount has made progress with
+            // each. Otherwise fsx would never finish on a busy machine.
             for _ in 0..if round == 2 { LEADERS_KILLED } else { 0 } {
                 if running.is_finished() {
                     break;

@@ -1,7 +1,7 @@
 //! The total cost of one synchronously committed command, in messages, log entries and context switches.
 //!
-//! These counts are nearly the same in debug and release builds and on a busy machine. CPU time is not, so it is printed but has no
-//! limit.
+//! These counts are nearly the same in debug and release builds and on a busy machine. CPU time is not, so it
+//! is printed but has no limit.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -18,8 +18,8 @@ const COMMANDS: u64 = 500;
 const ROUNDS: usize = 4;
 /// Maximum number of calls and log entries per second in an idle cluster.
 const OTHERS_PER_S: u64 = 2;
-/// Maximum number of voluntary context switches per command, over all threads. Three nodes and a mount need 12 to 13. A separate log
-/// writer thread on each node would add 10.
+/// Maximum number of voluntary context switches per command, over all threads. Three nodes and a mount need
+/// 12 to 13. A separate log writer thread on each node would add 10.
 const WAITS_MAX: f64 = 16.0;
 
 /// Returns the number of calls from mounts that the nodes have handled, of one kind or of all kinds.
@@ -61,7 +61,8 @@ fn a_strict_command_costs_one_call_one_entry_and_few_waits() {
         eprintln!(
             "measured: one mkdir: {made:.2} calls, {logged:.2} entries, {waits:.1} waits, {cpu_us:.0} µs of processor time"
         );
-        // The sessions' keep-alives and the cluster's own entries are few, but a slow machine accumulates more of them.
+        // The sessions' keep-alives and the cluster's own entries are few, but a slow machine accumulates
+        // more of them.
         let most = 1.1 + each(OTHERS_PER_S * start.elapsed().as_secs());
         assert!((1.0..most).contains(&made), "{made} calls");
         assert!((1.0..most).contains(&logged), "{logged} entries");
@@ -173,7 +174,8 @@ fn the_removal_of_a_tree_takes_fewer_entries_than_it_has_branches() {
 
 #[test]
 fn content_on_a_local_disk_is_not_sent_again_to_the_next_mount() {
-    // The files are small, because a mount reads larger ones directly from the disk of a node on the same machine.
+    // The files are small, because a mount reads larger ones directly from the disk of a node on the same
+    // machine.
     const FILES: usize = 20;
     const BYTES: usize = 50_000;
     let sandbox = Sandbox::light("costs-disk-cache");

@@ -81,7 +81,8 @@ check() {
 }
 "#;
 
-/// The application connects again after an error. No connection removes the log when it closes, so all machines write the same file.
+/// The application connects again after an error. No connection removes the log when it closes, so all
+/// machines write the same file.
 const SQLITE: &str = r#"
 sql() { sqlite3 -bail -cmd '.output /dev/null' -cmd '.dbconfig no_ckpt_on_close on' -cmd .output -cmd '.timeout 60000' /mnt/shared/app/db "$@"; }
 create() { mkdir /mnt/shared/app; sql 'pragma journal_mode=wal; create table t(key unique, value)'; }
@@ -176,7 +177,8 @@ impl Site {
         };
     }
 
-    /// Checks that the database has grown by at least the transactions that the ended load on `machine` saw succeed.
+    /// Checks that the database has grown by at least the transactions that the ended load on `machine` saw
+    /// succeed.
     #[track_caller]
     fn assert_kept(&self, machine: usize, before: u64, after: u64) {
         let confirmed = self.number(machine, "confirmed");
@@ -184,7 +186,8 @@ impl Site {
         assert!(confirmed > 0 && after >= before + confirmed);
     }
 
-    /// Crashes the database, so that it must recover from its files, and checks it on the other machine, which has not cached them.
+    /// Crashes the database, so that it must recover from its files, and checks it on the other machine,
+    /// which has not cached them.
     fn finish(&self, machine: usize, before: u64) {
         let other = 3 - machine;
         self.run(machine, "crash; sync /mnt/shared");
@@ -193,7 +196,8 @@ impl Site {
         self.run(other, "check");
     }
 
-    /// Moves the database once for each outage. In every third round, beginning with the first, the leader dies too.
+    /// Moves the database once for each outage. In every third round, beginning with the first, the leader
+    /// dies too.
     fn move_by_recipe(&self, outages: &[Outage]) {
         let (mut old, mut new) = (1, 2);
         let mut before = self.start_load(old);
@@ -318,7 +322,8 @@ fn killed_redis_needs_no_fence() {
     move_unfenced("unfenced-redis", REDIS);
 }
 
-/// `fill DIRECTORY` leaves little room below a quota, and calls `insert` until it has failed three times. `rows` counts its successes.
+/// `fill DIRECTORY` leaves little room below a quota, and calls `insert` until it has failed three times.
+/// `rows` counts its successes.
 const FILL: &str = r#"
 is_counted() { getfattr --only-values -n user.quorumfs.quota /mnt/shared/$1 | grep -v counting; }
 fill() {
@@ -425,7 +430,8 @@ fn images_survive_a_full_quota() {
         guest --size=8M --randseed=2; wait
     "#;
     site.run(1, script);
-    // Status 3 stands for clusters that are allocated but unused, which a failed write may leave on any filesystem.
+    // Status 3 stands for clusters that are allocated but unused, which a failed write may leave on any
+    // filesystem.
     let check = r#"
         guest --size=8M --randseed=2 --verify_only
         qemu-img check /mnt/shared/vms/qcow2 || [ $? = 3 ]

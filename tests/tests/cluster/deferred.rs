@@ -188,7 +188,8 @@ fn p5_new_leader_waits_for_stale_caches() {
     file.sync_all().expect("fsync");
     fs::create_dir(mount.path("names")).expect("mkdir");
     let leader = cluster.leader();
-    // The next creations are deferred under a lease from this leader, and the other mount has cached the size.
+    // The next creations are deferred under a lease from this leader, and the other mount has cached the
+    // size.
     File::create(mount.path("names/first")).expect("create");
     let known = fs::metadata(other.path("shared")).expect("stat");
     assert_eq!(known.len(), 3);

@@ -12,11 +12,12 @@ use quorumfs_tests::{Cluster, Sandbox, Stopwatch};
 
 #[test]
 fn p5_a_pause_of_the_quorum_does_not_end_a_write_lease() {
-    /// Whether the followers are restarted instead of paused, for how many seconds, and whether the holder is paused meanwhile too.
-    /// The first outage is longer than a read lease, and the others are longer than the eviction time.
+    /// Whether the followers are restarted instead of paused, for how many seconds, and whether the holder is
+    /// paused meanwhile too. The first outage is longer than a read lease, and the others are longer than the
+    /// eviction time.
     const OUTAGES: [(bool, u64, bool); 3] = [(true, 3, false), (false, 16, false), (false, 16, true)];
-    /// The holder resumes this long after the quorum, so that it cannot win by being faster than the other mount. This exceeds the
-    /// eviction time of 2 s for a holder whose process has exited.
+    /// The holder resumes this long after the quorum, so that it cannot win by being faster than the other
+    /// mount. This exceeds the eviction time of 2 s for a holder whose process has exited.
     const HEAD_START: Duration = Duration::from_secs(6);
     const FILES: usize = 40;
     let sandbox = Sandbox::light("deferred-quorum");

@@ -8,7 +8,8 @@ use quorumfs_tests::environment::Finally;
 use quorumfs_tests::posix::{write_closed, write_synced};
 use quorumfs_tests::{Cluster, Mount, Sandbox};
 
-/// Stops `holder`, and creates a file in the directory `work` through `other`. That must not require an eviction.
+/// Stops `holder`, and creates a file in the directory `work` through `other`. That must not require an
+/// eviction.
 fn assert_blocks_nobody(cluster: &Cluster<'_>, holder: &Mount, other: &Mount) {
     holder.signal(Signal::SIGSTOP);
     let _resume = Finally(|| holder.signal(Signal::SIGCONT));
@@ -35,8 +36,8 @@ fn p6_a_mount_that_vanishes_does_not_block_a_shared_directory() {
     let cluster = Cluster::start(&sandbox);
     let (holder, other) = (cluster.mount_by_default(), cluster.mount());
     fs::create_dir(holder.path("work")).expect("mkdir");
-    // REST takes no read lease, so only the leader's record of these accesses prevents a write lease. The second one
-    // counts for twice the pause before it.
+    // REST takes no read lease, so only the leader's record of these accesses prevents a write lease. The
+    // second one counts for twice the pause before it.
     cluster.http(1).get("/files?dir=work").expect(&[200]);
     std::thread::sleep(std::time::Duration::from_secs(2));
     cluster.http(1).get("/files?dir=work").expect(&[200]);

@@ -1,4 +1,5 @@
-//! Deferred changes keep their order: other mounts see them in time, and a crash of the mount leaves a prefix of them.
+//! Deferred changes keep their order: other mounts see them in time, and a crash of the mount leaves a prefix
+//! of them.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -152,7 +153,8 @@ fn p1_a_killed_mount_leaves_a_prefix_of_the_closed_files() {
     let cluster = Cluster::start(&sandbox);
     let observer = cluster.mount();
     for files in KILLED_AFTER_FILES {
-        // The observer changes the root, so that no killed mount has a write lease that the next one would wait for.
+        // The observer changes the root, so that no killed mount has a write lease that the next one would
+        // wait for.
         fs::create_dir(observer.path(files.to_string())).expect("mkdir");
         let mount = cluster.mount_by_default();
         let directory = mount.path(format!("{files}/work"));

@@ -1,7 +1,9 @@
-//! A mount is paused with deferred changes in its write-back queue, and another mount makes a conflicting change.
+//! A mount is paused with deferred changes in its write-back queue, and another mount makes a conflicting
+//! change.
 //!
-//! After a short pause the other mount has waited and seen the changes. After an eviction it has not seen them, and no data of
-//! either mount is lost. Each conflict has a paused mount of its own, so that all share one pause without affecting each other.
+//! After a short pause the other mount has waited and seen the changes. After an eviction it has not seen
+//! them, and no data of either mount is lost. Each conflict has a paused mount of its own, so that all share
+//! one pause without affecting each other.
 
 use std::fs::{self, File, Permissions};
 use std::io::{ErrorKind, Write as _};
@@ -20,7 +22,8 @@ const RECOVERED: &str = "quorumfs-recovered";
 /// Longer than a read lease, and much shorter than the eviction time.
 const SHORT_PAUSE: Duration = Duration::from_secs(3);
 
-/// On a busy machine the queue may be committed before the mount is paused. The conflict is then set up again.
+/// On a busy machine the queue may be committed before the mount is paused. The conflict is then set up
+/// again.
 const ATTEMPTS_MAX: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,7 +200,8 @@ fn remove_a_directory_that_the_other_fills(scenario: &Scenario<'_>) -> Change {
     fs::remove_dir(scenario.here("spool")).expect("rmdir");
     let change = scenario.during_pause(|| {
         let existed = existed_at_mkdir(&scenario.there("spool"));
-        // This may get the other mount a write lease, so that the directory is still empty in the cluster when the rmdir arrives.
+        // This may get the other mount a write lease, so that the directory is still empty in the cluster
+        // when the rmdir arrives.
         write_synced(&scenario.there("spool/probe"), b"").expect("write");
         fs::remove_file(scenario.there("spool/probe")).expect("unlink");
         sync_directory(&scenario.there("spool")).expect("fsync");
@@ -221,7 +225,8 @@ fn save_under_a_lock(scenario: &Scenario<'_>) -> Change {
         let state = text(&scenario.there("state"));
         if state != "new" {
             assert_eq!(state, "old");
-            // The session may end during a pause, and with it the right to commit what was written under the lock.
+            // The session may end during a pause, and with it the right to commit what was written under the
+            // lock.
             assert_eq!(text(&scenario.there("next")), "new", "the close was deferred");
         }
         state == "new"

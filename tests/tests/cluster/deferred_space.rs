@@ -1,4 +1,5 @@
-//! Deferred changes when a disk or a quota is full: applications get an error, and nothing that succeeded is lost.
+//! Deferred changes when a disk or a quota is full: applications get an error, and nothing that succeeded is
+//! lost.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -30,7 +31,8 @@ fn write_sources(mount: &Mount) {
     sync_directory(&mount.path("logs")).expect("fsync");
 }
 
-/// Copies each file and removes its source, as gzip does, until a call fails. `exhaust_space` runs after the first files.
+/// Copies each file and removes its source, as gzip does, until a call fails. `exhaust_space` runs after the
+/// first files.
 fn compress_until_full(mount: &Mount, exhaust_space: impl FnOnce() + Send) {
     let compress = |number: usize| {
         let source = mount.path(format!("logs/{number}"));
@@ -148,7 +150,8 @@ fn a_quota_holds_for_a_directory_that_was_just_moved_below_it() {
     write_synced(&mount.path("work/large"), &vec![1; 2 << 20]).expect("write");
     fs::create_dir(mount.path("work/moved")).expect("mkdir");
     sync_directory(&mount.path("work")).expect("fsync");
-    // The mount has just created both directories, so it got their write leases while no quota was above them.
+    // The mount has just created both directories, so it got their write leases while no quota was above
+    // them.
     for (name, entries) in [("work", 2), ("work/moved", 0)] {
         assert_eq!(fs::read_dir(mount.path(name)).expect("list").count(), entries);
     }
@@ -186,7 +189,8 @@ fn a_rename_that_exceeds_a_quota_leaves_its_source_visible() {
     // Several rounds, because nothing is deferred while the new quota is being counted.
     for round in 1..=10 {
         std::thread::sleep(Duration::from_millis(300));
-        // In a shared directory the rename is sent in one command with the content of the last file, and the leader drops it there.
+        // In a shared directory the rename is sent in one command with the content of the last file, and the
+        // leader drops it there.
         cluster.http(1).get("/files?dir=work").expect(&[200]);
         assert_eq!(names(), round);
         write_closed(&mount.path(format!("work/note-{round}")), b"small").expect("write");

@@ -1,4 +1,5 @@
-//! Nodes with several disks, on loop devices that are drained, unmounted, pulled, frozen and made read-only. Node 1 has the disks.
+//! Nodes with several disks, on loop devices that are drained, unmounted, pulled, frozen and made read-only.
+//! Node 1 has the disks.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ impl LoopDisk {
 }
 
 impl Drop for LoopDisk {
-    /// A process that waits for a frozen filesystem cannot be killed, so the disks must be dropped before their cluster.
+    /// A process that waits for a frozen filesystem cannot be killed, so the disks must be dropped before
+    /// their cluster.
     fn drop(&mut self) {
         quorumfs_tests::shell::run(&format!(
             "mountpoint -q '{0}' && fsfreeze --unfreeze '{0}'",

@@ -67,7 +67,8 @@ fn blocks(document: &str, language: &str) -> Vec<String> {
     blocks
 }
 
-/// Returns the first shell block that contains `part`. [`every_command_is_run_or_it_is_said_why_not`] looks for these calls.
+/// Returns the first shell block that contains `part`. [`every_command_is_run_or_it_is_said_why_not`] looks
+/// for these calls.
 fn block(document: &str, part: &str) -> String {
     let found = blocks(document, "sh")
         .into_iter()
@@ -366,7 +367,8 @@ fn restic_and_borg_read_only_changed_files_from_a_newer_snapshot() {
     );
 }
 
-/// Runs commands that use the sample cluster on an isolated machine, and checks that their output contains each `expected` text.
+/// Runs commands that use the sample cluster on an isolated machine, and checks that their output contains
+/// each `expected` text.
 fn run_sample(name: &str, printed: &str, expected: &[&str]) {
     let sandbox = Sandbox::light(name);
     let programs = programs();

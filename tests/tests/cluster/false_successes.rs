@@ -1,4 +1,5 @@
-//! Errors that must reach an application through the real kernel: unstored writes, and directories that an eviction has diverted.
+//! Errors that must reach an application through the real kernel: unstored writes, and directories that an
+//! eviction has diverted.
 
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -1,7 +1,7 @@
 //! Data directories of earlier releases open, and their files are intact.
 //!
-//! `formats/VERSION.tar.xz` is the data directory of a single-node cluster of that version, filled by the commands in [`MADE_BY`].
-//! Add an archive for each release, not for each format change.
+//! `formats/VERSION.tar.xz` is the data directory of a single-node cluster of that version, filled by the
+//! commands in [`MADE_BY`]. Add an archive for each release, not for each format change.
 
 use quorumfs_tests::{Cluster, Sandbox, shell};
 

@@ -1,4 +1,5 @@
-//! A node rejects a data directory written by a newer version, names the required version, and modifies nothing.
+//! A node rejects a data directory written by a newer version, names the required version, and modifies
+//! nothing.
 //!
 //! The test gives each on-disk format in turn an unknown version number, with valid checksums.
 
@@ -17,7 +18,8 @@ const LATER: u8 = 99;
 /// Changes a data directory.
 type Change = fn(&Path);
 
-/// For each format, the expected error text and a function that gives a data directory a newer version of the format.
+/// For each format, the expected error text and a function that gives a data directory a newer version of the
+/// format.
 const FORMATS: [(&str, Change); 9] = [
     ("disks.toml has format version 99", |data| {
         fs::write(data.join("disks.toml"), "version = 99\n").expect("write");
@@ -125,7 +127,8 @@ fn a_folder_from_the_future_is_refused_and_unchanged() {
         .post("/upload/file", vec![7; 100_000])
         .expect(&[201]);
     cluster.wait_at_rest();
-    // Kill the node, so that each store has recovery work to do. The other nodes stay up, so a rebuild from them would be possible.
+    // Kill the node, so that each store has recovery work to do. The other nodes stay up, so a rebuild from
+    // them would be possible.
     let incarnation = cluster.status(3).expect("status").node.incarnation;
     cluster.kill(3);
     let (data, kept) = (cluster.data_directory(3), sandbox.path("kept"));

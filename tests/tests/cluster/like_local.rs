@@ -23,8 +23,8 @@ struct Held {
     path: &'static str,
     here: File,
     local: File,
-    /// Whether the other mount has written to the file since it was opened. If so, this handle must show the new size, but need not
-    /// show the new data (close-to-open).
+    /// Whether the other mount has written to the file since it was opened. If so, this handle must show the
+    /// new size, but need not show the new data (close-to-open).
     is_stale: bool,
 }
 
@@ -353,7 +353,8 @@ fn p5_two_mounts_behave_like_one_local_directory_while_leaders_are_killed() {
             2 if !held.is_empty() => {
                 let file = &held[random.below(held.len() as u64) as usize];
                 let read = |from: &File| {
-                    // Query the size first. The kernel requests it, but a writable descriptor learns it only with the next call.
+                    // Query the size first. The kernel requests it, but a writable descriptor learns it only
+                    // with the next call.
                     let mut bytes = vec![0; from.metadata()?.len() as usize];
                     from.read_exact_at(&mut bytes, 0)?;
                     if file.is_stale {

@@ -46,7 +46,8 @@ fn top_names_machine_process_and_directory() {
     );
     run(b, "quorumfs join <invitation");
 
-    // Each write is synced, so it takes a request. A process has the name of the link through which it was started.
+    // Each write is synced, so it takes a request. A process has the name of the link through which it was
+    // started.
     let work = |machine: &Machine, name: &str, directory: &str, pause_s: f64| {
         run(
             machine,

@@ -69,7 +69,8 @@ fn metrics_prometheus_reads_them() {
     monitoring_names_what_there_is(&samples);
 }
 
-/// Checks that the alert rules work, and that they and the dashboard refer only to metrics that the node exports.
+/// Checks that the alert rules work, and that they and the dashboard refer only to metrics that the node
+/// exports.
 fn monitoring_names_what_there_is(samples: &[(String, f64)]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/package/monitoring");
     promtool(&["test", "rules", "alerts.test.yml"], &folder, "");
@@ -90,8 +91,8 @@ fn monitoring_names_what_there_is(samples: &[(String, f64)]) {
     }
 }
 
-/// Parses the exposition format strictly: every sample belongs to a family declared with HELP and TYPE, names and labels are well
-/// formed, no sample is duplicated, and histogram buckets increase up to the total count.
+/// Parses the exposition format strictly: every sample belongs to a family declared with HELP and TYPE, names
+/// and labels are well formed, no sample is duplicated, and histogram buckets increase up to the total count.
 fn parse(text: &str) -> Vec<(String, f64)> {
     let is_name = |name: &str| {
         name.starts_with("quorumfs_") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')

@@ -1,5 +1,5 @@
-//! The life cycle of `quorumfs-mount`: however it is started or stopped, the mount is ready when the command returns, and the
-//! process exits on unmount.
+//! The life cycle of `quorumfs-mount`: however it is started or stopped, the mount is ready when the command
+//! returns, and the process exits on unmount.
 
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -1,8 +1,10 @@
-//! A mount comes back by itself, after a crash or when its cluster appears late, and never exposes the directory below it.
+//! A mount comes back by itself, after a crash or when its cluster appears late, and never exposes the
+//! directory below it.
 
 use crate::mounting::run_isolated;
 
-/// `crash` kills the mount process, and waits until the guard has logged its argument. `join` uses a private /etc and /var/lib.
+/// `crash` kills the mount process, and waits until the guard has logged its argument. `join` uses a private
+/// /etc and /var/lib.
 const HELPERS: &str = r#"
 crash() { : >log; kill -9 $(process); await grep -e "$1" log; }
 stopped() { ! process; }

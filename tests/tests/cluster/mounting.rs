@@ -1,6 +1,7 @@
 //! Remounting, and mounting without root, through the real mount(8), umount(8) and fusermount3.
 //!
-//! Each script runs in private mount, PID and network namespaces, with its own fstab, FUSE device node and sample cluster.
+//! Each script runs in private mount, PID and network namespaces, with its own fstab, FUSE device node and
+//! sample cluster.
 
 use quorumfs_tests::environment::{binary, workspace_directory};
 use quorumfs_tests::shell::FAILS;

@@ -1,4 +1,5 @@
-//! Nodes and mounts find each other while name servers fail, handshakes are slow, addresses change, or another cluster takes an address.
+//! Nodes and mounts find each other while name servers fail, handshakes are slow, addresses change, or
+//! another cluster takes an address.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -192,7 +193,8 @@ fn stopped_node_causes_no_flood() {
     wait_for("the node is missed", HANG, || {
         network.log(3)[logged..].contains("node is unhealthy")
     });
-    // Two nodes may each ask for both address types of three names, and have backed off to every other second.
+    // Two nodes may each ask for both address types of three names, and have backed off to every other
+    // second.
     let queries = u64::from(network.names.queries.load(Relaxed));
     assert!(queries <= 6 * (began.elapsed().as_secs() + 4), "{queries}");
     assert!(network.log(3)[logged..].lines().count() <= 60);

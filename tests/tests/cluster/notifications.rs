@@ -12,7 +12,8 @@ use serde_json::Value;
 /// A problem is announced after 3 s.
 const FAST: [&str; 2] = ["--probe-interval-ms", "500"];
 
-/// Records each request that it accepts, and responds with the number in the file `status`. Uses TLS if it finds a certificate.
+/// Records each request that it accepts, and responds with the number in the file `status`. Uses TLS if it
+/// finds a certificate.
 const SERVER: &str = r#"
 import http.server, json, os, pathlib, ssl, sys
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -76,7 +77,8 @@ impl Receiver {
             .collect()
     }
 
-    /// Waits for a further request with `text`, and returns its JSON body, or else all of it. A busy machine may cause others.
+    /// Waits for a further request with `text`, and returns its JSON body, or else all of it. A busy machine
+    /// may cause others.
     #[track_caller]
     fn expect(&mut self, text: &str) -> Value {
         let has_text = |request: &Value| request.to_string().contains(text);

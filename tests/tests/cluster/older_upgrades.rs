@@ -1,5 +1,6 @@
-//! Upgrade tests with the real binaries of the releases before the previous one. They cover old data directories, and old nodes
-//! and mounts running alongside current ones. Only `scripts/test.sh soak` runs them, because each release must be built first.
+//! Upgrade tests with the real binaries of the releases before the previous one. They cover old data
+//! directories, and old nodes and mounts running alongside current ones. Only `scripts/test.sh soak` runs
+//! them, because each release must be built first.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,8 +20,8 @@ use redb::{ReadableDatabase as _, ReadableTable as _};
 
 use crate::upgrades::{self, fill, incarnations, mount_old};
 
-/// The first format: metadata without checksums of blocks; no leases, locks or tokens. Its nodes cannot run in a cluster with newer
-/// ones.
+/// The first format: metadata without checksums of blocks; no leases, locks or tokens. Its nodes cannot run
+/// in a cluster with newer ones.
 const FIRST: &str = "1281b58";
 /// The first release whose nodes can be replaced one by one.
 const ROLLING: &str = "383fea2";
@@ -218,7 +219,8 @@ fn audits_agree_at_every_step_of_an_upgrade_to_a_new_row_layout() {
         "mkdir q; quorumfs quota set q --bytes 1MiB; echo first >q/log",
     );
 
-    // Each step writes inodes under a quota, whose rows differ most between the layouts, and copies some into the history.
+    // Each step writes inodes under a quota, whose rows differ most between the layouts, and copies some into
+    // the history.
     let now = || {
         SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -251,7 +253,8 @@ fn audits_agree_at_every_step_of_an_upgrade_to_a_new_row_layout() {
         step(&format!("upgraded-{slot}"));
     }
 
-    // The old leader has only new successors. It returns as an old node, so the level cannot rise to the new layout.
+    // The old leader has only new successors. It returns as an old node, so the level cannot rise to the new
+    // layout.
     let earlier = earlier_binary(EXPIRING_LEASES, "quorumfs-node");
     let start_earlier = |slot| cluster.start_node_by(slot, cluster.command_of(&earlier, slot));
     start_earlier(stop_leader(&cluster));

@@ -1,4 +1,5 @@
-//! Excluded directories and purged paths, together with the restores, copies and backups that read from snapshots.
+//! Excluded directories and purged paths, together with the restores, copies and backups that read from
+//! snapshots.
 
 use quorumfs_tests::healing::{ask, damage, number};
 use quorumfs_tests::random::Content;
@@ -174,7 +175,8 @@ fn a_slow_purge_reports_its_progress_only_on_a_terminal() {
     let sandbox = Sandbox::light("purge-slow");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
-    // A purge waits for several seconds while a deleted file is open. `shell` fails if anything is written to standard error.
+    // A purge waits for several seconds while a deleted file is open. `shell` fails if anything is written to
+    // standard error.
     let purge = |command: &str| {
         let prepare = "echo data >secret; mkdir .snapshots/$$; exec 3<secret; rm secret";
         shell(&cluster.script_in(mount.directory(), &format!("{prepare}; {command}")))

@@ -1,4 +1,5 @@
-//! Sends requests generated from the OpenAPI document. No endpoint may return a server error or an undocumented response.
+//! Sends requests generated from the OpenAPI document. No endpoint may return a server error or an
+//! undocumented response.
 
 use std::fs;
 use std::process::Command;
@@ -6,14 +7,14 @@ use std::process::Command;
 use quorumfs_tests::environment::tool;
 use quorumfs_tests::{Cluster, Random, Sandbox};
 
-/// The statuses that indicate a server bug. The documented ones are excluded: an unsupported method (501), an unreachable node or
-/// leader (503), and a full disk (507).
+/// The statuses that indicate a server bug. The documented ones are excluded: an unsupported method (501), an
+/// unreachable node or leader (503), and a full disk (507).
 const CONFIGURATION: &str = r#"
 [checks.not_a_server_error]
 expected-statuses = ["2xx", "3xx", "4xx", 501, 503, 507]
 "#;
-/// The checks applied to each response. Requests outside the schema need not be rejected, because an extra query parameter is
-/// harmless.
+/// The checks applied to each response. Requests outside the schema need not be rejected, because an extra
+/// query parameter is harmless.
 const CHECKS: &str =
     "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";
 /// How long to send generated requests, in seconds.

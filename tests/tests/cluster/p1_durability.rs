@@ -20,8 +20,8 @@ enum Known {
     Gone,
 }
 
-/// Makes changes in `folder` until a call fails. Returns the acknowledged state of each path, except for the paths of the failed
-/// call, which may or may not have taken effect.
+/// Makes changes in `folder` until a call fails. Returns the acknowledged state of each path, except for the
+/// paths of the failed call, which may or may not have taken effect.
 fn write_until_the_end(folder: &Path, mut random: Random) -> BTreeMap<PathBuf, Known> {
     let mut known: BTreeMap<PathBuf, Known> = BTreeMap::new();
     for number in 0.. {
@@ -137,8 +137,8 @@ fn p1_kill_of_every_process_at_once_loses_nothing_acknowledged() {
     mount.unmount();
 }
 
-/// Returns the data of file `number`. Each file is closed before the next is created. The sizes vary widely, so that a slow upload is
-/// directly followed by fast ones that could overtake it.
+/// Returns the data of file `number`. Each file is closed before the next is created. The sizes vary widely,
+/// so that a slow upload is directly followed by fast ones that could overtake it.
 fn numbered_content(number: usize) -> Content {
     let length = match number % 4 {
         0 => 6 << 20,

@@ -71,7 +71,8 @@ fn p3_a_corrupt_block_is_never_served_and_is_reported() {
         .post("/upload/file", content.clone())
         .expect(&[201]);
     cluster.wait_at_rest();
-    // Corrupt two of three replicas in different blocks of the same chunk, including the first and the last byte.
+    // Corrupt two of three replicas in different blocks of the same chunk, including the first and the last
+    // byte.
     let bad = [1usize, 2];
     let offsets = [vec![0usize, (1 << 20) + 5000], vec![300_000, (3 << 20) - 1]];
     for (slot, offsets) in bad.iter().zip(&offsets) {

@@ -13,7 +13,8 @@ use quorumfs_tests::{Cluster, Random, Sandbox};
 #[test]
 fn p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed() {
     const FILES: usize = 400;
-    /// The number of files that one mount creates before the other's turn: enough for it to start deferring creations.
+    /// The number of files that one mount creates before the other's turn: enough for it to start deferring
+    /// creations.
     const RUN: usize = 10;
     let sandbox = Sandbox::light("p5-exclusive");
     let cluster = Cluster::start_for_faults(&sandbox);

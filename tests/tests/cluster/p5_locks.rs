@@ -1,4 +1,5 @@
-//! P5 for locks while leaders and mounts crash: locks stay exclusive, and each holder sees the writes of the previous one.
+//! P5 for locks while leaders and mounts crash: locks stay exclusive, and each holder sees the writes of the
+//! previous one.
 
 use std::fs::{self, File};
 use std::time::Duration;
@@ -33,7 +34,8 @@ fn p5_locks_outlast_the_leader_and_end_with_their_mount() {
     other.unmount();
 }
 
-/// Inserts `ROWS` rows into a database, each in a transaction of its own. The last quarter waits for a file `go` beside the script.
+/// Inserts `ROWS` rows into a database, each in a transaction of its own. The last quarter waits for a file
+/// `go` beside the script.
 const INSERT: &str = "import os, sqlite3, sys, time\n\
     name, who, rows = sys.argv[1], sys.argv[2], int(sys.argv[3])\n\
     for row in range(rows):\n\

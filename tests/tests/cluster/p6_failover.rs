@@ -17,8 +17,8 @@ use quorumfs_tests::{Cluster, Mount, Random, Sandbox, scaled, shell};
 /// The interval between two failures, as stated in the guarantee.
 const APART: Duration = Duration::from_secs(10);
 
-/// Runs three realistic workloads concurrently in the mount while `fail` injects faults. Each checks its results as it runs and again
-/// at the end. A command that fails, or merely prints an error, fails the test.
+/// Runs three realistic workloads concurrently in the mount while `fail` injects faults. Each checks its
+/// results as it runs and again at the end. A command that fails, or merely prints an error, fails the test.
 fn work_while(sandbox: &Sandbox, mount: &Mount, random: &mut Random, fail: impl FnOnce()) {
     let original = sandbox.path("original");
     tree::make(&original, TreeSize::SMALL, random);
@@ -178,7 +178,8 @@ fn p6_a_timeout_does_not_end_a_write_that_makes_progress_over_a_slow_link() {
     assert!(fs::read(other.path("large")).expect("read") == content);
 }
 
-/// A call that timed out must not take effect later. An application that saw the error and rewrote the file must keep its new data.
+/// A call that timed out must not take effect later. An application that saw the error and rewrote the file
+/// must keep its new data.
 #[test]
 fn p6_timed_out_call_spares_later_write() {
     const ROUNDS: usize = 4;

@@ -105,7 +105,8 @@ fn p6_programs_that_wait_for_a_quorum_can_be_killed() {
         ),
         ("append", "exec dd if=/dev/zero bs=1M count=2 conv=notrunc >&4"),
         ("close", "printf kept >&3; exec 3>&-"),
-        // Avoid a separate redirection, after which the shell would close a duplicate descriptor and block in that close.
+        // Avoid a separate redirection, after which the shell would close a duplicate descriptor and block in
+        // that close.
         ("exit", "exec >&3; printf kept; kill -9 $$"),
         // Once this process has filled the write buffer, all other writers block on it.
         (LAST, "exec dd if=/dev/zero bs=1M count=200 conv=notrunc >&3"),
@@ -261,7 +262,8 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     stop_quorum(&cluster);
     fs::write(sandbox.path("gate.go"), "").expect("open the gate");
     writing.wait_blocked();
-    // While a mount's lease is fresh, the leader serves its queries without a quorum, and `cat` would succeed.
+    // While a mount's lease is fresh, the leader serves its queries without a quorum, and `cat` would
+    // succeed.
     wait_for("the leases have expired", HANG, || {
         forced.log().contains("calls wait")
     });
@@ -290,7 +292,8 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     // The first signal requests a flush of the dirty data, and the second says not to wait for it.
     ended.signal(Signal::SIGTERM);
     ended.signal(Signal::SIGTERM);
-    // Allow 30 s for the mount's users, plus the time that it spends trying to flush and to close its session.
+    // Allow 30 s for the mount's users, plus the time that it spends trying to flush and to close its
+    // session.
     assert!(!ended.wait_ended(Duration::from_secs(70)).success());
     let log = ended.log();
     let line = log
@@ -304,8 +307,8 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     assert!(!is_mounted(ended.directory()));
 }
 
-/// Starts a shell inside `mount`. Returns a closure that makes this shell run `scripts/cluster.sh status` and `down`, for a cluster
-/// that consists of one dead node and this mount.
+/// Starts a shell inside `mount`. Returns a closure that makes this shell run `scripts/cluster.sh status` and
+/// `down`, for a cluster that consists of one dead node and this mount.
 fn cluster_script(sandbox: &Sandbox, mount: &Path) -> impl FnOnce() + use<> {
     let state = sandbox.make_directory("script");
     let settings = format!(
@@ -358,8 +361,8 @@ fn p6_programs_end_when_their_mount_is_killed_while_it_takes_pages_back() {
     )
     .remove(0);
     cluster.wait_at_rest();
-    // The only intact replica is on an unreachable node. Each read searches for it for seconds with its page locked, while changes
-    // continue.
+    // The only intact replica is on an unreachable node. Each read searches for it for seconds with its page
+    // locked, while changes continue.
     cluster.kill(cluster.followers()[0]);
     cluster
         .running()

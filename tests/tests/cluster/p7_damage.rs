@@ -1,4 +1,5 @@
-//! P7: if a majority has corrupt logs, no node discards its state until an administrator runs `quorumfs-node recover`.
+//! P7: if a majority has corrupt logs, no node discards its state until an administrator runs
+//! `quorumfs-node recover`.
 
 use std::process::Command;
 use std::time::Duration;

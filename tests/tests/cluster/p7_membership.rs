@@ -73,7 +73,8 @@ fn p7_a_wiped_node_comes_back_by_itself_and_is_whole_again() {
     mount.unmount();
 }
 
-/// Waits until each node of `cluster` says that the members are reached at `addresses`, in the order of their slots.
+/// Waits until each node of `cluster` says that the members are reached at `addresses`, in the order of their
+/// slots.
 fn wait_addresses(cluster: &Cluster, addresses: &[&str]) {
     let recorded = |slot| {
         let mut members = cluster.membership(slot).unwrap_or_default();
@@ -112,7 +113,8 @@ fn p7_nodes_with_new_addresses_find_each_other() {
 
     // Move only node 2. The others still have its old address in their settings.
     moved.kill(2);
-    // Wait for a leader. Otherwise node 2 may return in time to become leader, at an address that `moved` does not query.
+    // Wait for a leader. Otherwise node 2 may return in time to become leader, at an address that `moved`
+    // does not query.
     moved.leader();
     let alone = Cluster::builder(&sandbox)
         .for_faults()
@@ -148,7 +150,8 @@ fn p7_nodes_with_new_addresses_find_each_other() {
         status.contains("update the setting"),
         "it says that its settings are outdated: {status}"
     );
-    // Make node 2 necessary for the quorum. The leader must switch from the node's old address to the new one.
+    // Make node 2 necessary for the quorum. The leader must switch from the node's old address to the new
+    // one.
     let leader = moved.leader();
     moved.kill(if leader == 1 { 3 } else { 1 });
     moved

@@ -273,8 +273,8 @@ fn p8_small_extents_are_put_together_unnoticed_and_give_way_to_a_write() {
 
 /// The number of concurrent writers, each of which writes one MiB.
 const BLOCKED_WRITERS: usize = 400;
-/// The mount's memory limit with these writers: 64 MiB of dirty data, 32 MiB of waiting writes, 32 MiB in flight, and its own
-/// baseline.
+/// The mount's memory limit with these writers: 64 MiB of dirty data, 32 MiB of waiting writes, 32 MiB in
+/// flight, and its own baseline.
 const BLOCKED_RESIDENT_BYTES_MAX: u64 = 224 << 20;
 
 #[test]
@@ -305,9 +305,11 @@ fn p8_many_writers_that_are_blocked_do_not_fill_the_mounts_memory() {
                 }
             });
         }
-        // Killing the mount unblocks the writers. (A process with threads in such a write cannot fork to restart the nodes.)
+        // Killing the mount unblocks the writers. (A process with threads in such a write cannot fork to
+        // restart the nodes.)
         let _in_the_end = Finally(|| mount.signal(Signal::SIGKILL));
-        // Writes that fit in the buffer return, and the others block in the mount. After that, nothing changes.
+        // Writes that fit in the buffer return, and the others block in the mount. After that, nothing
+        // changes.
         let mut before = (0, 0);
         wait_for("the mount comes to rest", Duration::from_secs(120), || {
             std::thread::sleep(Duration::from_secs(1));
@@ -345,7 +347,8 @@ fn log_growth(cluster: &Cluster, slots: &[usize]) -> Vec<usize> {
 
 #[test]
 fn p8_a_node_that_is_away_does_not_fill_the_logs_of_the_others() {
-    // Enough for each warning of the consensus library once plus one line from the node, but not for two lines per second.
+    // Enough for each warning of the consensus library once plus one line from the node, but not for two
+    // lines per second.
     const GROWTH_BYTES_MAX: usize = 6_000;
     let sandbox = Sandbox::light("log-away");
     let cluster = Cluster::start_for_faults(&sandbox);

@@ -1,5 +1,5 @@
-//! P9: mounts in separate directories do not slow each other down, and unchanged files are read from the cache. P5: where mounts
-//! overlap, cached state is recalled before another mount's change is acknowledged.
+//! P9: mounts in separate directories do not slow each other down, and unchanged files are read from the
+//! cache. P5: where mounts overlap, cached state is recalled before another mount's change is acknowledged.
 //!
 //! The tests count calls to the cluster instead of measuring time, because the machine may be busy.
 
@@ -86,8 +86,8 @@ fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
     for file in 0..2 * FILES {
         fs::write(mounts[0].path(format!("{file}")), "x").expect("write");
     }
-    // Both kernels cache all names, and then each mount removes half of them. Each removal needs the directory's lock in the other
-    // kernel, where another removal is holding it.
+    // Both kernels cache all names, and then each mount removes half of them. Each removal needs the
+    // directory's lock in the other kernel, where another removal is holding it.
     mounts.iter().for_each(|mount| look_at_all(mount.directory()));
     let slow = std::thread::scope(|scope| {
         let remove = |which: usize| {
@@ -105,7 +105,8 @@ fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
         let removing = [0, 1].map(|which| scope.spawn(move || remove(which)));
         removing.map(|thread| thread.join().expect("both succeed"))
     });
-    // A stalled disk delays one call per mount, whereas mounts that wait for each other are delayed repeatedly.
+    // A stalled disk delays one call per mount, whereas mounts that wait for each other are delayed
+    // repeatedly.
     assert!(slow.iter().all(|slow| *slow <= 1), "{slow:?}");
     for mount in &mounts {
         let names = fs::read_dir(mount.directory()).expect("list").count() as u64;

@@ -47,7 +47,8 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     });
     browser.wait_no_text("Evict this mount?");
 
-    // Choose neither the leader, whose failure would make the mount reconnect, nor the node that serves the page.
+    // Choose neither the leader, whose failure would make the mount reconnect, nor the node that serves the
+    // page.
     let victim = cluster
         .followers()
         .into_iter()

@@ -17,7 +17,8 @@ fn a_real_tree_is_copied_compared_and_still_there_after_remounting() {
     let original = sandbox.path("original");
     tree::make(&original, TreeSize::promised(), &mut random);
     let cluster = Cluster::start_for_faults(&sandbox);
-    // Use `durability=fsync`, as a user who extracts many files would. Everything that exists after the unmount must be durable.
+    // Use `durability=fsync`, as a user who extracts many files would. Everything that exists after the
+    // unmount must be durable.
     let quick = || cluster.mount_with(MountOptions::options("durability=fsync"));
     let mount = quick();
     shell(&format!(

@@ -25,8 +25,8 @@ fn start_with<'a>(sandbox: &'a Sandbox, script: &str) -> Cluster<'a> {
     cluster
 }
 
-/// Runs `script` on a new mount, and checks its requests. The cheapest of a few runs counts, because a busy machine looks like a slow
-/// link, which gets smaller batches.
+/// Runs `script` on a new mount, and checks its requests. The cheapest of a few runs counts, because a busy
+/// machine looks like a slow link, which gets smaller batches.
 #[track_caller]
 fn assert_cost(cluster: &Cluster<'_>, script: &str, limit: u64) {
     let is_cheap = (0..3).any(|_| {
@@ -71,7 +71,8 @@ fn any_order_is_cheap() {
     );
 }
 
-/// rsync opens each file that it replaces, and reads none. A mount that has slept also misses only the extents.
+/// rsync opens each file that it replaces, and reads none. A mount that has slept also misses only the
+/// extents.
 #[test]
 fn rsync_over_existing_files_is_cheap() {
     if tool("rsync").is_none() {
@@ -119,7 +120,8 @@ fn guessed_leases_block_nobody() {
         &sandbox,
         "for d in build code music photos; do mkdir -p $d team/$d; echo text | tee $d/file team/$d/file; done",
     );
-    // Below the root nothing is guessed. Elsewhere, the guesses go back although the writer is busy for longer than an idle lease lasts.
+    // Below the root nothing is guessed. Elsewhere, the guesses go back although the writer is busy for
+    // longer than an idle lease lasts.
     for (parent, rounds) in [(".", 3), ("team", 30)] {
         let (laptop, reader) = (cluster.mount_by_default(), cluster.mount_by_default());
         shell_in(&cluster, &laptop)(&format!(

@@ -131,7 +131,8 @@ fn a_close_tells_of_a_quota_that_was_set_after_the_first_look_at_the_file() {
         look();
         quota(&other.path("home")).contains("used_bytes=1048576")
     });
-    // The mount that caches the file is notified of the count before this chmod, and the chmod waits for its own notification.
+    // The mount that caches the file is notified of the count before this chmod, and the chmod waits for its
+    // own notification.
     shell(&format!("chmod 700 '{}'", other.path("home").display()));
     let file = File::options()
         .write(true)
@@ -246,8 +247,8 @@ fn unlink_frees_reserved_space_immediately() {
             });
         }
     }
-    // The kernel notifies the mount of the last close only after close(2) has returned. On a very busy machine, that may be too late
-    // for one of the cases.
+    // The kernel notifies the mount of the last close only after close(2) has returned. On a very busy
+    // machine, that may be too late for one of the cases.
     assert!(refused.len() <= 1, "no space at once after these: {refused:?}");
     mount.unmount();
 }

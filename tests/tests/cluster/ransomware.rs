@@ -1,4 +1,5 @@
-//! Restores under pressure: after ransomware has filled the disks, at a quota, and at the end of the metadata reserve.
+//! Restores under pressure: after ransomware has filled the disks, at a quota, and at the end of the metadata
+//! reserve.
 
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::{Cluster, Sandbox, shell};

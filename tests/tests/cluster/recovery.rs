@@ -1,5 +1,5 @@
-//! Recovery and the sweeper as an administrator sees them: missing chunks are restored automatically, and deleting files frees
-//! space.
+//! Recovery and the sweeper as an administrator sees them: missing chunks are restored automatically, and
+//! deleting files frees space.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -68,7 +68,8 @@ fn p7_deleting_files_gives_room_back() {
     cluster.start_all();
     cluster.wait_ready();
     cluster.wait_at_rest();
-    // The next segment is preallocated. It must exist before the first measurement, so that the totals are comparable.
+    // The next segment is preallocated. It must exist before the first measurement, so that the totals are
+    // comparable.
     upload(&cluster, 1, "more", [40_000].into_iter(), &mut random);
     cluster.wait_at_rest();
     let before: Vec<u64> = cluster

@@ -30,7 +30,8 @@ fn rows(heading: &str) -> BTreeMap<String, String> {
 /// Returns the options in a program's help, each with its default or an empty text.
 fn options(program: &str) -> BTreeMap<String, String> {
     let help = shell(&format!("'{}' --help", binary(program).display()));
-    // `--help` and `--version` come last. Their lines start with a short form, so they count as text of the option before them.
+    // `--help` and `--version` come last. Their lines start with a short form, so they count as text of the
+    // option before them.
     let mut options = BTreeMap::new();
     for entry in help.split("\n      --").skip(1) {
         let words: Vec<&str> = entry.split_whitespace().collect();

@@ -1,7 +1,7 @@
 //! Checks that every released route, field, error code, metric, option and command still exists.
 //!
-//! `released/VERSION.list` has one line per name, prefixed with its kind. Lines are never removed; each release adds a list of its
-//! new names. Other tests check that the behavior is unchanged.
+//! `released/VERSION.list` has one line per name, prefixed with its kind. Lines are never removed; each
+//! release adds a list of its new names. Other tests check that the behavior is unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -47,7 +47,8 @@ fn collect_fields(value: &Value, fields: &mut BTreeSet<String>) {
     }
 }
 
-/// Returns the `--help` output of a program or subcommand, or an empty string if the subcommand does not exist.
+/// Returns the `--help` output of a program or subcommand, or an empty string if the subcommand does not
+/// exist.
 fn help(words: &[&str]) -> String {
     let output = Command::new(binary(words[0]))
         .args(&words[1..])
@@ -65,7 +66,8 @@ fn has_word(text: &str, wanted: &str) -> bool {
     text.split(|letter| !is_part(letter)).any(|word| word == wanted)
 }
 
-/// Whether a line in /etc/fstab may have this option: mount(8) calls the program by this name, and `-f` changes nothing.
+/// Whether a line in /etc/fstab may have this option: mount(8) calls the program by this name, and `-f`
+/// changes nothing.
 fn is_mount_option(sandbox: &Sandbox, option: &str) -> bool {
     let helper = sandbox.path("mount.quorumfs");
     if !helper.exists() {

@@ -1,5 +1,5 @@
-//! When another mount or a REST request removes an inode's last name, the inode lives exactly as long as this mount's kernel uses
-//! it.
+//! When another mount or a REST request removes an inode's last name, the inode lives exactly as long as this
+//! mount's kernel uses it.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -112,7 +112,8 @@ fn p5_only_used_inodes_survive_remote_removal() {
     wait_for("inodes that are only cached are freed", HANG, || {
         used_inodes(&here) <= named + IN_USE
     });
-    // The opens above count as uses only until they are closed. One more round shows that closing them released nothing.
+    // The opens above count as uses only until they are closed. One more round shows that closing them
+    // released nothing.
     fs::write(here.path("clock"), "").expect("write");
     fs::remove_file(there.path("clock")).expect("unlink");
     wait_for("an unused file is freed", HANG, || {

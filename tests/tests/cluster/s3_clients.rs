@@ -1,7 +1,7 @@
 //! Real S3 clients with their default settings. Their scripts are in `tests/s3-clients`.
 //!
-//! A client gets an empty environment with an explicit endpoint and keys, so that it never uses the developer's settings and never
-//! contacts AWS. The clusters require tokens, so every signature is checked.
+//! A client gets an empty environment with an explicit endpoint and keys, so that it never uses the
+//! developer's settings and never contacts AWS. The clusters require tokens, so every signature is checked.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -11,7 +11,8 @@ use quorumfs_tests::environment::{binary, tool, workspace_directory};
 use quorumfs_tests::shell::run;
 use quorumfs_tests::{Cluster, Sandbox};
 
-/// A link into the virtual environment with all Python clients. Its name ensures that no other installation is taken for it.
+/// A link into the virtual environment with all Python clients. Its name ensures that no other installation
+/// is taken for it.
 const PYTHON_CLIENTS: &str = "pinned-aws";
 
 /// Runs `script` in an empty directory, with `program` in the PATH and with these further variables.
@@ -91,7 +92,8 @@ fn s3_works_with_pyarrow() {
     beside_a_mount(PYTHON_CLIENTS, "parquet.py");
 }
 
-/// Only over TLS does boto3 send unsigned chunks with a trailing checksum. The aws-cli test covers its signed payloads.
+/// Only over TLS does boto3 send unsigned chunks with a trailing checksum. The aws-cli test covers its signed
+/// payloads.
 #[test]
 fn s3_works_with_boto3_over_tls() {
     let Some(program) = tool(PYTHON_CLIENTS) else {

@@ -1,4 +1,5 @@
-//! S3 and mounts see the same files immediately, and conditional writes are atomic across nodes and leader changes.
+//! S3 and mounts see the same files immediately, and conditional writes are atomic across nodes and leader
+//! changes.
 
 use std::collections::HashSet;
 use std::fs::{self, File};
@@ -13,7 +14,8 @@ use quorumfs_tests::http::Reply;
 use quorumfs_tests::s3::S3;
 use quorumfs_tests::{Cluster, Random, Sandbox, shell, wait_until};
 
-/// Shell commands that each change the data of `file`, even when repeated. Several keep its size, and one its modification time.
+/// Shell commands that each change the data of `file`, even when repeated. Several keep its size, and one its
+/// modification time.
 const CHANGES: [&str; 10] = [
     "echo more >> file",
     "head -c 16 /dev/urandom | dd of=file conv=notrunc status=none",
@@ -91,13 +93,15 @@ fn s3_and_a_mount_see_each_others_changes_and_each_change_gives_a_new_etag() {
 #[derive(Debug)]
 struct Attempt {
     status: u16,
-    /// An earlier request got no definite response. It may have won, and then the repeated request is rejected.
+    /// An earlier request got no definite response. It may have won, and then the repeated request is
+    /// rejected.
     is_in_doubt: bool,
     /// The object's data immediately afterwards.
     seen: String,
 }
 
-/// Sends `request` to one node after another until it gets a definite response. Also returns whether it had to be repeated.
+/// Sends `request` to one node after another until it gets a definite response. Also returns whether it had
+/// to be repeated.
 fn persist(nodes: &[S3], first: usize, request: impl Fn(&S3) -> Result<Reply, String>) -> (Reply, bool) {
     let mut tries = 0;
     let reply = wait_until("a node responds", HANG, || {
@@ -115,7 +119,8 @@ fn read(nodes: &[S3], first: usize, key: &str) -> Reply {
         .expect(&[200])
 }
 
-/// Lets sixteen clients write `key` on one condition while `fault` runs. Asserts that exactly one wins, and returns its data.
+/// Lets sixteen clients write `key` on one condition while `fault` runs. Asserts that exactly one wins, and
+/// returns its data.
 fn race(nodes: &[S3], key: &str, condition: (&str, &str), fault: impl FnOnce()) -> String {
     const CLIENTS: usize = 16;
     let data = |client: usize| format!("{key} by {client} {}", condition.0);
@@ -169,7 +174,8 @@ fn s3_conditional_writes_have_one_winner_while_leaders_are_killed() {
         cluster.wait_ready();
         let (leader, began) = (cluster.leader(), Instant::now());
         let stored = race(&nodes, key, condition, || {
-            // An odd period hits both kinds of condition. The delay places the kill among the writes on any machine.
+            // An odd period hits both kinds of condition. The delay places the kill among the writes on any
+            // machine.
             if races % 5 == 0 {
                 std::thread::sleep(fastest * random.below(60) as u32 / 100);
                 cluster.restart(leader);

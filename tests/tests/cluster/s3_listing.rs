@@ -6,7 +6,8 @@ use std::os::unix::fs::symlink;
 use quorumfs_tests::s3::{S3, encode};
 use quorumfs_tests::{Cluster, Sandbox, posix};
 
-/// Returns the keys and common prefixes of all pages, which the nodes serve in turn. Both versions of the listing must agree.
+/// Returns the keys and common prefixes of all pages, which the nodes serve in turn. Both versions of the
+/// listing must agree.
 #[track_caller]
 fn list(nodes: &[S3], parameters: &str) -> Vec<String> {
     let versions = [

@@ -34,7 +34,8 @@ fn an_object_is_verified_before_it_is_named_and_keeps_its_description() {
         ETAG
     );
 
-    // The last chunk is so short that it is hashed in place, after the others were hashed on the blocking pool.
+    // The last chunk is so short that it is hashed in place, after the others were hashed on the blocking
+    // pool.
     let large = b"abcdefg".repeat(300_000);
     for body in [&b""[..], b"other", &large] {
         for digest in [MD5, CRC] {
@@ -219,7 +220,8 @@ fn only_implicit_directories_come_and_go_with_their_keys() {
     assert_eq!(["made", "kept", "link"].map(exists), [true; 3]);
     assert_eq!(["a", "made/x", "made/marker"].map(exists), [false; 3]);
 
-    // A tree from a mount has no keys for its directories, so it is deleted by its prefix once it has no objects.
+    // A tree from a mount has no keys for its directories, so it is deleted by its prefix once it has no
+    // objects.
     for directory in ["tree/a/b", "tree/.s3-uploads"] {
         fs::create_dir_all(path(directory)).expect("mkdir");
     }

@@ -177,7 +177,8 @@ fn rejections_do_not_depend_on_the_body(s3: &S3) {
         String::from_utf8(response).expect("text")
     };
     assert!(respond("POST", "/bucket", BODY_BYTES).contains("MaxPostPreDataLengthExceededError"));
-    // Oversized XML and an object larger than a quota are not awaited. A client that sends them still gets the response.
+    // Oversized XML and an object larger than a quota are not awaited. A client that sends them still gets
+    // the response.
     for sent_bytes in [0, BODY_BYTES] {
         assert!(respond("POST", "/bucket?delete", sent_bytes).contains("MaxMessageLengthExceeded"));
         assert!(respond("PUT", "/bucket/key", sent_bytes).contains("QuotaExceeded"));

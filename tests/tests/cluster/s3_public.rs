@@ -132,7 +132,8 @@ fn public_bucket_serves_only_its_objects() {
         visitor.get("/apps/bucket/a").status == 403
     });
 
-    // Only a directory that an administrator's restore has created becomes public again, also from the same snapshot twice.
+    // Only a directory that an administrator's restore has created becomes public again, also from the same
+    // snapshot twice.
     http.ask("POST", "/snapshots", r#"{"name": "public"}"#)
         .expect(&[201]);
     let restore = "restore apps/bucket --at public";

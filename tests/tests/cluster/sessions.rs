@@ -11,7 +11,8 @@ use quorumfs_tests::healing::wait_for_sessions;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Mount, Sandbox, Stopwatch};
 
-/// The events in this file take a second or two on an idle machine when they work, and at least a minute when they do not.
+/// The events in this file take a second or two on an idle machine when they work, and at least a minute when
+/// they do not.
 const SOON: Duration = Duration::from_secs(30);
 
 #[track_caller]
@@ -63,11 +64,13 @@ fn p8_unlinked_files_are_freed_although_a_session_holds_many() {
     mount.unmount();
 }
 
-/// How long the leader is without a quorum. It notices the loss after 0.8 s, and checks the sessions twice a second.
+/// How long the leader is without a quorum. It notices the loss after 0.8 s, and checks the sessions twice a
+/// second.
 const ALONE: Duration = Duration::from_secs(2);
 
-/// Kills a mount that holds unlinked files, runs `meanwhile` on the followers, and waits until the files are freed. They must be
-/// freed because the leader saw the connection close, not because a minute passed without a keep-alive.
+/// Kills a mount that holds unlinked files, runs `meanwhile` on the followers, and waits until the files are
+/// freed. They must be freed because the leader saw the connection close, not because a minute passed without
+/// a keep-alive.
 fn assert_a_killed_mount_is_noticed(cluster: &Cluster, mount: &Mount, meanwhile: impl FnOnce(&[usize])) {
     let before = inodes(mount);
     let mut doomed = cluster.mount();
@@ -105,7 +108,8 @@ fn assert_a_killed_mount_is_noticed(cluster: &Cluster, mount: &Mount, meanwhile:
 #[test]
 fn p7_a_killed_mount_is_not_waited_for_even_by_a_leader_that_was_alone() {
     let sandbox = Sandbox::light("killed-mount");
-    // Make node 1 the leader. It soon notices that no follower responds, and the others do not start an election meanwhile.
+    // Make node 1 the leader. It soon notices that no follower responds, and the others do not start an
+    // election meanwhile.
     let builder = Cluster::builder(&sandbox).for_faults();
     let builder = builder.variable(2, "QUORUMFS_ELECTION_MS", "5000");
     let cluster = builder.variable(3, "QUORUMFS_ELECTION_MS", "5000").start();

@@ -1,4 +1,5 @@
-//! `quorumfs init`, `invite` and `join` on four machines without systemd. Each has its own /etc, /run, /var/lib and /var/log.
+//! `quorumfs init`, `invite` and `join` on four machines without systemd. Each has its own /etc, /run,
+//! /var/lib and /var/log.
 
 use quorumfs_runtime::invitation::Invitation;
 use quorumfs_tests::Sandbox;
@@ -8,8 +9,8 @@ use quorumfs_tests::shell::FAILS;
 
 use crate::documents::{laptop_example, programs, setup_example};
 
-/// Does what the packages do, and maps the host name to 127.0.1.1 as Debian's installer does. The binaries are mounted where the
-/// user quorumfs can reach them.
+/// Does what the packages do, and maps the host name to 127.0.1.1 as Debian's installer does. The binaries
+/// are mounted where the user quorumfs can reach them.
 pub const INSTALL: &str = r#"
 mount -t tmpfs -o mode=755 run /run
 mount -t tmpfs log /var/log

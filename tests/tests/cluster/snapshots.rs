@@ -55,7 +55,8 @@ fn a_mounted_snapshot_is_read_only_and_has_the_live_inode_numbers() {
 
 #[test]
 fn a_snapshot_waits_for_the_closed_files_of_a_paused_mount() {
-    /// Longer than the timeout of a REST request and the wait for open files, and shorter than the eviction time that is set below.
+    /// Longer than the timeout of a REST request and the wait for open files, and shorter than the eviction
+    /// time that is set below.
     const PAUSE: Duration = Duration::from_secs(12);
     let sandbox = Sandbox::light("snapshots-paused");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

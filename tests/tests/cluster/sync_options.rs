@@ -1,4 +1,5 @@
-//! The mount options `dirsync` and `sync`: the effect of a completed call survives SIGKILL of the mount process.
+//! The mount options `dirsync` and `sync`: the effect of a completed call survives SIGKILL of the mount
+//! process.
 
 use std::fs::{self, File};
 use std::io::{IoSlice, Write as _};
@@ -7,8 +8,9 @@ use std::path::Path;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Sandbox, posix};
 
-/// Runs `calls` in a new directory `name` of a new mount with `option`. Kills the mount while the file that `calls` returns is
-/// still open, so that no close commits anything. Each kind of call gets its own mount, because a later call might commit it.
+/// Runs `calls` in a new directory `name` of a new mount with `option`. Kills the mount while the file that
+/// `calls` returns is still open, so that no close commits anything. Each kind of call gets its own mount,
+/// because a later call might commit it.
 fn kill_after(cluster: &Cluster<'_>, option: &str, name: &str, calls: impl FnOnce(&Path) -> Option<File>) {
     let mut mount = cluster.mount_with(MountOptions::options(&format!("{option},durability=fsync")));
     let directory = mount.path(name);
@@ -51,7 +53,8 @@ fn p1_with_dirsync_or_sync_changes_of_directories_survive_a_kill_of_the_mount() 
 
 #[test]
 fn p1_with_sync_writes_survive_a_kill_of_the_mount() {
-    /// A request of this size may be the first part of a longer append, which the mount otherwise keeps in memory.
+    /// A request of this size may be the first part of a longer append, which the mount otherwise keeps in
+    /// memory.
     const NEARLY_A_MEBIBYTE: usize = 1_000_000;
     let sandbox = Sandbox::light("sync-writes");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

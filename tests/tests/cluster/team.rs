@@ -1,5 +1,5 @@
-//! A team's folders cost as few requests as a private tree: with ACLs, with symbolic links, and through Samba as the manual sets it
-//! up. Caching the ACLs does not delay a revocation.
+//! A team's folders cost as few requests as a private tree: with ACLs, with symbolic links, and through Samba
+//! as the manual sets it up. Caching the ACLs does not delay a revocation.
 
 use std::fs;
 
@@ -39,7 +39,8 @@ pub(crate) fn cost(run: impl Fn(&str) -> String, point: &str, script: &str) -> u
     count
 }
 
-/// Returns the cost of repeating `script`. The cheaper of two repetitions counts, because background work can only add to it.
+/// Returns the cost of repeating `script`. The cheaper of two repetitions counts, because background work can
+/// only add to it.
 fn cost_again(run: impl Fn(&str) -> String, point: &str, script: &str) -> u64 {
     run(script);
     cost(&run, point, script).min(cost(&run, point, script))

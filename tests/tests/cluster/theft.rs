@@ -1,4 +1,5 @@
-//! `quorumfs stolen`: what a thief can still do with the disk of a node or a client, and what the other machines notice.
+//! `quorumfs stolen`: what a thief can still do with the disk of a node or a client, and what the other
+//! machines notice.
 
 use std::time::Instant;
 
@@ -8,7 +9,8 @@ use quorumfs_tests::machines::Machine;
 use crate::documents::theft_example;
 use crate::setup::{eventually, installed, invite, run};
 
-/// Copies the secrets of the node `a`, and defines `uses_all TEST`, which tries each at the node `b`. The key `forged` comes from the CA.
+/// Copies the secrets of the node `a`, and defines `uses_all TEST`, which tries each at the node `b`. The key
+/// `forged` comes from the CA.
 const THIEF: &str = r#"
 as() { quorumfs --node b:8081 --tls-ca both.pem --tls-cert $1.pem --tls-key $1-key.pem get kept -; }
 mounts() { mkdir -p /run/loot; quorumfs-mount b:3030 /run/loot -o tls-ca=both.pem,mount-timeout=2,$1 && cat /run/loot/kept && umount /run/loot; }
@@ -27,7 +29,8 @@ fn copy(from: &Machine, script: &str, to: &Machine, file: &str) {
     std::fs::write(to.home().join(file), run(from, script)).expect("copy between machines");
 }
 
-/// The first node, which leads, is stolen while it keeps running. `b` mounts with a token and with a certificate.
+/// The first node, which leads, is stolen while it keeps running. `b` mounts with a token and with a
+/// certificate.
 fn drill(sandbox: &Sandbox, nodes: &[Machine], names: &[&str]) {
     let (a, b) = (&nodes[0], &nodes[1]);
     run(b, "echo 's3 = \"10.99.0.2:9000\"' >>/etc/quorumfs/node.toml");
@@ -93,7 +96,8 @@ fn drill(sandbox: &Sandbox, nodes: &[Machine], names: &[&str]) {
     ] {
         assert!(said.contains(expected), "{expected}: {said}");
     }
-    // The certificates of the CAs are no secret, but the new one must not have reached the stolen node with its key.
+    // The certificates of the CAs are no secret, but the new one must not have reached the stolen node with
+    // its key.
     copy(b, "cat /etc/quorumfs/node-tls/ca.pem", a, "both.pem");
     run(
         a,

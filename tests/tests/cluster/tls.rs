@@ -1,5 +1,5 @@
-//! Mutual TLS between nodes and mounts. Clients without a certificate from the cluster's CA are rejected, and a mount's certificate
-//! gives no access to node-only services.
+//! Mutual TLS between nodes and mounts. Clients without a certificate from the cluster's CA are rejected, and
+//! a mount's certificate gives no access to node-only services.
 
 use std::path::{Path, PathBuf};
 
@@ -80,7 +80,8 @@ impl Papers {
         endpoint.tls_config(tls).expect("sound papers")
     }
 
-    /// Returns the leader's response to a change of the snapshot settings that is made with these credentials.
+    /// Returns the leader's response to a change of the snapshot settings that is made with these
+    /// credentials.
     fn change_settings(&self, leader: &str) -> Result<(), FsError> {
         let (session, description) = (SessionId(rand::random()), String::new());
         let action = SnapshotAction::ChangeSettings(SettingsChange::default());
@@ -188,7 +189,8 @@ fn everything_works_over_tls_and_strangers_get_nowhere() {
     assert_eq!(std::fs::read(old_mount.path("large")).expect("read"), large);
     old_mount.unmount();
 
-    // Try a mount without a certificate, one that does not trust the cluster's CA, and one with a certificate from another CA.
+    // Try a mount without a certificate, one that does not trust the cluster's CA, and one with a certificate
+    // from another CA.
     let mount_uri = Some("quorumfs:mount");
     let strangers = Authority::new().papers(&sandbox.make_directory("strangers"), mount_uri);
     let pretender = Papers {
@@ -252,7 +254,8 @@ fn certificates_and_their_authority_are_replaced_without_a_restart() {
         cluster.http(1).address()
     ));
 
-    // A node that starts now trusts only the new CA, so any peer that connects to it must have reloaded its certificate files.
+    // A node that starts now trusts only the new CA, so any peer that connects to it must have reloaded its
+    // certificate files.
     run("cp next/*.pem .");
     let first = cluster.leader();
     cluster.restart(first);

@@ -85,7 +85,8 @@ fn restores_from_moved_directory() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
-    // A directory's own history differs from the history of its path, which may have belonged to another directory.
+    // A directory's own history differs from the history of its path, which may have belonged to another
+    // directory.
     run(
         "mkdir now next; echo old >now/x; echo new >next/x; mkdir .snapshots/both; rm -r now next/x; mv next now",
     );

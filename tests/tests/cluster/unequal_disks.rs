@@ -21,7 +21,8 @@ fn start(sandbox: &Sandbox, has_table: bool) -> Cluster<'_> {
     if has_table { builder } else { builder.hashed() }.start()
 }
 
-/// Writes until ENOSPC, and checks `df` on the way. Returns the mebibytes that `df` offered at first, and those that fit.
+/// Writes until ENOSPC, and checks `df` on the way. Returns the mebibytes that `df` offered at first, and
+/// those that fit.
 fn fill(cluster: &Cluster, status_at_two_thirds: &str) -> (u64, u64) {
     let mount = cluster.mount();
     let df = || {

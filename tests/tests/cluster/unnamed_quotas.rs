@@ -1,4 +1,5 @@
-//! Quotas limit files without a name: uploads in progress, temporary files, and deleted files that are still open.
+//! Quotas limit files without a name: uploads in progress, temporary files, and deleted files that are still
+//! open.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Write as _};

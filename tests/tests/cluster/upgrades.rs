@@ -1,7 +1,7 @@
 //! Upgrades from the real binaries of the previous release, which `scripts/earlier.sh` builds.
 //!
-//! The old cluster has zones, added disks, snapshots, mount tokens and an unfinished multipart upload. All of them must work after
-//! the upgrade, and the old mounts must keep working throughout.
+//! The old cluster has zones, added disks, snapshots, mount tokens and an unfinished multipart upload. All of
+//! them must work after the upgrade, and the old mounts must keep working throughout.
 
 use std::fs;
 use std::path::PathBuf;

@@ -106,7 +106,8 @@ fn uploads_into_team_directories_are_group_writable() {
         "2775 0:2100,444 0:2100,600 0:2100,664 0:2100"
     );
 
-    // A directory that S3 created still goes with its last object after a change of the group, but not if the team was locked out.
+    // A directory that S3 created still goes with its last object after a change of the group, but not if the
+    // team was locked out.
     cluster.s3(1).put("/team/again/key", "x").expect(&[200]);
     shell(&cluster.script_in(&mount.path("team"), "chgrp -R 2200 .; chmod g-w s3/c; sync ."));
     for key in ["again/key", "s3/c/parts"] {

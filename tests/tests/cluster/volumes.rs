@@ -1,5 +1,5 @@
-//! Drives the volume plugin on two machines, with Podman and with requests as Docker sends them. `tests/systemd/containers.py` runs
-//! real containers.
+//! Drives the volume plugin on two machines, with Podman and with requests as Docker sends them.
+//! `tests/systemd/containers.py` runs real containers.
 
 use quorumfs_tests::Sandbox;
 use quorumfs_tests::environment::{HANG, binary, tool, wait_until, workspace_directory};

@@ -23,7 +23,8 @@ fn webdav_passes_litmus() {
     assert_eq!(passed, 5, "basic, copymove, props, locks and http: {said}");
 }
 
-/// Runs `script` with the URL of the files in `$dav`, those of a mount in `$mnt`, and an empty directory as the working directory.
+/// Runs `script` with the URL of the files in `$dav`, those of a mount in `$mnt`, and an empty directory as
+/// the working directory.
 fn with_client(name: &str, programs: &[&str], script: &str) {
     if programs.iter().any(|program| tool(program).is_none()) {
         return;
@@ -142,7 +143,8 @@ fn an_editor_saves_a_thousand_times_and_no_reader_misses_the_file() {
                 let number = &content[..content.len() / 5000];
                 assert!(content == number.repeat(5000), "two versions are mixed");
                 looks += 1;
-                // Most polls are served from the cache, so without a pause this loop would take a core from the other tests.
+                // Most polls are served from the cache, so without a pause this loop would take a core from
+                // the other tests.
                 std::thread::sleep(std::time::Duration::from_micros(200));
             }
             looks

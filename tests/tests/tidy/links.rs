@@ -1,4 +1,5 @@
-//! Checks that links, anchors and repository paths in the documentation lead somewhere, and that the manual's index is complete.
+//! Checks that links, anchors and repository paths in the documentation lead somewhere, and that the manual's
+//! index is complete.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +12,8 @@ const TOP_DIRECTORIES: &[&str] = &[
 ];
 const INDEX: &str = "node/docs/README.md";
 
-/// The text of every file by its path from the repository root. Directories and binary files have an empty text.
+/// The text of every file by its path from the repository root. Directories and binary files have an empty
+/// text.
 struct Repository(BTreeMap<String, String>);
 
 impl Repository {
@@ -36,14 +38,16 @@ impl Repository {
         Repository(files)
     }
 
-    /// Whether the relative `link` in the file `from` leads to a file and, if it has an anchor, to a heading there.
+    /// Whether the relative `link` in the file `from` leads to a file and, if it has an anchor, to a heading
+    /// there.
     fn has_target(&self, from: &str, link: &str) -> bool {
         let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
         let text = resolve(from, path).and_then(|path| self.0.get(&path));
         text.is_some_and(|text| anchor.is_empty() || anchors(text).iter().any(|known| known == anchor))
     }
 
-    /// Whether `mention` is a valid link from the file `from`, or from any directory: prose often gives only the end of a path.
+    /// Whether `mention` is a valid link from the file `from`, or from any directory: prose often gives only
+    /// the end of a path.
     fn has_mention(&self, from: &str, mention: &str) -> bool {
         let (path, anchor) = mention.split_once('#').unwrap_or((mention, ""));
         let path = path.trim_end_matches('/');
@@ -165,7 +169,8 @@ fn anchors(page: &str) -> Vec<String> {
     anchors
 }
 
-/// Returns the words of `text` that could be relative paths. Patterns, URLs and paths with a `VERSION` placeholder are left out.
+/// Returns the words of `text` that could be relative paths. Patterns, URLs and paths with a `VERSION`
+/// placeholder are left out.
 fn paths(text: &str) -> impl Iterator<Item = String> {
     text.split(|c: char| c.is_whitespace() || "`'\"()[];".contains(c))
         .map(|word| word.trim_end_matches(['.', ',', ':']))

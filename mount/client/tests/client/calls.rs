@@ -303,7 +303,8 @@ async fn a_leader_that_cannot_decide_is_left_for_one_that_can() {
         world.leader = Some(1);
         world.on_call = Box::new(|_, _| Act::Normal);
     }
-    // Node 0 would now reply that it is not the leader. Mute it, so that the client must rely on the other nodes.
+    // Node 0 would now reply that it is not the leader. Mute it, so that the client must rely on the other
+    // nodes.
     fake.freeze(0);
     created(within(PAUSE_MAX, pending).await.unwrap());
     assert_eq!(client.leader(), Some(fake.addresses()[1].clone()));
@@ -404,7 +405,8 @@ async fn a_call_that_cannot_go_on_is_voided_so_that_its_lane_counts_on() {
 async fn late_void_returns_original_result() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
-    // The command is executed, but the response is lost. The leader's own free-space check then rejects the retry.
+    // The command is executed, but the response is lost. The leader's own free-space check then rejects the
+    // retry.
     let mut times = 0;
     fake.on_call(move |_, call| match call {
         ClientRequest::Mutate(_) => {

@@ -9,8 +9,8 @@ use quorumfs_proto::{FsError, Outcome, SessionId};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Sends a mutation whose first attempt is handled with `act`, then ends its session. Returns the result and the session of the first
-/// attempt.
+/// Sends a mutation whose first attempt is handled with `act`, then ends its session. Returns the result and
+/// the session of the first attempt.
 async fn through_the_end_of_its_session(
     fake: &Fake,
     client: &Client,

@@ -1,7 +1,9 @@
-//! A fake cluster with configurable faults: nodes that share one state, each behind a proxy that can be frozen or cut.
+//! A fake cluster with configurable faults: nodes that share one state, each behind a proxy that can be
+//! frozen or cut.
 //!
-//! It handles lanes like the real state machine (same number: the stored response; next number: execution; otherwise
-//! `StaleSequence`), and records all requests, so that tests can compare what was sent with what took effect.
+//! It handles lanes like the real state machine (same number: the stored response; next number: execution;
+//! otherwise `StaleSequence`), and records all requests, so that tests can compare what was sent with what
+//! took effect.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::Pin;

@@ -26,8 +26,8 @@ fn refuse(fake: &Fake, level: Option<u32>, reason: &'static str, is_refused: fn(
     });
 }
 
-/// Returns levels, reasons and the errors that they cause for a call of the level `needed`. The last two cases stand for the
-/// return of an older leader.
+/// Returns levels, reasons and the errors that they cause for a call of the level `needed`. The last two
+/// cases stand for the return of an older leader.
 fn cases(needed: u32) -> [(Option<u32>, &'static str, FsError); 5] {
     [
         (None, OTHER, FsError::InvalidArgument),

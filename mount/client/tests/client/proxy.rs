@@ -27,7 +27,8 @@ pub async fn proxy(behind: SocketAddr) -> (SocketAddr, watch::Sender<Wire>) {
                 return;
             };
             if *states.borrow() == Wire::Cut {
-                // This is the closest approximation of a refused connection, because the listener must keep its port.
+                // This is the closest approximation of a refused connection, because the listener must keep
+                // its port.
                 outer.set_zero_linger().unwrap();
                 continue;
             }

@@ -12,8 +12,8 @@ const STEP: Duration = Duration::from_millis(10);
 /// Much longer than any event that a test waits for should take.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Measures time by counting the ticks of a task instead of reading the clock. A stall of the entire machine therefore counts as one
-/// tick, and so does a long computation in a single-threaded test.
+/// Measures time by counting the ticks of a task instead of reading the clock. A stall of the entire machine
+/// therefore counts as one tick, and so does a long computation in a single-threaded test.
 pub struct Stopwatch {
     steps: Arc<AtomicU32>,
     counter: AbortHandle,

@@ -1,9 +1,11 @@
 //! Gathers the data of a *cell*, an aligned MiB of a file, that is scattered over many chunks.
 //!
-//! After random writes, a cell has a few blocks in each of up to hundreds of chunks. A sequential reader that fetched these chunks
-//! whole would mostly get overwritten data, or data that is evicted before it is needed. So only the used ranges are fetched.
+//! After random writes, a cell has a few blocks in each of up to hundreds of chunks. A sequential reader that
+//! fetched these chunks whole would mostly get overwritten data, or data that is evicted before it is needed.
+//! So only the used ranges are fetched.
 //!
-//! Invariant: a gathered cell serves only readers whose extents equal its own, so it is never stale. This module does no I/O.
+//! Invariant: a gathered cell serves only readers whose extents equal its own, so it is never stale. This
+//! module does no I/O.
 
 use std::ops::Range;
 
@@ -23,8 +25,8 @@ pub fn cells(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
         .map(|cell| cell * CELL_BYTES..(cell + 1) * CELL_BYTES)
 }
 
-/// Whether it is wasteful to fetch whole chunks for a range. `extents` pairs each extent of the range with the offset up to which the
-/// file uses that extent's chunk.
+/// Whether it is wasteful to fetch whole chunks for a range. `extents` pairs each extent of the range with
+/// the offset up to which the file uses that extent's chunk.
 pub fn is_scattered(extents: &[(Extent, u32)]) -> bool {
     let mut extents = extents.to_vec();
     extents.sort_unstable_by_key(|(extent, _)| extent.chunk);
@@ -36,9 +38,9 @@ pub fn is_scattered(extents: &[(Extent, u32)]) -> bool {
     extents.len() > 1 && wasted.sum::<u64>() > WASTED_BYTES_MAX
 }
 
-/// Returns the total size of the chunks of `extents`. A chunk's span runs from its first used byte to its last; the result is `None` if
-/// more than a third of all spans together is unused. Unless `is_whole_file`, each chunk counts as full size, because other extents may
-/// use the rest of it.
+/// Returns the total size of the chunks of `extents`. A chunk's span runs from its first used byte to its
+/// last; the result is `None` if more than a third of all spans together is unused. Unless `is_whole_file`,
+/// each chunk counts as full size, because other extents may use the rest of it.
 pub fn dense_chunk_bytes(extents: &[Extent], is_whole_file: bool) -> Option<u64> {
     let (mut used, mut spanned, mut total) = (0, 0, 0);
     for of_chunk in parts_of(extents, |_| true).chunk_by(|a, b| a.chunk == b.chunk) {
@@ -54,8 +56,8 @@ pub fn dense_chunk_bytes(extents: &[Extent], is_whole_file: bool) -> Option<u64>
     (3 * used >= 2 * spanned).then_some(total)
 }
 
-/// Returns the ranges of chunks that contain `extents`, sorted. Ranges that are less than a block apart are joined, if
-/// `may_read` accepts the result.
+/// Returns the ranges of chunks that contain `extents`, sorted. Ranges that are less than a block apart are
+/// joined, if `may_read` accepts the result.
 pub fn parts_of(extents: &[Extent], may_read: impl Fn(ChunkPart) -> bool) -> Vec<ChunkPart> {
     let mut parts = Vec::from_iter(extents.iter().map(|extent| ChunkPart {
         chunk: extent.chunk,
@@ -117,7 +119,8 @@ impl Gathered {
         }
     }
 
-    /// Returns the bytes from the first of `wanted` to the last, if that range was gathered from exactly these extents.
+    /// Returns the bytes from the first of `wanted` to the last, if that range was gathered from exactly
+    /// these extents.
     pub fn slice(&self, wanted: &[Extent]) -> Option<Bytes> {
         let range = wanted.first()?.file_offset..wanted.last()?.file_end();
         let from = self

@@ -1,10 +1,12 @@
 //! An in-memory cache of chunk data, limited by its total size.
 //!
-//! For a sequential reader a chunk is fetched and cached as one entry (from its start to the last byte that the file uses); for a
-//! random reader as one entry per fetch. Each entry is an allocation of its own, so its weight is the memory it takes.
-//! Concurrent readers of the same bytes share one fetch. Scattered data is cached by its position in the file instead, one entry per cell.
+//! For a sequential reader a chunk is fetched and cached as one entry (from its start to the last byte that
+//! the file uses); for a random reader as one entry per fetch. Each entry is an allocation of its own, so its
+//! weight is the memory it takes. Concurrent readers of the same bytes share one fetch. Scattered data is
+//! cached by its position in the file instead, one entry per cell.
 //!
-//! Chunks are immutable, so entries are never stale. This module must not know files or the network: its caller passes the fetch.
+//! Chunks are immutable, so entries are never stale. This module must not know files or the network: its
+//! caller passes the fetch.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,10 +27,12 @@ use crate::write::buffer::CELL_BYTES;
 /// The entry size for which the cache's tables are dimensioned. They grow if the entries are smaller.
 const TYPICAL_ENTRY_BYTES: u32 = 64 << 10;
 
-/// Files up to this size are fetched whole, also ahead of their use, and stay cached after this mount has written them.
+/// Files up to this size are fetched whole, also ahead of their use, and stay cached after this mount has
+/// written them.
 pub const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
 
-/// Share of the cache for entries that were used more than once. The rest must hold the readahead of several readers.
+/// Share of the cache for entries that were used more than once. The rest must hold the readahead of several
+/// readers.
 const HOT_SHARE: f64 = 0.5;
 
 /// Bytes of one shard: large enough that the largest entry is a small part of it.
@@ -37,7 +41,8 @@ const SHARD_BYTES: u64 = 32 << 20;
 /// Memory of an entry in addition to its bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-/// How often a reader retries when the shared entry is too short, before it fetches the bytes without the cache.
+/// How often a reader retries when the shared entry is too short, before it fetches the bytes without the
+/// cache.
 const SHORT_ENTRIES_MAX: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -174,7 +179,8 @@ impl ChunkCache {
         }
     }
 
-    /// Stores the first `bytes` of `chunk`. They are copied, because they may be part of a much larger allocation.
+    /// Stores the first `bytes` of `chunk`. They are copied, because they may be part of a much larger
+    /// allocation.
     pub(crate) fn keep(&self, chunk: ChunkId, bytes: &[u8]) {
         let key = Key::Chunk(chunk, Span::Whole);
         if self
@@ -187,8 +193,8 @@ impl ChunkCache {
         }
     }
 
-    /// Returns the bytes `range` of `chunk`, from the cache or from one `fetch(offset, length)`. No byte outside `bounds` is fetched.
-    /// Unless `pattern` is random, they must begin with the chunk.
+    /// Returns the bytes `range` of `chunk`, from the cache or from one `fetch(offset, length)`. No byte
+    /// outside `bounds` is fetched. Unless `pattern` is random, they must begin with the chunk.
     ///
     /// # Errors
     /// Those of `fetch`; [`FsError::Io`] if it returns too few bytes.
@@ -254,7 +260,8 @@ impl ChunkCache {
             if let Some(bytes) = entry.range(in_entry.clone()) {
                 return Ok(bytes);
             }
-            // It was fetched for an extent that ends earlier in the same chunk. The fetch of the rest is shared again.
+            // It was fetched for an extent that ends earlier in the same chunk. The fetch of the rest is
+            // shared again.
             if let Entry::Chunk(bytes) = entry {
                 head = bytes;
             }
@@ -269,7 +276,8 @@ impl ChunkCache {
         Ok(bytes.slice(in_entry))
     }
 
-    /// Returns the bytes from the first to the last of `wanted`, which lie in one cell, if they have been gathered.
+    /// Returns the bytes from the first to the last of `wanted`, which lie in one cell, if they have been
+    /// gathered.
     pub(crate) fn cached_cell(&self, inode: InodeNumber, wanted: &[Extent]) -> Option<Bytes> {
         let key = Key::Cell(inode, wanted.first()?.file_offset / CELL_BYTES);
         let bytes = self.entries.get(&key)?.extents(wanted)?;

@@ -1,7 +1,8 @@
 //! The extents of one file at one version of its data.
 //!
-//! Invariants: extents are disjoint; all are of the same version; an unknown range is never taken for a hole. The caches of all files of
-//! a mount share one [`ExtentBudget`], of which a single file may use all. The caller evicts ranges when it is exceeded.
+//! Invariants: extents are disjoint; all are of the same version; an unknown range is never taken for a hole.
+//! The caches of all files of a mount share one [`ExtentBudget`], of which a single file may use all. The
+//! caller evicts ranges when it is exceeded.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound::{self, Excluded, Included};
@@ -16,14 +17,16 @@ use super::cell::dense_chunk_bytes;
 
 /// Minimum number of extents per query, which cost little more than one.
 const QUERY_EXTENTS_MIN: u32 = 64;
-/// Maximum number of extents per query. They cover 2 GiB of sequentially written data, and take about 40 KiB on the wire.
+/// Maximum number of extents per query. They cover 2 GiB of sequentially written data, and take about 40 KiB
+/// on the wire.
 pub const QUERY_EXTENTS_MAX: u32 = 2048;
 
-/// How much of the file before the newest reply is never evicted. It equals the largest read, which may need several
-/// replies.
+/// How much of the file before the newest reply is never evicted. It equals the largest read, which may need
+/// several replies.
 const KEPT_BEFORE_BYTES: u64 = 1 << 20;
 
-/// The number of extents before the newest reply that stay as well, because a reader is that far behind its readahead.
+/// The number of extents before the newest reply that stay as well, because a reader is that far behind its
+/// readahead.
 const KEPT_BEFORE_EXTENTS: usize = 6144;
 
 /// Minimum number of extents from which the layout of a part of a file is judged.
@@ -103,7 +106,8 @@ impl Drop for CountShare {
 pub struct ExtentCache {
     count_share: CountShare,
     version: u64,
-    /// The oldest version whose extents are still valid for the unknown ranges, because all later changes are in known ranges.
+    /// The oldest version whose extents are still valid for the unknown ranges, because all later changes are
+    /// in known ranges.
     unchanged_since: u64,
     /// The range of the newest reply.
     newest: Range<u64>,
@@ -147,8 +151,9 @@ impl ExtentCache {
         self.version + 1 == version && self.count() > QUERY_EXTENTS_MIN as usize
     }
 
-    /// Returns the offset and the number of extents to query for a random read that misses the offset `missing`. Queries grow with the
-    /// cache, so they stay small for a file that another mount keeps changing, and for one whose extents do not fit.
+    /// Returns the offset and the number of extents to query for a random read that misses the offset
+    /// `missing`. Queries grow with the cache, so they stay small for a file that another mount keeps
+    /// changing, and for one whose extents do not fit.
     pub fn next_query(&self, version: u64, missing: u64) -> (u64, u32) {
         if version != self.version || self.count_share.budget.is_nearly_used() {
             return (missing, QUERY_EXTENTS_MIN);
@@ -170,8 +175,8 @@ impl ExtentCache {
         )
     }
 
-    /// Evicts up to `count` extents from the ends of the file, and returns their number. If the file `is_in_use`, those around the
-    /// newest reply stay.
+    /// Evicts up to `count` extents from the ends of the file, and returns their number. If the file
+    /// `is_in_use`, those around the newest reply stay.
     pub fn evict(&mut self, count: usize, is_in_use: bool) -> usize {
         let before = self.count();
         let (mut kept_from, mut kept_to) = (u64::MAX, u64::MAX);
@@ -211,7 +216,8 @@ impl ExtentCache {
         self.count_share.set(extents);
     }
 
-    /// Returns the offset up to which the file is known to use the extent's chunk, so that a chunk with many extents is fetched once.
+    /// Returns the offset up to which the file is known to use the extent's chunk, so that a chunk with many
+    /// extents is fetched once.
     pub fn chunk_end(&self, extent: &Extent) -> u32 {
         let end = extent.chunk_offset + extent.length;
         self.chunk_ends
@@ -219,7 +225,8 @@ impl ExtentCache {
             .map_or(end, |known_end| end.max(*known_end))
     }
 
-    /// Whether the chunks around the newest reply are known to be mostly in use, and to have at most `bytes_max` in total.
+    /// Whether the chunks around the newest reply are known to be mostly in use, and to have at most
+    /// `bytes_max` in total.
     pub fn chunks_fit(&self, bytes_max: u64) -> bool {
         self.dense_chunk_bytes.is_some_and(|bytes| bytes <= bytes_max)
     }
@@ -257,13 +264,14 @@ impl ExtentCache {
         (self.extents.len() <= count_max).then(|| self.lookup(version, 0..size).ok())?
     }
 
-    /// Whether a reply at the older `version` can still be [stored](Self::store) in this cache of the version `current`.
+    /// Whether a reply at the older `version` can still be [stored](Self::store) in this cache of the version
+    /// `current`.
     pub fn accepts_older(&self, version: u64, current: u64) -> bool {
         self.version == current && (self.unchanged_since..current).contains(&version)
     }
 
-    /// Stores the cluster's reply for `range` at `version`; `extents` may extend beyond the range. A reply that only this mount's
-    /// patches have outdated fills the unknown ranges.
+    /// Stores the cluster's reply for `range` at `version`; `extents` may extend beyond the range. A reply
+    /// that only this mount's patches have outdated fills the unknown ranges.
     pub fn store(&mut self, version: u64, range: Range<u64>, extents: Vec<Extent>) {
         if self.accepts_older(version, self.version) {
             return self.fill_unknown(range, &extents);
@@ -308,8 +316,9 @@ impl ExtentCache {
         self.update_count();
     }
 
-    /// Applies a command of this mount that wrote `extents`; where they overlap, the later one wins. The command must be the only
-    /// change between content versions `after - 1` and `after`. A cache of any other version is cleared.
+    /// Applies a command of this mount that wrote `extents`; where they overlap, the later one wins. The
+    /// command must be the only change between content versions `after - 1` and `after`. A cache of any other
+    /// version is cleared.
     pub fn patch(&mut self, after: u64, extents: &[Extent]) {
         if self.version >= after {
             return; // A reply that includes the change arrived first.

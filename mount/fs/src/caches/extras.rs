@@ -1,7 +1,7 @@
 //! The cached extended attributes and link targets of inodes ([`Extras`]). This module does no I/O.
 //!
-//! Invariant: extras are used only with attributes that have the same ctime. They are therefore valid exactly as long as those are,
-//! in whatever order replies and recalls arrive.
+//! Invariant: extras are used only with attributes that have the same ctime. They are therefore valid exactly
+//! as long as those are, in whatever order replies and recalls arrive.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use quick_cache::unsync::Cache;
 use quorumfs_proto::extras::Extras;
 use quorumfs_proto::{AclKind, Attributes, InodeNumber, Timestamp};
 
-/// Maximum memory for extras: enough for an ACL and a small attribute on most inodes whose attributes are cached.
+/// Maximum memory for extras: enough for an ACL and a small attribute on most inodes whose attributes are
+/// cached.
 const BYTES_MAX: usize = 16 << 20;
 /// Approximate memory for an entry, without its extras.
 const ENTRY_BYTES: usize = 128;

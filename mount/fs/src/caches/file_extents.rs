@@ -1,8 +1,8 @@
 //! The complete extents of files that have few, whether or not those files are open.
 //!
-//! Invariant: extents are stored only under a committed content version that the leader has returned. Equal versions imply equal data,
-//! so an entry needs no lease, and outlasts a pause and a change of leader. It ends with the session, because a disaster recovery may
-//! assign a version again.
+//! Invariant: extents are stored only under a committed content version that the leader has returned. Equal
+//! versions imply equal data, so an entry needs no lease, and outlasts a pause and a change of leader. It
+//! ends with the session, because a disaster recovery may assign a version again.
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -11,7 +11,8 @@ use quorumfs_proto::{Attributes, Extent, FileKind, InodeNumber, SessionId};
 
 /// Maximum number of extents of all files, about 8 MiB.
 const EXTENTS_MAX: usize = 64 << 10;
-/// Maximum number of extents of one file. As many are queried at open, which wastes little if only the end of a file is read.
+/// Maximum number of extents of one file. As many are queried at open, which wastes little if only the end of
+/// a file is read.
 pub const EXTENTS_OF_FILE_MAX: u32 = 64;
 
 struct Entry {
@@ -59,7 +60,8 @@ impl FileExtents {
         }
     }
 
-    /// Forgets the extents of a file whose chunks cannot be read. Compaction moves data without changing its version.
+    /// Forgets the extents of a file whose chunks cannot be read. Compaction moves data without changing its
+    /// version.
     pub fn forget(&self, inode: InodeNumber) {
         self.0.lock().remove(&inode);
     }

@@ -1,9 +1,10 @@
 //! The cached entries of one directory.
 //!
-//! Lookups and this mount's changes add single names; a page of a listing adds all names in a range of cookies. The caller ensures
-//! that it records only the newest state.
+//! Lookups and this mount's changes add single names; a page of a listing adds all names in a range of
+//! cookies. The caller ensures that it records only the newest state.
 //!
-//! Invariant: a name whose cookie is in the listed range does not exist, unless it is recorded as present or unknown.
+//! Invariant: a name whose cookie is in the listed range does not exist, unless it is recorded as present or
+//! unknown.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
@@ -18,8 +19,8 @@ const NAME_OVERHEAD_BYTES: usize = 96;
 
 /// Two misses in a directory are unrelated if more than this many other misses lie between them.
 const MISS_DISTANCE_MAX: u64 = 16;
-/// Each pass over a directory, and each refused page, doubles the misses that the next one takes, up to this many times. A few files
-/// may simply keep changing.
+/// Each pass over a directory, and each refused page, doubles the misses that the next one takes, up to this
+/// many times. A few files may simply keep changing.
 const PASSES_MAX: u32 = 4;
 
 /// The cached state of a name.
@@ -78,8 +79,8 @@ impl KnownNames {
         self.used_at.take()
     }
 
-    /// Returns what is known of `name`. Only a name that exists counts as a use: the lookup before each creation must not keep a
-    /// lease that every change of another mount has to recall.
+    /// Returns what is known of `name`. Only a name that exists counts as a use: the lookup before each
+    /// creation must not keep a lease that every change of another mount has to recall.
     pub fn get(&mut self, name: &Name) -> NameState {
         let state = self.peek(name);
         if matches!(state, NameState::Present(..)) {
@@ -98,8 +99,8 @@ impl KnownNames {
         }
     }
 
-    /// Records a lookup that the cache could not answer, the mount's miss with this `number`. Returns the cookie after which a page is
-    /// now worth fetching.
+    /// Records a lookup that the cache could not answer, the mount's miss with this `number`. Returns the
+    /// cookie after which a page is now worth fetching.
     pub fn note_miss(&mut self, number: u64) -> Option<u64> {
         let paging = &mut self.paging;
         if number - std::mem::replace(&mut paging.missed_at, number) > MISS_DISTANCE_MAX {
@@ -174,8 +175,8 @@ impl KnownNames {
         }
     }
 
-    /// Returns the entries after the cookie `after`, about `bytes_max` bytes of them; `None` if the next one is not known.
-    /// `attributes` returns the attributes of an inode, if they are known.
+    /// Returns the entries after the cookie `after`, about `bytes_max` bytes of them; `None` if the next one
+    /// is not known. `attributes` returns the attributes of an inode, if they are known.
     pub fn page(
         &mut self,
         after: u64,

@@ -1,12 +1,14 @@
-//! The attributes, extras and directory entries that the mount caches under its leases. This module does no I/O.
+//! The attributes, extras and directory entries that the mount caches under its leases. This module does no
+//! I/O.
 //!
-//! When another session changes a cached inode, the leader waits until the mount has invalidated it ([`LeaseView::recall`]). The
-//! mount's own changes are applied from their outcomes.
+//! When another session changes a cached inode, the leader waits until the mount has invalidated it
+//! ([`LeaseView::recall`]). The mount's own changes are applied from their outcomes.
 //!
 //! Invariants:
-//! - A cached entry is the newest state of its inode, apart from this mount's commands in flight. Replies and recalls carry log
-//!   indices, and a reply that predates a known change is not cached.
-//! - The cache is cleared when a new lease begins, because other sessions may have changed anything in between.
+//! - A cached entry is the newest state of its inode, apart from this mount's commands in flight. Replies and
+//!   recalls carry log indices, and a reply that predates a known change is not cached.
+//! - The cache is cleared when a new lease begins, because other sessions may have changed anything in
+//!   between.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,7 +33,8 @@ const NAMES_BYTES_MAX: usize = 32 << 20;
 const DIRECTORIES_MAX: usize = 16 << 10;
 /// Maximum number of changes whose log indices are remembered. A reply is rarely overtaken by more.
 const CHANGES_MAX: usize = 16 << 10;
-/// A directory does not yield for this long after a use. That covers an application which lists it every second.
+/// A directory does not yield for this long after a use. That covers an application which lists it every
+/// second.
 const IN_USE_FOR: Duration = Duration::from_secs(2);
 
 /// The number of a lease of this session.
@@ -91,7 +94,8 @@ impl LeaseView {
         self.names_bytes = 0;
     }
 
-    /// Changes the cached names of a directory. An uncached directory is added if `is_new`, and ignored otherwise.
+    /// Changes the cached names of a directory. An uncached directory is added if `is_new`, and ignored
+    /// otherwise.
     fn with_names(&mut self, directory: InodeNumber, is_new: bool, change: impl FnOnce(&mut KnownNames)) {
         if is_new && self.directories.len() >= DIRECTORIES_MAX {
             self.forget_directories();
@@ -211,7 +215,8 @@ impl LeaseView {
         self.attributes.insert(attributes.inode, attributes.clone());
     }
 
-    /// Sets a name to a state that is known to be current, for example because nobody else can change the directory now.
+    /// Sets a name to a state that is known to be current, for example because nobody else can change the
+    /// directory now.
     pub fn set_name(&mut self, directory: InodeNumber, name: &Name, state: NameState) {
         self.with_names(directory, false, |names| names.set(name, state));
     }
@@ -269,7 +274,8 @@ impl LeaseView {
         }
     }
 
-    /// Caches the attributes after a change by this mount at `index`. Without a `lease`, they are invalidated instead.
+    /// Caches the attributes after a change by this mount at `index`. Without a `lease`, they are invalidated
+    /// instead.
     pub fn changed(&mut self, lease: Option<LeaseNumber>, index: u64, touched: &[Attributes]) {
         let is_kept = lease.is_some_and(|lease| self.switch_to(lease));
         for attributes in touched {
@@ -340,8 +346,9 @@ impl LeaseView {
         self.names_bytes -= directories.map(|(_, names)| names.bytes()).sum::<usize>();
     }
 
-    /// Invalidates the inodes that another session changed at `index`. Returns the directories that were evicted entirely, because
-    /// they were unused since the previous change. The leader need not recall those again.
+    /// Invalidates the inodes that another session changed at `index`. Returns the directories that were
+    /// evicted entirely, because they were unused since the previous change. The leader need not recall those
+    /// again.
     ///
     /// A directory with `updated` attributes stays, and these replace its cached ones.
     pub fn recall(
@@ -368,7 +375,8 @@ impl LeaseView {
                     .get_mut(&inode)
                     .is_some_and(|names| names.take_use().is_some_and(counts) || update.is_some());
             if is_kept {
-                // Only cached attributes prove that the recall is not older than the lease, so that later changes are recalled too.
+                // Only cached attributes prove that the recall is not older than the lease, so that later
+                // changes are recalled too.
                 match update.zip(self.attributes.peek(&inode)) {
                     Some((update, cached))
                         if cached.ctime < update.ctime && self.changes.is_current(inode, index) =>
@@ -391,8 +399,8 @@ impl LeaseView {
         released
     }
 
-    /// Whether `attributes` are at least as new as those cached under `lease`. The kernel may then cache them until they are
-    /// recalled.
+    /// Whether `attributes` are at least as new as those cached under `lease`. The kernel may then cache them
+    /// until they are recalled.
     pub fn covers(&mut self, lease: LeaseNumber, attributes: &Attributes) -> bool {
         let is_current = |kept: &Attributes| kept.ctime <= attributes.ctime;
         self.lease == lease && self.attributes.peek(&attributes.inode).is_some_and(is_current)

@@ -14,8 +14,8 @@ use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use quorumfs_proto::InodeNumber;
 
-/// Creates a cache that keeps half of its `capacity` for new entries. By default, a full cache would evict prefetched entries before
-/// their first use.
+/// Creates a cache that keeps half of its `capacity` for new entries. By default, a full cache would evict
+/// prefetched entries before their first use.
 pub(crate) fn by_inode<V, W: Weighter<InodeNumber, V>>(
     capacity: usize,
     weighter: W,

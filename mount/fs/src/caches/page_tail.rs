@@ -1,35 +1,37 @@
 //! Tracks the kernel's pages beyond the end of one open file. This module does no I/O.
 //!
-//! The last page of a file is zero beyond the end. When the kernel learns a larger size, a reader may see these zeros, which nobody
-//! wrote, before the page is dropped. The pages from the old end onward must therefore be dropped first. This module decides which
-//! replies wait for that, and where the drop starts.
+//! The last page of a file is zero beyond the end. When the kernel learns a larger size, a reader may see
+//! these zeros, which nobody wrote, before the page is dropped. The pages from the old end onward must
+//! therefore be dropped first. This module decides which replies wait for that, and where the drop starts.
 //!
 //! Invariants, under the lock of the file's state:
-//! - A short read is recorded ([`PageTail::record_short_read`]) atomically with the check that it ends at the newest known size. A
-//!   read that completes later covers every size reported before it.
+//! - A short read is recorded ([`PageTail::record_short_read`]) atomically with the check that it ends at the
+//!   newest known size. A read that completes later covers every size reported before it.
 //! - A size is reported ([`PageTail::try_report`]) only if no page has such zeros below it. In attributes
 //!   ([`PageTail::try_report_attributes`]), a larger size than before is reported only after a drop.
 //!
-//! The kernel copies written bytes into a page before it sends the WRITE. If that page is dropped, a later read fills a new page with
-//! zeros in their place. A write thus replaces the zeros of a short read only if the read was sent first ([`Order`]; replies can be
-//! reordered). The first page of a longer write may even be dropped and reread before the WRITE is sent, so such a write replaces no
-//! zeros shortly after a drop.
+//! The kernel copies written bytes into a page before it sends the WRITE. If that page is dropped, a later
+//! read fills a new page with zeros in their place. A write thus replaces the zeros of a short read only if
+//! the read was sent first ([`Order`]; replies can be reordered). The first page of a longer write may even
+//! be dropped and reread before the WRITE is sent, so such a write replaces no zeros shortly after a drop.
 //!
-//! A read in flight delays a drop, because its pages are locked until the reply. When the reader is next scheduled, it checks the
-//! size and then copies from the page, even if that was dropped meanwhile (filemap_read in mm/filemap.c). The report after a drop
-//! therefore waits for these readers ([`PageTail::take_readers`]).
+//! A read in flight delays a drop, because its pages are locked until the reply. When the reader is next
+//! scheduled, it checks the size and then copies from the page, even if that was dropped meanwhile
+//! (filemap_read in mm/filemap.c). The report after a drop therefore waits for these readers
+//! ([`PageTail::take_readers`]).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Maximum time between the kernel copying the first bytes of a write and the arrival of the WRITE. It allows for 1 MiB of source
-/// memory that must first be paged in.
+/// Maximum time between the kernel copying the first bytes of a write and the arrival of the WRITE. It allows
+/// for 1 MiB of source memory that must first be paged in.
 const WRITE_COPY_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The smallest page size.
 const PAGE_BYTES: u64 = 4096;
 
-/// The order in which the kernel sent requests: later ones have larger numbers. (FUSE's `unique`, one counter per connection.)
+/// The order in which the kernel sent requests: later ones have larger numbers. (FUSE's `unique`, one counter
+/// per connection.)
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Order(pub u64);
 
@@ -52,7 +54,8 @@ const READER_TIME_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub struct PageTail {
-    /// The offset from which pages may be zero because the file ended there. `None` if there are no such pages.
+    /// The offset from which pages may be zero because the file ended there. `None` if there are no such
+    /// pages.
     zeros_from: Option<u64>,
     /// Whether a drop is in progress; no size may be reported then.
     dropping: bool,
@@ -86,7 +89,8 @@ impl PageTail {
         self.readers.push_back((reader, now));
     }
 
-    /// Returns the readers that may still copy from a page dropped by the drop that began at `now`; clears the list.
+    /// Returns the readers that may still copy from a page dropped by the drop that began at `now`; clears
+    /// the list.
     pub fn take_readers(&mut self, now: Instant) -> Vec<Reader> {
         let recent = |at: Instant| now.saturating_duration_since(at) < READER_TIME_MAX;
         self.readers
@@ -96,8 +100,9 @@ impl PageTail {
             .collect()
     }
 
-    /// Records a write of this mount to `offset..end` through the kernel's pages, into a file of `size_before`: the pages have its
-    /// bytes, and zeros only where the file has a hole. Must be called in the step that makes the bytes visible to reads.
+    /// Records a write of this mount to `offset..end` through the kernel's pages, into a file of
+    /// `size_before`: the pages have its bytes, and zeros only where the file has a hole. Must be called in
+    /// the step that makes the bytes visible to reads.
     pub fn record_write(&mut self, size_before: u64, offset: u64, end: u64, write: PageWrite) {
         let is_one_page = offset / PAGE_BYTES == end.saturating_sub(1) / PAGE_BYTES;
         let is_early = |dropped_at: Instant| dropped_at + WRITE_COPY_TIME_MAX < write.arrived_at;
@@ -125,9 +130,10 @@ impl PageTail {
         self.reported_size.get_or_insert(size);
     }
 
-    /// Records that a reply with attributes reports `size` to the kernel. Returns `false` if the reply must wait for a drop. A
-    /// larger size than the reported one must wait even if no page is known to be zero: the kernel zeroes the page beyond the size,
-    /// possibly only after a read in progress has filled more of it, unless the request is older than a drop.
+    /// Records that a reply with attributes reports `size` to the kernel. Returns `false` if the reply must
+    /// wait for a drop. A larger size than the reported one must wait even if no page is known to be zero:
+    /// the kernel zeroes the page beyond the size, possibly only after a read in progress has filled more of
+    /// it, unless the request is older than a drop.
     #[must_use]
     pub fn try_report_attributes(&mut self, size: u64) -> bool {
         self.reported_size.is_none_or(|reported| size <= reported) && self.try_report(size)
@@ -152,7 +158,8 @@ impl PageTail {
         self.reported_size = Some(size);
     }
 
-    /// Records the size implied by the reply to a write that ends at `end`. That reply cannot wait for a drop.
+    /// Records the size implied by the reply to a write that ends at `end`. That reply cannot wait for a
+    /// drop.
     pub fn report_write(&mut self, end: u64) {
         self.report(self.reported_size.map_or(end, |reported| end.max(reported)));
     }
@@ -162,7 +169,8 @@ impl PageTail {
         self.reported_size.or(self.zeros_from)
     }
 
-    /// Begins a drop after which `size`, the newest known, can be reported; returns the offset from which to drop.
+    /// Begins a drop after which `size`, the newest known, can be reported; returns the offset from which to
+    /// drop.
     pub fn begin_drop(&mut self, size: u64) -> u64 {
         self.dropping = true;
         // A read that completes from now on ends at `size` or later.

@@ -1,8 +1,10 @@
-//! Tracks the content version of each file's pages in the kernel, to decide at open whether the kernel may keep them.
+//! Tracks the content version of each file's pages in the kernel, to decide at open whether the kernel may
+//! keep them.
 //!
-//! Invariant: a version is confirmed only if every cached byte has that version. An open that drops the pages is not enough: until
-//! its reply arrives the old pages are still cached, and a second open must not keep them. The first request on the handle confirms
-//! the version. The table is bounded; evicting a file only makes the kernel drop its pages.
+//! Invariant: a version is confirmed only if every cached byte has that version. An open that drops the pages
+//! is not enough: until its reply arrives the old pages are still cached, and a second open must not keep
+//! them. The first request on the handle confirms the version. The table is bounded; evicting a file only
+//! makes the kernel drop its pages.
 
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
@@ -42,8 +44,9 @@ impl Default for PageVersions {
 }
 
 impl PageVersions {
-    /// Records an open at `version`. Returns `None` if the cached pages have that version. Otherwise the kernel must drop them, and
-    /// the caller passes the returned ID to [`PageVersions::dropped`] once a request confirms the drop.
+    /// Records an open at `version`. Returns `None` if the cached pages have that version. Otherwise the
+    /// kernel must drop them, and the caller passes the returned ID to [`PageVersions::dropped`] once a
+    /// request confirms the drop.
     pub fn opened(&self, inode: InodeNumber, version: u64) -> Option<DropId> {
         let mut state = self.0.lock();
         if let Some(known) = state.files.get(&inode)
@@ -57,7 +60,8 @@ impl PageVersions {
         drop_id
     }
 
-    /// Records that no cached page is older than `version`: the file was just created, or all its pages were dropped.
+    /// Records that no cached page is older than `version`: the file was just created, or all its pages were
+    /// dropped.
     pub fn none_before(&self, inode: InodeNumber, version: u64) {
         let drop_id = None;
         let pages = Pages { version, drop_id };
@@ -73,8 +77,8 @@ impl PageVersions {
         }
     }
 
-    /// Records that this mount changed the file's data from version `before` to `after`, and that the kernel's pages contain the
-    /// change.
+    /// Records that this mount changed the file's data from version `before` to `after`, and that the
+    /// kernel's pages contain the change.
     pub fn changed_here(&self, inode: InodeNumber, before: u64, after: u64) {
         if let Some(mut pages) = self.0.lock().files.get_mut(&inode)
             && pages.version == before

@@ -1,4 +1,5 @@
-//! Attributes, extended attributes and quotas. A change of attributes is ordered after the earlier writes to its file.
+//! Attributes, extended attributes and quotas. A change of attributes is ordered after the earlier writes to
+//! its file.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target, XattrMode};
@@ -31,8 +32,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(self.pages.present(attributes).await)
     }
 
-    /// Changes mode, owner, size or times. The change is deferred if possible, and otherwise sent in the command that commits
-    /// earlier writes.
+    /// Changes mode, owner, size or times. The change is deferred if possible, and otherwise sent in the
+    /// command that commits earlier writes.
     pub async fn set_attributes(
         &self,
         inode: InodeNumber,
@@ -97,7 +98,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(attributes)
     }
 
-    /// Clears the setgid bit after a change by a user outside the inode's group. `is_in` tests the user's membership of a group.
+    /// Clears the setgid bit after a change by a user outside the inode's group. `is_in` tests the user's
+    /// membership of a group.
     pub async fn changed_by(
         &self,
         inode: InodeNumber,
@@ -114,8 +116,8 @@ impl<C: Cluster> Filesystem<C> {
         self.set_attributes(inode, None, changes).await.map(drop)
     }
 
-    /// Like [`Filesystem::changed_by`], after a write to an open file. If the file is group-executable, the cluster clears the bit
-    /// itself.
+    /// Like [`Filesystem::changed_by`], after a write to an open file. If the file is group-executable, the
+    /// cluster clears the bit itself.
     pub async fn written_by(
         &self,
         handle: Handle,
@@ -133,7 +135,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Sends an operation on one inode together with the commit of earlier writes; returns the inode's new attributes.
+    /// Sends an operation on one inode together with the commit of earlier writes; returns the inode's new
+    /// attributes.
     async fn change(
         &self,
         inode: InodeNumber,
@@ -141,7 +144,8 @@ impl<C: Cluster> Filesystem<C> {
         requester: Requester<'_, C>,
     ) -> Result<Attributes, FsError> {
         let resizes = operation.signature().reshapes();
-        // Announce before waiting for the queue, because this change may overtake changes that are deferred meanwhile.
+        // Announce before waiting for the queue, because this change may overtake changes that are deferred
+        // meanwhile.
         let changing = self.mount.leases.announce_change(inode);
         let outcome = match (self.mount.open.find(inode), requester) {
             (Some(open_inode), _) => {
@@ -171,8 +175,8 @@ impl<C: Cluster> Filesystem<C> {
     /// Returns the value of an extended attribute.
     pub async fn get_xattr(&self, inode: InodeNumber, name: &[u8]) -> Result<Bytes, FsError> {
         let name = XattrName::new(name.to_vec())?;
-        // The kernel reads this before a write, even if the cluster is unreachable. A stale result is safe, because a file that is
-        // open for writing here cannot be executed here.
+        // The kernel reads this before a write, even if the cluster is unreachable. A stale result is safe,
+        // because a file that is open for writing here cannot be executed here.
         if name.as_bytes() == CAPABILITY
             && let Some(open_inode) = self.mount.open.find(inode)
             && open_inode.state.lock().has_no_capability_for_writers()
@@ -227,7 +231,8 @@ impl<C: Cluster> Filesystem<C> {
         {
             return Ok(());
         }
-        // Commit earlier writes first: a write removes `security.capability`, but must not remove a value that was set later.
+        // Commit earlier writes first: a write removes `security.capability`, but must not remove a value
+        // that was set later.
         self.change(inode, operation, Requester::Nobody).await.map(drop)
     }
 
@@ -276,8 +281,9 @@ impl<C: Cluster> Filesystem<C> {
         Ok(found)
     }
 
-    /// Returns the equivalent mode if the attribute is an access ACL that mode bits can express, and the inode has no access
-    /// ACL. `cp -p` sets such an ACL on every file, and a mode change can be deferred more often than an ACL.
+    /// Returns the equivalent mode if the attribute is an access ACL that mode bits can express, and the
+    /// inode has no access ACL. `cp -p` sets such an ACL on every file, and a mode change can be deferred
+    /// more often than an ACL.
     async fn mode_for_acl(
         &self,
         inode: InodeNumber,
@@ -309,8 +315,8 @@ impl<C: Cluster> Filesystem<C> {
     /// Sets the quota of a directory, or removes it if `limits` is `None`.
     ///
     /// # Errors
-    /// [`FsError::NotDirectory`]; [`FsError::NoAttribute`] if there is no quota to remove; [`FsError::NoSpace`] if there are too
-    /// many.
+    /// [`FsError::NotDirectory`]; [`FsError::NoAttribute`] if there is no quota to remove;
+    /// [`FsError::NoSpace`] if there are too many.
     pub async fn set_quota(
         &self,
         directory: InodeNumber,
@@ -341,7 +347,8 @@ impl<C: Cluster> Filesystem<C> {
     }
 }
 
-/// Whether `changes` may stem from `open(O_TRUNC)`. The kernel sends that like truncate(2), without a handle, after the open.
+/// Whether `changes` may stem from `open(O_TRUNC)`. The kernel sends that like truncate(2), without a handle,
+/// after the open.
 fn only_empties(changes: &AttributeChanges) -> bool {
     matches!(
         changes,

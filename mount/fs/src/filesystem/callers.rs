@@ -1,4 +1,5 @@
-//! Checks after an absence that depend on who calls, because the request names no handle. [`crate::write::validation`] has the others.
+//! Checks after an absence that depend on who calls, because the request names no handle.
+//! [`crate::write::validation`] has the others.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,8 +22,8 @@ impl<C: Cluster> Filesystem<C> {
         self.mount.tenures.note_running(now);
     }
 
-    /// Called before each request of `thread`, which was read `now`. Returns the earliest time at which it may have begun: FUSE does
-    /// not say how long a request has waited for a stopped mount.
+    /// Called before each request of `thread`, which was read `now`. Returns the earliest time at which it
+    /// may have begun: FUSE does not say how long a request has waited for a stopped mount.
     pub fn begin_request(&self, thread: ThreadId, now: Instant) -> Instant {
         let tenures = &self.mount.tenures;
         let Some(last) = tenures.stall_before(now) else {
@@ -32,13 +33,14 @@ impl<C: Cluster> Filesystem<C> {
         last.at
     }
 
-    /// Called before a lookup, or another request that may only prepare the change for which the application has asked.
+    /// Called before a lookup, or another request that may only prepare the change for which the application
+    /// has asked.
     pub fn begin_path_step(&self) -> PathStep {
         PathStep(self.mount.tenures.period())
     }
 
-    /// Called after each request of `thread`, which `began` at that time. A system call usually waits out an absence in its first
-    /// `step`, so its change arrives only after the return.
+    /// Called after each request of `thread`, which `began` at that time. A system call usually waits out an
+    /// absence in its first `step`, so its change arrives only after the return.
     pub fn end_request(&self, thread: ThreadId, step: Option<PathStep>, began: Instant) {
         match step {
             Some(PathStep(period)) if period.has_ended() => {
@@ -51,7 +53,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Fails with [`FsError::Io`] if `thread` has just waited out an absence, during which another client changed what `query` finds.
+    /// Fails with [`FsError::Io`] if `thread` has just waited out an absence, during which another client
+    /// changed what `query` finds.
     async fn require_seen(
         &self,
         thread: ThreadId,
@@ -67,7 +70,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Fails with [`FsError::Io`] if the caller must not remove, move or replace `name`, because that might undo another client's work.
+    /// Fails with [`FsError::Io`] if the caller must not remove, move or replace `name`, because that might
+    /// undo another client's work.
     pub async fn require_removable(
         &self,
         thread: ThreadId,
@@ -96,8 +100,9 @@ impl<C: Cluster> Filesystem<C> {
         self.require_seen(thread, || Ok(Query::attributes(inode))).await
     }
 
-    /// Fails with [`FsError::Io`] while `process` believes that it holds an exclusive lock that guards `name`, unless the locked file is
-    /// being `reopened`. The lock on `db` is taken to guard `db-journal` and `db.tmp` too, which now belong to its next holder.
+    /// Fails with [`FsError::Io`] while `process` believes that it holds an exclusive lock that guards
+    /// `name`, unless the locked file is being `reopened`. The lock on `db` is taken to guard `db-journal`
+    /// and `db.tmp` too, which now belong to its next holder.
     pub(super) async fn require_guarding_lock(
         &self,
         (directory, name): (InodeNumber, &[u8]),
@@ -121,8 +126,9 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Fails with [`FsError::Io`] if `process` has only fenced write handles of `inode`. FUSE does not say through which handle a mode or
-    /// time is set, and those that were meant for rejected data must not be given to another client's.
+    /// Fails with [`FsError::Io`] if `process` has only fenced write handles of `inode`. FUSE does not say
+    /// through which handle a mode or time is set, and those that were meant for rejected data must not be
+    /// given to another client's.
     pub fn require_unfenced(&self, inode: InodeNumber, process: impl FnOnce() -> u32) -> Result<(), FsError> {
         self.mount.open.require_unfenced(inode, process)
     }

@@ -1,11 +1,13 @@
 //! Calls on the data of an open file: read, write, lseek, fallocate and copy_file_range.
 //!
-//! Each write states whether it appends, because fcntl(2) can change O_APPEND. Only the use of the kernel's page cache is fixed at
-//! open. If a handle that was opened without O_APPEND appends, the kernel caches the bytes at the offset that it believes to be the
-//! end. If that offset is wrong, so is its file size, and it drops the pages when it learns the correct size.
+//! Each write states whether it appends, because fcntl(2) can change O_APPEND. Only the use of the kernel's
+//! page cache is fixed at open. If a handle that was opened without O_APPEND appends, the kernel caches the
+//! bytes at the offset that it believes to be the end. If that offset is wrong, so is its file size, and it
+//! drops the pages when it learns the correct size.
 //!
-//! With `sync`, O_SYNC or O_DSYNC, the kernel sends an fsync after each write through its page cache. It sends none after other
-//! writes or after copy_file_range(2), so `sync_after_write` and `copy_range` commit those.
+//! With `sync`, O_SYNC or O_DSYNC, the kernel sends an fsync after each write through its page cache. It
+//! sends none after other writes or after copy_file_range(2), so `sync_after_write` and `copy_range` commit
+//! those.
 //!
 //! Futures that contact the cluster are boxed, because moving them would take longer than a buffered write.
 
@@ -51,12 +53,12 @@ pub struct Allocation {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file. `order` and `reader` are those of the kernel's
-    /// request.
+    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file. `order` and `reader` are
+    /// those of the kernel's request.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if the handle is not open for
-    /// reading; [`FsError::Io`] if no node has a chunk that the file references.
+    /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if the
+    /// handle is not open for reading; [`FsError::Io`] if no node has a chunk that the file references.
     pub async fn read(
         &self,
         handle: Handle,
@@ -85,7 +87,8 @@ impl<C: Cluster> Filesystem<C> {
         bytes
     }
 
-    /// Records that the next read through `handle` fills the kernel's page cache. Even a handle with O_DIRECT can be mapped.
+    /// Records that the next read through `handle` fills the kernel's page cache. Even a handle with O_DIRECT
+    /// can be mapped.
     pub fn note_cached_read(&self, handle: Handle) {
         if let Ok(file) = self.mount.open.get(handle) {
             file.open_inode.state.lock().has_cached_reads = true;
@@ -98,12 +101,12 @@ impl<C: Cluster> Filesystem<C> {
         file.open_inode.state.lock().tail.reported_size()
     }
 
-    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the data with this `version`
-    /// ([`quorumfs_proto::Attributes::content_version`]).
+    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the data with this
+    /// `version` ([`quorumfs_proto::Attributes::content_version`]).
     ///
     /// # Errors
-    /// [`FsError::Stale`] if the file has another version; versions are never mixed. [`FsError::Io`] if no node has a chunk that the
-    /// file references.
+    /// [`FsError::Stale`] if the file has another version; versions are never mixed. [`FsError::Io`] if no
+    /// node has a chunk that the file references.
     pub async fn read_version(
         &self,
         handle: Handle,
@@ -118,13 +121,13 @@ impl<C: Cluster> Filesystem<C> {
             .await
     }
 
-    /// Writes `data` and returns its length. A write with O_DIRECT, or one for which space may be lacking, is committed before this
-    /// returns. An append is also committed first, in commands of up to 1 MiB. The exceptions are deferred appends, and appends that
-    /// are held because a second part may follow.
+    /// Writes `data` and returns its length. A write with O_DIRECT, or one for which space may be lacking, is
+    /// committed before this returns. An append is also committed first, in commands of up to 1 MiB. The
+    /// exceptions are deferred appends, and appends that are held because a second part may follow.
     ///
     /// # Errors
-    /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`]; the failure of a commit of earlier
-    /// writes.
+    /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`]; the
+    /// failure of a commit of earlier writes.
     pub async fn write(
         &self,
         handle: Handle,
@@ -155,7 +158,8 @@ impl<C: Cluster> Filesystem<C> {
         if position != WritePosition::At(offset) {
             self.mount.require_writable(&file, WriteKind::Append).await?;
         }
-        // Only appends that bypass the page cache are deferred: the kernel caches other appends where it believes the file to end.
+        // Only appends that bypass the page cache are deferred: the kernel caches other appends where it
+        // believes the file to end.
         let may_defer = file.flags.append && !file.flags.direct && !file.flags.sync;
         match position {
             WritePosition::End { .. }
@@ -177,7 +181,8 @@ impl<C: Cluster> Filesystem<C> {
             }
         }
         if position == WritePosition::At(offset) && file.flags.append {
-            // These bytes bypassed the kernel's page cache, where another handle may just have cached the old ones.
+            // These bytes bypassed the kernel's page cache, where another handle may just have cached the old
+            // ones.
             self.mount.open.page_versions.forget(file.open_inode.inode);
             self.pages.drop_pages(&file.open_inode, offset).await;
         } else if file.flags.direct && !file.flags.append {
@@ -195,7 +200,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(length)
     }
 
-    /// Called before the reply to a write up to `end`, from which the kernel concludes that the file has this length.
+    /// Called before the reply to a write up to `end`, from which the kernel concludes that the file has this
+    /// length.
     async fn prepare_reply(&self, file: &OpenFile<Put<C>>, position: WritePosition, end: u64, order: Order) {
         if file.flags.append {
             // The write bypassed the page cache, so the kernel holds no page lock until the reply.
@@ -215,8 +221,9 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Buffers pages that applications modified through a shared mapping. The kernel writes them back with any handle of the file,
-    /// even one with O_APPEND, and after any close. Never extends the file: bytes beyond its end were truncated meanwhile.
+    /// Buffers pages that applications modified through a shared mapping. The kernel writes them back with
+    /// any handle of the file, even one with O_APPEND, and after any close. Never extends the file: bytes
+    /// beyond its end were truncated meanwhile.
     pub async fn write_pages(&self, handle: Handle, offset: u64, mut data: Bytes) -> Result<u32, FsError> {
         let file = self.locks.file_of_request(handle)?;
         let length = u32::try_from(data.len()).map_err(|_| FsError::InvalidArgument)?;
@@ -241,7 +248,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(length)
     }
 
-    /// Commits a write if the mount has `sync` or the file's current `flags` require it, unless the kernel will send an fsync itself.
+    /// Commits a write if the mount has `sync` or the file's current `flags` require it, unless the kernel
+    /// will send an fsync itself.
     pub async fn sync_after_write(
         &self,
         handle: Handle,
@@ -273,11 +281,12 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Implements fallocate(2). Unless the range is cleared, space is reserved for it, up to the end of the file.
+    /// Implements fallocate(2). Unless the range is cleared, space is reserved for it, up to the end of the
+    /// file.
     ///
     /// # Errors
-    /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`]; [`FsError::NoSpace`];
-    /// [`FsError::QuotaExceeded`].
+    /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`];
+    /// [`FsError::NoSpace`]; [`FsError::QuotaExceeded`].
     pub async fn allocate(
         &self,
         handle: Handle,
@@ -313,12 +322,12 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Implements copy_file_range(2) by sharing chunks, without moving data. The range is clipped to the end of the source. Returns
-    /// the number of bytes copied, which may be fewer than requested.
+    /// Implements copy_file_range(2) by sharing chunks, without moving data. The range is clipped to the end
+    /// of the source. Returns the number of bytes copied, which may be fewer than requested.
     ///
     /// # Errors
-    /// As [`Filesystem::allocate`]; [`FsError::NotSupported`] if reading and writing is quicker; [`FsError::InvalidArgument`] if the
-    /// ranges overlap.
+    /// As [`Filesystem::allocate`]; [`FsError::NotSupported`] if reading and writing is quicker;
+    /// [`FsError::InvalidArgument`] if the ranges overlap.
     pub async fn copy_range(
         &self,
         (from, range): (Handle, FileRange),
@@ -330,8 +339,8 @@ impl<C: Cluster> Filesystem<C> {
             return Err(FsError::NotPermitted);
         }
         let left = source.open_inode.state.lock().size().saturating_sub(range.offset);
-        // For a short range, let the kernel fall back to reading and writing. The data then shares the command that creates the
-        // file, and with `durability=fsync` the write does not wait at all.
+        // For a short range, let the kernel fall back to reading and writing. The data then shares the
+        // command that creates the file, and with `durability=fsync` the write does not wait at all.
         let written_bytes_max = match self.mount.options.durability {
             Durability::Close => INLINE_BYTES_MAX,
             Durability::Fsync => CHUNK_BYTES_MAX,
@@ -382,7 +391,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Checks that the disks have space for `bytes`, less the bytes that the file already occupies. Ignores quotas.
+    /// Checks that the disks have space for `bytes`, less the bytes that the file already occupies. Ignores
+    /// quotas.
     async fn require_space(&self, open_inode: &OpenInode<C>, bytes: u64) -> Result<(), FsError> {
         let attributes = open_inode.state.lock().attributes();
         let written = attributes.map_or(0, |attributes| attributes.allocated_bytes);

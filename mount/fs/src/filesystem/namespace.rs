@@ -1,7 +1,8 @@
 //! Lookup, mkdir, link, rename and unlink, and the atomic multi-operation changes that WebDAV needs.
 //!
-//! Invariant: a command that may remove the last name of an inode tells the cluster to keep the inode (`Held::Open`), which is
-//! released later ([`crate::metadata::unlinked`]). Only after the command is it certain which inode had the name, and whether it was opened.
+//! Invariant: a command that may remove the last name of an inode tells the cluster to keep the inode
+//! (`Held::Open`), which is released later ([`crate::metadata::unlinked`]). Only after the command is it
+//! certain which inode had the name, and whether it was opened.
 
 use std::sync::Arc;
 
@@ -29,7 +30,8 @@ pub struct MovedDirectories {
     pub exchanged: Option<InodeNumber>,
 }
 
-/// A directory or file that is filled before it is linked, so that it appears atomically. It is removed on drop unless it was linked.
+/// A directory or file that is filled before it is linked, so that it appears atomically. It is removed on
+/// drop unless it was linked.
 pub struct Detached<C: Cluster> {
     filesystem: Arc<Filesystem<C>>,
     /// The inode number.
@@ -69,7 +71,8 @@ impl<C: Cluster> Filesystem<C> {
             _ => {
                 let name = Name::new(name.to_vec())?;
                 let attributes = {
-                    // Until the lookup is recorded, only this guard keeps the inode from being reported as unused.
+                    // Until the lookup is recorded, only this guard keeps the inode from being reported as
+                    // unused.
                     let _pending = self.mount.unlinked.begin_call();
                     let attributes = self.snapshots.find_name(parent, name.clone()).await?;
                     self.recovery().note_found(&attributes, parent, &name);
@@ -81,7 +84,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Finds an inode by its number alone, as the kernel does for a file handle whose inode it has not cached.
+    /// Finds an inode by its number alone, as the kernel does for a file handle whose inode it has not
+    /// cached.
     async fn identify(&self, inode: InodeNumber) -> Result<Attributes, FsError> {
         let mut attributes = self.attributes(inode, None).await?;
         // A deferred removal of a directory has a write lease on it, which the first query has recalled.
@@ -110,7 +114,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(self.pages.present(attributes).await)
     }
 
-    /// Like [`Filesystem::lookup`], for a thread that may just have failed to create the file because it exists.
+    /// Like [`Filesystem::lookup`], for a thread that may just have failed to create the file because it
+    /// exists.
     pub async fn lookup_for(
         &self,
         caller: ThreadId,
@@ -123,8 +128,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Creates a directory, a special file or a symbolic link, provided that `conditions` ([`Operation::Require`]) hold. `umask`
-    /// applies as in [`crate::NewFile`].
+    /// Creates a directory, a special file or a symbolic link, provided that `conditions`
+    /// ([`Operation::Require`]) hold. `umask` applies as in [`crate::NewFile`].
     pub async fn make_node(
         &self,
         parent: InodeNumber,
@@ -160,7 +165,8 @@ impl<C: Cluster> Filesystem<C> {
         self.metadata.ask(Query::read_link(inode)).await
     }
 
-    /// Creates a hard link, or gives an O_TMPFILE file its first name. The file's dirty data is committed no later than the link.
+    /// Creates a hard link, or gives an O_TMPFILE file its first name. The file's dirty data is committed no
+    /// later than the link.
     pub async fn link(
         &self,
         inode: InodeNumber,
@@ -179,7 +185,8 @@ impl<C: Cluster> Filesystem<C> {
             .as_ref()
             .filter(|open_inode| open_inode.state.lock().is_unlinked())
         {
-            // The first name publishes the file, so it must not appear if data was lost without the application knowing.
+            // The first name publishes the file, so it must not appear if data was lost without the
+            // application knowing.
             self.committer.commit_before_change(unnamed).await?;
             if let Some(loss) = self.mount.open.failures.unsynced(inode) {
                 return Err(loss.error);
@@ -221,11 +228,12 @@ impl<C: Cluster> Filesystem<C> {
         .await
     }
 
-    /// Renames (renameat2(2)). Bytes written to the renamed files are committed first: a replaced name never refers to
-    /// a file without its bytes.
+    /// Renames (renameat2(2)). Bytes written to the renamed files are committed first: a replaced name never
+    /// refers to a file without its bytes.
     ///
     /// # Errors
-    /// The error with which a file has lost data, if it would replace another before an `fsync` has reported that.
+    /// The error with which a file has lost data, if it would replace another before an `fsync` has reported
+    /// that.
     pub async fn rename(
         &self,
         from_parent: InodeNumber,
@@ -242,7 +250,8 @@ impl<C: Cluster> Filesystem<C> {
         if mode == RenameMode::Exchange {
             loss = loss.or(self.commit_named(to_parent, &to_name).await?);
         }
-        // If the directory is diverted while the rename itself waits for the queue, it fails like any destructive change.
+        // If the directory is diverted while the rename itself waits for the queue, it fails like any
+        // destructive change.
         stays_in_place()?;
         let allowed_mode = match (loss, mode) {
             (None, _) => mode,
@@ -290,8 +299,8 @@ impl<C: Cluster> Filesystem<C> {
         })
     }
 
-    /// Commits bytes written to the file of this name, or appends them to the queue. Returns the error with which the file has lost
-    /// data, unless an `fsync` has reported it.
+    /// Commits bytes written to the file of this name, or appends them to the queue. Returns the error with
+    /// which the file has lost data, unless an `fsync` has reported it.
     async fn commit_named(&self, parent: InodeNumber, name: &Name) -> Result<Option<FsError>, FsError> {
         // In this order, because a loss is recorded before its file becomes clean.
         if self.mount.dirty.is_empty() && self.mount.open.failures.is_empty() {
@@ -358,7 +367,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails, none takes effect.
+    /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails,
+    /// none takes effect.
     pub async fn apply_atomically(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
         let _pending = self.mount.unlinked.begin_call();
         let outcome = self.metadata.mutate_all(Command::of(operations), &[]).await?;

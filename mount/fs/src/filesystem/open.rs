@@ -32,14 +32,16 @@ pub struct Opened {
     pub handle: Handle,
     /// Whether reads and writes must bypass the kernel's page cache (O_APPEND).
     pub direct_io: bool,
-    /// Whether the handle is best served without the page cache, so that its writes can run concurrently (O_DIRECT). Readers gain nothing
-    /// by that, and the kernel would no longer check the size of the file for their asynchronous reads.
+    /// Whether the handle is best served without the page cache, so that its writes can run concurrently
+    /// (O_DIRECT). Readers gain nothing by that, and the kernel would no longer check the size of the file
+    /// for their asynchronous reads.
     pub parallel_writes: bool,
     /// Whether the kernel's cached pages are of the current version and may be kept.
     pub keep_cache: bool,
 }
 
-/// Maximum number of attempts to create a file whose name exists during the creation, but is gone at the following lookup.
+/// Maximum number of attempts to create a file whose name exists during the creation, but is gone at the
+/// following lookup.
 const CREATE_ATTEMPTS_MAX: u32 = 16;
 
 /// Owner and permissions of a new file.
@@ -64,7 +66,8 @@ impl NewFile {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Like [`Filesystem::open`], for a thread that may just have failed to create the file because it exists.
+    /// Like [`Filesystem::open`], for a thread that may just have failed to create the file because it
+    /// exists.
     pub async fn open_for(
         &self,
         caller: ThreadId,
@@ -78,8 +81,8 @@ impl<C: Cluster> Filesystem<C> {
     /// Opens a file at its current version (close-to-open).
     ///
     /// # Errors
-    /// [`FsError::IsDirectory`]; [`FsError::InvalidArgument`] for other inodes that are not files; [`FsError::Stale`] if the inode is
-    /// unlinked and not kept for this mount.
+    /// [`FsError::IsDirectory`]; [`FsError::InvalidArgument`] for other inodes that are not files;
+    /// [`FsError::Stale`] if the inode is unlinked and not kept for this mount.
     pub async fn open(&self, inode: InodeNumber, flags: OpenFlags) -> Result<Opened, FsError> {
         if flags.write && inode.is_past() {
             return Err(FsError::ReadOnly);
@@ -96,7 +99,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(opened)
     }
 
-    /// Looks up a path for S3. If it leads to a regular file, opens that file for reading without a second query.
+    /// Looks up a path for S3. If it leads to a regular file, opens that file for reading without a second
+    /// query.
     pub async fn open_object(
         &self,
         from: InodeNumber,
@@ -124,8 +128,8 @@ impl<C: Cluster> Filesystem<C> {
             );
             // The guard does not keep this session from releasing a file that it has unlinked itself.
             if self.mount.recent_lookups.is_revoked(open_inode.inode) {
-                // A new upload may be revoked too, because the cluster polled for it before it was linked. A file that still has
-                // a name now that it is acquired is safe.
+                // A new upload may be revoked too, because the cluster polled for it before it was linked. A
+                // file that still has a name now that it is acquired is safe.
                 let now = self.metadata.attributes(open_inode.inode).await;
                 if !now.is_ok_and(|now| now.links > 0) {
                     self.mount.open.release(&open_inode);
@@ -154,7 +158,8 @@ impl<C: Cluster> Filesystem<C> {
         flags: OpenFlags,
     ) -> Result<Option<DropId>, FsError> {
         if self.mount.recent_lookups.is_doubted(open_inode.inode) {
-            // The leader holds this query back until it has decided the removal. After ESTALE, the kernel repeats its lookup.
+            // The leader holds this query back until it has decided the removal. After ESTALE, the kernel
+            // repeats its lookup.
             let current = interruptible(self.mount.cluster.ask(Query::attributes(open_inode.inode)));
             if Box::pin(current).await?.links == 0 && !self.mount.unlinked.holds(open_inode.inode) {
                 return Err(FsError::Stale);
@@ -208,8 +213,8 @@ impl<C: Cluster> Filesystem<C> {
             .opened(open_inode.inode, committed.content_version))
     }
 
-    /// Keeps a new write handle from sharing the fate of older ones, and from committing what they have left in the buffer or in the
-    /// kernel's pages.
+    /// Keeps a new write handle from sharing the fate of older ones, and from committing what they have left
+    /// in the buffer or in the kernel's pages.
     async fn clear_absence(&self, open_inode: &OpenInode<C>, process: u32) -> Result<(), FsError> {
         if open_inode.is_frozen() {
             Box::pin(interruptible(self.mount.validate())).await?;
@@ -228,8 +233,8 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Fails if the file also has a name outside the token's directory, for which the nodes reject even an empty change. Otherwise
-    /// only close(2) would report the lost writes, and shells ignore its result.
+    /// Fails if the file also has a name outside the token's directory, for which the nodes reject even an
+    /// empty change. Otherwise only close(2) would report the lost writes, and shells ignore its result.
     async fn require_unshared(&self, file: InodeNumber) -> Result<(), FsError> {
         let nothing = Operation::SetAttributes {
             inode: Target::Inode(file),
@@ -270,10 +275,10 @@ impl<C: Cluster> Filesystem<C> {
     /// Creates a regular file and opens it.
     ///
     /// # Errors
-    /// If the name exists by now (made by another mount after the lookup): [`FsError::Exists`] if `flags` are exclusive, otherwise
-    /// [`FsError::Stale`], because the kernel has only permitted a creation and nothing has checked whether the application may open
-    /// or truncate the existing file. The kernel then repeats the lookup as `caller`, receives the file found here
-    /// ([`Filesystem::lookup_for`]), and sends an open.
+    /// If the name exists by now (made by another mount after the lookup): [`FsError::Exists`] if `flags` are
+    /// exclusive, otherwise [`FsError::Stale`], because the kernel has only permitted a creation and nothing
+    /// has checked whether the application may open or truncate the existing file. The kernel then repeats
+    /// the lookup as `caller`, receives the file found here ([`Filesystem::lookup_for`]), and sends an open.
     pub async fn create_for(
         &self,
         caller: ThreadId,
@@ -353,7 +358,8 @@ impl<C: Cluster> Filesystem<C> {
     /// Handles the close of a descriptor: commits the written data, or defers it to the write-back queue.
     ///
     /// # Errors
-    /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported ([`crate::write::failures`]).
+    /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported
+    /// ([`crate::write::failures`]).
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         let (open_inode, is_strict) = (
@@ -380,8 +386,8 @@ impl<C: Cluster> Filesystem<C> {
         file.failures.report_to_close().and(committed)
     }
 
-    /// Commits all bytes that this mount has written to the file. On success they are on f + 1 disks, where f is the number of
-    /// failures tolerated. There is no cheaper variant for fdatasync(2).
+    /// Commits all bytes that this mount has written to the file. On success they are on f + 1 disks, where f
+    /// is the number of failures tolerated. There is no cheaper variant for fdatasync(2).
     ///
     /// # Errors
     /// The failure of this commit or of an earlier one that has not been reported to this handle.
@@ -402,8 +408,9 @@ impl<C: Cluster> Filesystem<C> {
             .and(self.write_back.report_to_sync(file.open_inode.inode))
     }
 
-    /// Releases a handle after its last descriptor is closed. Its locks stop conflicting as soon as this function returns, before the
-    /// future is awaited: close(2) may already have returned, and a later lock request must not overtake the release.
+    /// Releases a handle after its last descriptor is closed. Its locks stop conflicting as soon as this
+    /// function returns, before the future is awaited: close(2) may already have returned, and a later lock
+    /// request must not overtake the release.
     pub fn release(
         self: &Arc<Self>,
         handle: Handle,
@@ -441,11 +448,12 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Waits until the entries of this directory are durable, and with `durability=fsync` all other changes too.
+    /// Waits until the entries of this directory are durable, and with `durability=fsync` all other changes
+    /// too.
     ///
     /// # Errors
-    /// The error of the commit; [`FsError::Io`] if a deferred change in this directory was rejected, or any change if it is the
-    /// mounted directory.
+    /// The error of the commit; [`FsError::Io`] if a deferred change in this directory was rejected, or any
+    /// change if it is the mounted directory.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
         self.write_back.commit_before(inode).await?;
         check_interrupted()?;

@@ -1,9 +1,10 @@
 //! Files that are written first and linked last, so that their name never refers to partial data.
 //!
-//! [`Filesystem::tmpfile`] serves O_TMPFILE. Uploads use [`Filesystem::create_unnamed_in`] and [`Filesystem::link_into`], or
-//! [`Filesystem::store`] if all data is available. These create missing directories, and replace an existing file if
-//! [`Destination::existing`] allows it. The command that creates the name carries the last bytes, and is sent only after all earlier
-//! bytes are committed. It is not sent if the caller was interrupted meanwhile, because it could then replace a newer file.
+//! [`Filesystem::tmpfile`] serves O_TMPFILE. Uploads use [`Filesystem::create_unnamed_in`] and
+//! [`Filesystem::link_into`], or [`Filesystem::store`] if all data is available. These create missing
+//! directories, and replace an existing file if [`Destination::existing`] allows it. The command that creates
+//! the name carries the last bytes, and is sent only after all earlier bytes are committed. It is not sent if
+//! the caller was interrupted meanwhile, because it could then replace a newer file.
 
 use std::sync::Arc;
 
@@ -28,7 +29,8 @@ use crate::write::buffer::{Pack, PackRange, Scope};
 use crate::write::send::{ChunkRetries, Part, Requester, entry_of};
 use crate::write_back::queue::Deferral;
 
-/// Maximum number of directories created by one command, which holds at most 256 operations. Longer paths take several commands.
+/// Maximum number of directories created by one command, which holds at most 256 operations. Longer paths
+/// take several commands.
 const DIRECTORIES_PER_COMMAND_MAX: usize = 200;
 /// The maximum that applies if each directory is also marked as implicit.
 const IMPLICIT_DIRECTORIES_PER_COMMAND_MAX: usize = 50;
@@ -44,8 +46,9 @@ pub struct Destination {
     pub missing: Vec<Name>,
     /// Owner and permissions of created directories.
     pub new_directory: NewFile,
-    /// The default ACL of `directory`, which new directories inherit. If it is set and another client creates one of them first, the
-    /// call fails with [`FsError::Exists`] rather than change the permissions of that directory.
+    /// The default ACL of `directory`, which new directories inherit. If it is set and another client creates
+    /// one of them first, the call fails with [`FsError::Exists`] rather than change the permissions of that
+    /// directory.
     pub default_acl: Option<Acl>,
     /// The name of the file in the last directory.
     pub name: Name,
@@ -53,9 +56,11 @@ pub struct Destination {
     pub attributes: Vec<(XattrName, Bytes)>,
     /// The modification time; `None` keeps the time of the write.
     pub mtime: Option<Timestamp>,
-    /// What S3 records about the file. If this is set, the directories that are created are marked as implicit.
+    /// What S3 records about the file. If this is set, the directories that are created are marked as
+    /// implicit.
     pub object: Option<ObjectChange>,
-    /// Operations that precede the link in the same command: conditions, and the removal of a directory that is replaced.
+    /// Operations that precede the link in the same command: conditions, and the removal of a directory that
+    /// is replaced.
     pub before: Vec<Operation>,
     /// The behaviour if the name exists. [`IfExists::Open`] replaces a file, as rename(2) does.
     pub existing: IfExists,
@@ -135,9 +140,10 @@ impl Destination {
 }
 
 impl<C: Cluster> Filesystem<C> {
-    /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL and the setgid group of `parent`.
-    /// The quotas of `parent` limit it together with their other files that have no name. It is freed after its last close, or
-    /// when the session ends, unless [`Filesystem::link`] has given it a name.
+    /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL and the
+    /// setgid group of `parent`. The quotas of `parent` limit it together with their other files that have no
+    /// name. It is freed after its last close, or when the session ends, unless [`Filesystem::link`] has
+    /// given it a name.
     pub async fn tmpfile(
         &self,
         parent: InodeNumber,
@@ -163,7 +169,8 @@ impl<C: Cluster> Filesystem<C> {
             .mutate_with(create, &acls, Deferral::IfAllowed)
             .await
         {
-            // Before feature level 15, an unnamed file inherits nothing in the cluster, so its group is chosen here.
+            // Before feature level 15, an unnamed file inherits nothing in the cluster, so its group is
+            // chosen here.
             Err(FsError::InvalidArgument | FsError::NotSupported) => {
                 let directory = self.metadata.attributes(parent).await?;
                 if directory.kind != FileKind::Directory {
@@ -183,8 +190,9 @@ impl<C: Cluster> Filesystem<C> {
         Ok((attributes, opened))
     }
 
-    /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle unless it is linked
-    /// before. No quota applies until then, which suits a copy that only shares existing data. The command ends with `then`.
+    /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle
+    /// unless it is linked before. No quota applies until then, which suits a copy that only shares existing
+    /// data. The command ends with `then`.
     pub async fn create_unnamed(&self, new: NewFile, then: &[Operation]) -> Result<Handle, FsError> {
         let inode = new_inode(NewKind::File, new);
         self.open_unnamed(Operation::CreateUnlinked { inode }, then).await
@@ -216,12 +224,12 @@ impl<C: Cluster> Filesystem<C> {
         Ok(opened.handle)
     }
 
-    /// Commits the data of an open file. The last command also links the file and gives it the owner and permissions of `new`,
-    /// atomically.
+    /// Commits the data of an open file. The last command also links the file and gives it the owner and
+    /// permissions of `new`, atomically.
     ///
     /// # Errors
-    /// If the destination is invalid, the data is kept and the file can be linked elsewhere. If earlier data was lost, this and every
-    /// later call return the error of that commit.
+    /// If the destination is invalid, the data is kept and the file can be linked elsewhere. If earlier data
+    /// was lost, this and every later call return the error of that commit.
     pub async fn link_into(
         &self,
         handle: Handle,
@@ -266,8 +274,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Creates and links a file in one command. `content` must fit into one chunk. If many parent directories are missing, earlier
-    /// commands create the outer ones.
+    /// Creates and links a file in one command. `content` must fit into one chunk. If many parent directories
+    /// are missing, earlier commands create the outer ones.
     ///
     /// # Errors
     /// [`FsError::FileTooLarge`], or the reason why the destination is invalid.
@@ -318,8 +326,8 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Starts the put of written bytes that do not fill a chunk. Returns a future that completes when the put of the file's latest
-    /// chunk has ended, even if it has failed.
+    /// Starts the put of written bytes that do not fill a chunk. Returns a future that completes when the put
+    /// of the file's latest chunk has ended, even if it has failed.
     pub fn put_written(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<C>, FsError> {
         let file = self.mount.open.get(handle)?;
         let mut state = file.open_inode.state.lock();
@@ -346,8 +354,8 @@ impl<C: Cluster> Filesystem<C> {
         self.release(handle).await
     }
 
-    /// Creates the first missing directories of `destination` if they are too many for one command; returns the
-    /// remaining destination.
+    /// Creates the first missing directories of `destination` if they are too many for one command; returns
+    /// the remaining destination.
     async fn make_excess_directories(&self, mut destination: Destination) -> Result<Destination, FsError> {
         let count_max = match destination.default_acl {
             Some(_) => INHERITING_DIRECTORIES_PER_COMMAND_MAX,

@@ -1,4 +1,5 @@
-//! Fences write handles, so that they fail with EIO until they are closed. [`crate::write::validation`] has the rules.
+//! Fences write handles, so that they fail with EIO until they are closed. [`crate::write::validation`] has
+//! the rules.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ impl<Put> OpenFile<Put> {
         self.history.lock().is_fenced
     }
 
-    /// Records a successful sync. Appends are conditional from now on, but not on absences that a log has already outlived.
+    /// Records a successful sync. Appends are conditional from now on, but not on absences that a log has
+    /// already outlived.
     pub(crate) fn note_sync(&self) {
         let mut history = self.history.lock();
         if !std::mem::replace(&mut history.is_strict, true) && self.flags.append {
@@ -28,8 +30,8 @@ impl<Put> OpenFile<Put> {
         }
     }
 
-    /// Whether the change of this handle's file makes all files of its process unsafe to write. That is not so for a log, or for a file
-    /// that the process locks before it uses it.
+    /// Whether the change of this handle's file makes all files of its process unsafe to write. That is not
+    /// so for a log, or for a file that the process locks before it uses it.
     pub(crate) fn outdates_process(&self) -> bool {
         let history = self.history.lock();
         history.is_outdated
@@ -40,7 +42,8 @@ impl<Put> OpenFile<Put> {
 }
 
 impl<Put> OpenFiles<Put> {
-    /// Fails with [`FsError::Io`] if `file` is fenced, or is fenced now because this change would be based on outdated files.
+    /// Fails with [`FsError::Io`] if `file` is fenced, or is fenced now because this change would be based on
+    /// outdated files.
     pub(crate) fn admit_change(&self, file: &OpenFile<Put>, kind: WriteKind) -> Result<(), FsError> {
         let (history, process) = (*file.history.lock(), file.flags.process);
         if history.is_fenced {
@@ -108,7 +111,8 @@ impl<Put> OpenFiles<Put> {
         Some(self.tables.lock().files.values().find(is_stale)?.flags.process)
     }
 
-    /// Fails with [`FsError::Io`] while `inode` has a [`Self::stale_mapper`], whose stores cannot be told from those of others.
+    /// Fails with [`FsError::Io`] while `inode` has a [`Self::stale_mapper`], whose stores cannot be told
+    /// from those of others.
     pub(crate) fn require_fresh_pages(&self, inode: InodeNumber) -> Result<(), FsError> {
         let Some(process) = self.stale_mapper(inode) else {
             return Ok(());
@@ -170,7 +174,8 @@ impl<Put> OpenFiles<Put> {
         }
     }
 
-    /// Records that `process` has taken a lock through `handle`. It reads the file again, so earlier changes are no conflict.
+    /// Records that `process` has taken a lock through `handle`. It reads the file again, so earlier changes
+    /// are no conflict.
     pub(crate) fn note_lock(&self, handle: Handle, process: u32, mode: LockMode) {
         let Ok(locked) = self.get(handle) else { return };
         {
@@ -193,8 +198,8 @@ impl<Put> OpenFiles<Put> {
         }
     }
 
-    /// Remembers the closed handle of a database while the mount may be absent. The files of a server that is killed meanwhile are
-    /// then still validated as a whole.
+    /// Remembers the closed handle of a database while the mount may be absent. The files of a server that is
+    /// killed meanwhile are then still validated as a whole.
     pub(crate) fn keep_closed(&self, file: &Arc<OpenFile<Put>>) {
         if file.flags.write && file.history.lock().is_strict {
             let closed = &mut self.tables.lock().closed;

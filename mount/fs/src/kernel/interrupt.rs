@@ -1,15 +1,17 @@
 //! Interrupts requests whose caller has received a signal.
 //!
-//! Once the mount has read a request, the caller cannot exit until it gets a reply. The kernel reports the caller's first signal
-//! ([`Callers::interrupt`]), but it does not say which signal that is, and it reports no later ones. From that report on, the
-//! caller's pending signals are therefore polled in `/proc`.
+//! Once the mount has read a request, the caller cannot exit until it gets a reply. The kernel reports the
+//! caller's first signal ([`Callers::interrupt`]), but it does not say which signal that is, and it reports
+//! no later ones. From that report on, the caller's pending signals are therefore polled in `/proc`.
 //!
-//! As with NFS, only fatal signals interrupt a request. Applications do not expect EINTR from files, so handled signals from
-//! timers, child processes or profilers must not disturb them. [`InterruptedBy`] lists the exceptions.
+//! As with NFS, only fatal signals interrupt a request. Applications do not expect EINTR from files, so
+//! handled signals from timers, child processes or profilers must not disturb them. [`InterruptedBy`] lists
+//! the exceptions.
 //!
-//! The work of an interrupted request runs to completion ([`run_interrupted`]), so that caches stay consistent and written data
-//! is committed. Only waits that are marked [`interruptible`] end early, with [`FsError::TimedOut`]. If such a wait has already
-//! sent a command, the client voids the command or waits for its result before it sends the next one.
+//! The work of an interrupted request runs to completion ([`run_interrupted`]), so that caches stay
+//! consistent and written data is committed. Only waits that are marked [`interruptible`] end early, with
+//! [`FsError::TimedOut`]. If such a wait has already sent a command, the client voids the command or waits
+//! for its result before it sends the next one.
 
 mod caller;
 
@@ -39,10 +41,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub enum InterruptedBy {
     /// Signals that terminate the caller. Applies to requests that modify something or transfer data.
     FatalSignals,
-    /// Fatal signals, including one from which the caller is already exiting. Applies to the closing of files, and to direct I/O. The
-    /// kernel reports neither a signal that it has already delivered nor one during asynchronous I/O, so the caller is polled without waiting for a report.
+    /// Fatal signals, including one from which the caller is already exiting. Applies to the closing of
+    /// files, and to direct I/O. The kernel reports neither a signal that it has already delivered nor one
+    /// during asynchronous I/O, so the caller is polled without waiting for a report.
     FatalSignalsOrExit,
-    /// Fatal signals, and also a handled SIGINT, SIGQUIT or SIGTERM (`ls` handles them to reset the terminal). Applies to queries.
+    /// Fatal signals, and also a handled SIGINT, SIGQUIT or SIGTERM (`ls` handles them to reset the
+    /// terminal). Applies to queries.
     TerminationRequests,
     /// Every signal. Applies to locks: the wait can take hours, so applications limit it with a timer.
     AnySignal,
@@ -68,14 +72,15 @@ pub struct Callers {
 }
 
 impl Callers {
-    /// Reports that the caller of `request` has received a signal. Returns false if no such request is waiting.
+    /// Reports that the caller of `request` has received a signal. Returns false if no such request is
+    /// waiting.
     pub fn interrupt(&self, request: u64) -> bool {
         let waiting = self.waiting.lock();
         waiting.get(&request).map(|signal| signal.notify_one()).is_some()
     }
 
-    /// Runs `work` for `caller`, which has waited since `since`. Returns `None` if the caller is interrupted. In that case, reply
-    /// immediately and then finish `work` with [`run_interrupted`].
+    /// Runs `work` for `caller`, which has waited since `since`. Returns `None` if the caller is interrupted.
+    /// In that case, reply immediately and then finish `work` with [`run_interrupted`].
     pub async fn serve<Work: Future>(
         &self,
         caller: Caller,
@@ -116,7 +121,8 @@ impl Callers {
 
     async fn is_terminating(&self, caller: Caller, since: Instant) -> bool {
         let _polling = self.polling.lock().await;
-        // Reading `/proc/TID/stat` may wait for a request, so it must not run on a thread that serves requests.
+        // Reading `/proc/TID/stat` may wait for a request, so it must not run on a thread that serves
+        // requests.
         match quorumfs_runtime::blocking(move || caller::signal_state(caller.thread)).await {
             Ok(SignalState::Fatal) => true,
             Ok(SignalState::TerminationRequested) => {
@@ -138,10 +144,11 @@ pub async fn run_interrupted<Work: Future>(work: Pin<&mut Work>) -> Work::Output
     INTERRUPTED.scope(true, work).await
 }
 
-/// Runs `work`, which must be safe to drop at any point. Fails with [`FsError::TimedOut`] when the caller is interrupted, and
-/// does not start `work` if that has already happened.
+/// Runs `work`, which must be safe to drop at any point. Fails with [`FsError::TimedOut`] when the caller is
+/// interrupted, and does not start `work` if that has already happened.
 ///
-/// Await the result directly in the request's task. A combinator that polls only woken children would miss the interruption.
+/// Await the result directly in the request's task. A combinator that polls only woken children would miss
+/// the interruption.
 pub async fn interruptible<T>(work: impl Future<Output = Result<T, FsError>>) -> Result<T, FsError> {
     check_interrupted()?;
     let mut work = pin!(work);
@@ -181,7 +188,8 @@ mod tests {
         }
     }
 
-    /// A killed process that has not been reaped. In `/proc` it looks like a process that is closing its files.
+    /// A killed process that has not been reaped. In `/proc` it looks like a process that is closing its
+    /// files.
     struct Killed(Child);
 
     impl Killed {

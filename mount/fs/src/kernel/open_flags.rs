@@ -17,7 +17,8 @@ pub struct OpenFlags {
     pub sync: bool,
     /// The reads that update atime.
     pub access_time: AccessTime,
-    /// The process that opens the file for writing. All unknown processes have the number 0, and count as one.
+    /// The process that opens the file for writing. All unknown processes have the number 0, and count as
+    /// one.
     pub process: u32,
 }
 
@@ -34,8 +35,8 @@ pub enum AccessTime {
 }
 
 impl OpenFlags {
-    /// Whether applications can modify the kernel's pages through the handle. O_APPEND writes bypass the pages, but a handle that is
-    /// also readable can be mapped.
+    /// Whether applications can modify the kernel's pages through the handle. O_APPEND writes bypass the
+    /// pages, but a handle that is also readable can be mapped.
     pub fn writes_pages(self) -> bool {
         self.write && (self.read || !self.append)
     }

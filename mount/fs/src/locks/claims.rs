@@ -1,8 +1,9 @@
 //! Decides which locks of an expired session are reclaimed together. This module sends nothing.
 //!
-//! A process may lock one file to protect another, so its files form one claim. Processes that lock the same file share its
-//! uncommitted data, and therefore their claim. The exception is a file with only shared locks, all taken through read-only handles.
-//! The mode alone proves nothing: QEMU takes only shared locks, even on an image that it writes.
+//! A process may lock one file to protect another, so its files form one claim. Processes that lock the same
+//! file share its uncommitted data, and therefore their claim. The exception is a file with only shared
+//! locks, all taken through read-only handles. The mode alone proves nothing: QEMU takes only shared locks,
+//! even on an image that it writes.
 //!
 //! Processes outside the mount's PID namespace all have the ID 0, and so count as one.
 

@@ -1,11 +1,13 @@
 //! Keeps an SQLite database in WAL mode on one mount at a time, its *host*.
 //!
-//! Connections share an index by mapping the file `NAME-shm`. Mappings are not coherent across mounts, so a second mount would
-//! corrupt the database. FUSE does not report mappings, but every connection locks byte 128 of the index while it uses it
-//! (<https://sqlite.org/walformat.html>). This is the only place where the mount recognizes a program.
+//! Connections share an index by mapping the file `NAME-shm`. Mappings are not coherent across mounts, so a
+//! second mount would corrupt the database. FUSE does not report mappings, but every connection locks byte
+//! 128 of the index while it uses it (<https://sqlite.org/walformat.html>). This is the only place where the
+//! mount recognizes a program.
 //!
 //! Invariants:
-//! - While an application holds that byte, its mount holds the *host lock*: an ordinary lock beyond the offsets that fcntl(2) can name.
+//! - While an application holds that byte, its mount holds the *host lock*: an ordinary lock beyond the
+//!   offsets that fcntl(2) can name.
 //! - The next host sees all data of a host that has left, and rebuilds the index.
 
 use std::sync::Arc;
@@ -33,8 +35,8 @@ const HOST_OWNER: LockOwner = LockOwner::OpenFile(NO_HANDLE);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl<C: Cluster> FileLocks<C> {
-    /// Like [`FileLocks::lock`], but refuses SQLite's locks on a database that another mount uses in WAL mode. `place` is the file's
-    /// directory and name, if known.
+    /// Like [`FileLocks::lock`], but refuses SQLite's locks on a database that another mount uses in WAL
+    /// mode. `place` is the file's directory and name, if known.
     pub async fn lock_named(
         self: &Arc<Self>,
         handle: Handle,
@@ -54,8 +56,8 @@ impl<C: Cluster> FileLocks<C> {
         }
         self.lock(handle, wanted, waits).await?;
         if (wanted.range, wanted.mode, waits) == (PENDING, LockMode::Shared, false) {
-            // Safety rests on the host lock alone. But SQLite retries that for 10 s and then reports a protocol error, whereas here it
-            // obeys its busy timeout and says that the database is locked.
+            // Safety rests on the host lock alone. But SQLite retries that for 10 s and then reports a
+            // protocol error, whereas here it obeys its busy timeout and says that the database is locked.
             let file = self.locked_file(inode);
             let is_alone = self.state_of(&file).await.decider == Decider::Mount;
             if !is_alone && Box::pin(self.has_other_host(inode, parent, &name)).await == Ok(true) {
@@ -67,8 +69,9 @@ impl<C: Cluster> FileLocks<C> {
         Ok(())
     }
 
-    /// Like [`FileLocks::find_lock`], but shows another mount's use of an index as exclusive. SQLite trusts an index on which it has
-    /// seen a shared lock, and would go on with a stale one if that mount's session ended just then.
+    /// Like [`FileLocks::find_lock`], but shows another mount's use of an index as exclusive. SQLite trusts
+    /// an index on which it has seen a shared lock, and would go on with a stale one if that mount's session
+    /// ended just then.
     pub async fn find_lock_named(
         self: &Arc<Self>,
         handle: Handle,
@@ -146,7 +149,8 @@ impl<C: Cluster> FileLocks<C> {
         Ok(locks.held.iter().any(|lock| lock.session == host))
     }
 
-    /// Commits all dirty files if the host lock of `file` has been dropped. SQLite never locks its log, and closes it after the index.
+    /// Commits all dirty files if the host lock of `file` has been dropped. SQLite never locks its log, and
+    /// closes it after the index.
     pub(super) async fn commit_for_next_host(&self, file: &LockedFile) -> Result<(), FsError> {
         if file.hosting.has_left.load(SeqCst) {
             for open_inode in self.mount.dirty.open_inodes() {
@@ -162,7 +166,8 @@ impl<C: Cluster> FileLocks<C> {
     }
 }
 
-/// Drops the host lock from `state` if no application needs it. The caller must report the locks if that leaves the decider unknown.
+/// Drops the host lock from `state` if no application needs it. The caller must report the locks if that
+/// leaves the decider unknown.
 pub(super) fn drop_unused_host_lock(file: &LockedFile, state: &mut LockState) {
     let is_unused = {
         let held = state.held();

@@ -1,4 +1,5 @@
-//! The locks that applications on this mount hold. This module does not know the cluster; [`crate::locks`] talks to it.
+//! The locks that applications on this mount hold. This module does not know the cluster; [`crate::locks`]
+//! talks to it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ pub struct LockedFile {
     pub hosting: Hosting,
     // Held during a command about these locks, so that `LockState` is what the cluster knows.
     state: Arc<tokio::sync::Mutex<LockState>>,
-    // Shared with `state`. A reclaim cannot wait for that, because a command that holds it may be waiting for the new session.
+    // Shared with `state`. A reclaim cannot wait for that, because a command that holds it may be waiting for
+    // the new session.
     holdings: Arc<Mutex<Holdings>>,
 }
 
@@ -84,12 +86,14 @@ impl LockedFile {
         }
     }
 
-    /// Locks and returns the state, which the caller must bring up to date with [`LockTable::follow_session`].
+    /// Locks and returns the state, which the caller must bring up to date with
+    /// [`LockTable::follow_session`].
     pub async fn state(&self) -> OwnedMutexGuard<LockState> {
         Arc::clone(&self.state).lock_owned().await
     }
 
-    /// Returns the locks that applications hold and the process that took the latest one, without waiting for a command.
+    /// Returns the locks that applications hold and the process that took the latest one, without waiting for
+    /// a command.
     pub fn holders(&self) -> (Vec<Lock>, u32) {
         let holdings = self.holdings.lock();
         (holdings.locks.iter().copied().collect(), holdings.last_process)
@@ -104,7 +108,8 @@ impl LockedFile {
 }
 
 impl LockState {
-    /// Returns the locks that this mount's applications were told they hold. The cluster may have granted more to queued requests.
+    /// Returns the locks that this mount's applications were told they hold. The cluster may have granted
+    /// more to queued requests.
     pub fn held(&self) -> MappedMutexGuard<'_, Locks> {
         MutexGuard::map(self.holdings.lock(), |holdings| &mut holdings.locks)
     }
@@ -122,7 +127,8 @@ pub struct LockTable {
     files: Mutex<HashMap<InodeNumber, Arc<LockedFile>>>,
     /// The handles through which locks were taken, with the session that has them.
     handles: Mutex<HashMap<Handle, (InodeNumber, SessionId)>>,
-    /// For each file whose locks were reclaimed, the sessions that have held them in turn. Locked after `handles`.
+    /// For each file whose locks were reclaimed, the sessions that have held them in turn. Locked after
+    /// `handles`.
     successions: Mutex<HashMap<InodeNumber, Vec<SessionId>>>,
     /// Set while `handles` is not empty.
     has_locks: Mark,
@@ -140,8 +146,8 @@ impl LockTable {
         self.files.lock().get(&inode).cloned()
     }
 
-    /// Returns the entry of a file, creating it if needed. If the table is full, also returns the unused delegations, which the
-    /// caller must give back to the cluster.
+    /// Returns the entry of a file, creating it if needed. If the table is full, also returns the unused
+    /// delegations, which the caller must give back to the cluster.
     pub fn file(
         &self,
         inode: InodeNumber,
@@ -217,8 +223,8 @@ impl LockTable {
         }
     }
 
-    /// Moves the `state` of a file to the current `session`, and returns whether that is a new one. Locks that the session has not
-    /// reclaimed are discarded.
+    /// Moves the `state` of a file to the current `session`, and returns whether that is a new one. Locks
+    /// that the session has not reclaimed are discarded.
     pub fn follow_session(&self, inode: InodeNumber, state: &mut LockState, session: SessionId) -> bool {
         let before = state.session;
         if before == session {
@@ -234,7 +240,8 @@ impl LockTable {
         true
     }
 
-    /// Whether a lock that was taken through the handle ended with its session: another mount may have taken it.
+    /// Whether a lock that was taken through the handle ended with its session: another mount may have taken
+    /// it.
     pub fn has_lost(&self, handle: Handle, session: impl FnOnce() -> SessionId) -> bool {
         let handles = self.handles.lock();
         // Usually there are no locks, which makes this check free.
@@ -248,7 +255,8 @@ impl LockTable {
         self.handles.lock().values().any(|(locked, _)| *locked == inode)
     }
 
-    /// Fails with [`FsError::Io`] if a lock on the file was lost, because another mount may have changed the file since.
+    /// Fails with [`FsError::Io`] if a lock on the file was lost, because another mount may have changed the
+    /// file since.
     pub fn check_fence<Put>(
         &self,
         open_inode: &SharedInode<Put>,

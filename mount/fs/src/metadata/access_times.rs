@@ -1,7 +1,8 @@
 //! Access times, by the `relatime` rule of mount(8) unless the mount has `strictatime`.
 //!
-//! A read updates atime if the file has changed since the last update, or after a day. Applications can thus tell whether the latest
-//! data was read, while most reads change nothing. Updates are collected here and sent in batches, so reads never wait for them.
+//! A read updates atime if the file has changed since the last update, or after a day. Applications can thus
+//! tell whether the latest data was read, while most reads change nothing. Updates are collected here and
+//! sent in batches, so reads never wait for them.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

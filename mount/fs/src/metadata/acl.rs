@@ -1,5 +1,5 @@
-//! POSIX ACLs: the permissions that a new inode inherits (acl(5), "Object creation and default ACLs"), and the search permission
-//! inside snapshots, which the kernel cannot check.
+//! POSIX ACLs: the permissions that a new inode inherits (acl(5), "Object creation and default ACLs"), and
+//! the search permission inside snapshots, which the kernel cannot check.
 
 use quorumfs_proto::command::{NewInode, NewKind, Target};
 use quorumfs_proto::rules::xattrs::inherit;
@@ -9,8 +9,8 @@ use super::Metadata;
 use crate::Cluster;
 
 impl<C: Cluster> Metadata<C> {
-    /// Sets the mode of a new `inode` in `parent`. Returns the operations that set its inherited ACLs; they assume that the creation
-    /// is the first operation of their command.
+    /// Sets the mode of a new `inode` in `parent`. Returns the operations that set its inherited ACLs; they
+    /// assume that the creation is the first operation of their command.
     pub(crate) async fn inherit_permissions(
         &self,
         parent: InodeNumber,
@@ -27,7 +27,8 @@ impl<C: Cluster> Metadata<C> {
         Ok(inherit(&default, inode, Target::Created(0)))
     }
 
-    /// Whether the user `uid` may search `directory`, by the rules of the kernel for an application without capabilities.
+    /// Whether the user `uid` may search `directory`, by the rules of the kernel for an application without
+    /// capabilities.
     pub(crate) async fn may_search(
         &self,
         directory: &Attributes,

@@ -1,13 +1,15 @@
 //! Directory listings with seekable offsets.
 //!
-//! Invariants: an offset is the cookie of the preceding entry; "." has cookie 1, ".." has 2, the cluster's entries have
-//! 3 and more and keep theirs for their lifetime. So an entry that exists throughout a listing is returned exactly
-//! once, whatever is created and removed meanwhile. A directory handle caches at most one page of names.
+//! Invariants: an offset is the cookie of the preceding entry; "." has cookie 1, ".." has 2, the cluster's
+//! entries have 3 and more and keep theirs for their lifetime. So an entry that exists throughout a listing
+//! is returned exactly once, whatever is created and removed meanwhile. A directory handle caches at most one
+//! page of names.
 //!
-//! Rule: attributes are queried after the request has arrived, never taken from a page of an earlier one. The kernel
-//! takes them as current, and would keep an old size or a removed name as long as a lease lasts.
+//! Rule: attributes are queried after the request has arrived, never taken from a page of an earlier one. The
+//! kernel takes them as current, and would keep an old size or a removed name as long as a lease lasts.
 //!
-//! Rule: a handle that begins at an offset fetches small pages at first. An NFS server reopens a directory for each piece of it.
+//! Rule: a handle that begins at an offset fetches small pages at first. An NFS server reopens a directory
+//! for each piece of it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -35,22 +37,23 @@ const DOT_DOT_COOKIE: u64 = 2;
 /// The size of a page of names, enough for a few thousand.
 const PAGE_BYTES: u32 = 256 << 10;
 
-/// The first page of a handle that begins at an offset, enough for a few hundred entries with attributes. Each entry that the
-/// handle returns enlarges its later pages by several entries.
+/// The first page of a handle that begins at an offset, enough for a few hundred entries with attributes.
+/// Each entry that the handle returns enlarges its later pages by several entries.
 const FIRST_PAGE_BYTES: u32 = 64 << 10;
 const PAGE_GROWTH_BYTES: u32 = 512;
 
-/// Maximum number of pages cached for all open directories, about 32 MiB. A reader whose page was dropped queries it again.
+/// Maximum number of pages cached for all open directories, about 32 MiB. A reader whose page was dropped
+/// queries it again.
 const PAGES_MAX: usize = 64;
 
-/// The size of an entry in the caller's buffer, excluding its name: first without attributes, as for getdents(2), then with them,
-/// as for readdirplus. Names are padded to a multiple of `NAME_PADDING_BYTES`.
+/// The size of an entry in the caller's buffer, excluding its name: first without attributes, as for
+/// getdents(2), then with them, as for readdirplus. Names are padded to a multiple of `NAME_PADDING_BYTES`.
 const ITEM_OVERHEAD_BYTES: usize = 24;
 const DETAILED_ITEM_OVERHEAD_BYTES: usize = 152;
 const NAME_PADDING_BYTES: usize = 8;
 
-/// Share of the caller's buffer that is queried, in eighths. An entry with attributes takes less in the cluster's reply than in the
-/// buffer, and entries that do not fit would be queried in vain.
+/// Share of the caller's buffer that is queried, in eighths. An entry with attributes takes less in the
+/// cluster's reply than in the buffer, and entries that do not fit would be queried in vain.
 const QUERIED_EIGHTHS: usize = 7;
 
 /// An entry of a listing.
@@ -64,7 +67,8 @@ pub struct DirectoryItem {
     pub kind: FileKind,
     /// The offset at which the listing continues after this entry.
     pub cookie: u64,
-    /// The attributes, if requested; never for "." and "..", nor while another mount has a write lease on the inode.
+    /// The attributes, if requested; never for "." and "..", nor while another mount has a write lease on the
+    /// inode.
     pub attributes: Option<Attributes>,
     /// Whether the attributes are current. Otherwise they must not be cached.
     pub is_newest: bool,
@@ -157,8 +161,8 @@ impl<C: Cluster> Directories<C> {
         Ok(handle)
     }
 
-    /// Returns the entries after `offset` (0 restarts the listing), as many as fit into `bytes_max` of the caller's buffer; none at
-    /// the end.
+    /// Returns the entries after `offset` (0 restarts the listing), as many as fit into `bytes_max` of the
+    /// caller's buffer; none at the end.
     ///
     /// # Errors
     /// [`FsError::InvalidArgument`] if the first entry does not fit.
@@ -224,8 +228,8 @@ impl<C: Cluster> Directories<C> {
         }
     }
 
-    /// Records that `handle` has a new page, and drops the oldest pages beyond the limit, except those in use. The
-    /// caller holds the lock of the handle's page.
+    /// Records that `handle` has a new page, and drops the oldest pages beyond the limit, except those in
+    /// use. The caller holds the lock of the handle's page.
     fn record_page(&self, handle: Handle) {
         let mut with_page = self.with_page.lock();
         with_page.retain(|other| *other != handle);
@@ -243,8 +247,8 @@ impl<C: Cluster> Directories<C> {
         with_page.push_back(handle);
     }
 
-    /// Adds as many of `entries` as fit; returns the cookie of the last. Entries that share a cookie are added together, because a
-    /// listing cannot resume between them.
+    /// Adds as many of `entries` as fit; returns the cookie of the last. Entries that share a cookie are
+    /// added together, because a listing cannot resume between them.
     fn add_entries(&self, listing: &mut Listing, entries: &[DirectoryEntry]) -> Option<u64> {
         let has_lease = self.mount.cluster.lease().is_some();
         let item = |entry| self.item(entry, has_lease);
@@ -274,7 +278,8 @@ impl<C: Cluster> Directories<C> {
                 tracing::error!(%inode, after, "the cluster returned an empty page of a listing that has not ended");
                 Err(FsError::Io)
             }
-            // A directory that was removed while open is empty. A directory of a deleted snapshot must not appear empty to a backup.
+            // A directory that was removed while open is empty. A directory of a deleted snapshot must not
+            // appear empty to a backup.
             Err(FsError::NotFound | FsError::Stale) if !inode.is_past() => Ok(Page {
                 after,
                 end: true,
@@ -284,8 +289,8 @@ impl<C: Cluster> Directories<C> {
         }
     }
 
-    /// Returns a page of a directory without a handle: entries with attributes, after the cookie `after` (0: from the
-    /// start). Uncommitted writes of this mount are not included.
+    /// Returns a page of a directory without a handle: entries with attributes, after the cookie `after` (0:
+    /// from the start). Uncommitted writes of this mount are not included.
     pub async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, FsError> {
         let detail = EntryDetail::Attributes;
         self.metadata

@@ -1,13 +1,16 @@
 //! Keeps the metadata cache ([`crate::caches::lease_view`]) consistent with this mount's commands.
 //!
-//! Cached metadata is valid while the session holds its leases. Before a change by another session completes, the leader recalls the
-//! affected leases and waits until this mount and its kernel have invalidated their caches.
+//! Cached metadata is valid while the session holds its leases. Before a change by another session completes,
+//! the leader recalls the affected leases and waits until this mount and its kernel have invalidated their
+//! caches.
 //!
-//! - Names and inodes that a command in flight may affect are not served from the cache, because other mounts may already see the new
-//!   state. The exception is the attributes of an inode that is write-leased or known only to this session.
-//! - A command with an unknown outcome (a timeout) may take effect at any time until it is settled. The cache is cleared, and replies
-//!   to queries that were sent before the command is settled are not cached.
-//! - Recalls are applied to the cache immediately and in the leader's order, and then passed on to the kernel.
+//! - Names and inodes that a command in flight may affect are not served from the cache, because other mounts
+//!   may already see the new state. The exception is the attributes of an inode that is write-leased or known
+//!   only to this session.
+//! - A command with an unknown outcome (a timeout) may take effect at any time until it is settled. The cache
+//!   is cleared, and replies to queries that were sent before the command is settled are not cached.
+//! - Recalls are applied to the cache immediately and in the leader's order, and then passed on to the
+//!   kernel.
 //! - Deferred changes are applied to the cache when they are queued, not when they are committed.
 
 use std::sync::{Arc, OnceLock};
@@ -31,8 +34,8 @@ use crate::counted::Counted;
 use crate::write_back::queue::WriteBackQueue;
 use crate::{Cluster, OpenInode};
 
-/// The cache and the write-back queue. They share a lock, so that a recall either precedes a deferred change or finds it queued. The
-/// lock is taken before the state of a file, and never held across an await.
+/// The cache and the write-back queue. They share a lock, so that a recall either precedes a deferred change
+/// or finds it queued. The lock is taken before the state of a file, and never held across an await.
 pub(crate) struct Leased<C: Cluster> {
     pub(crate) view: LeaseView,
     pub(crate) queue: WriteBackQueue<OpenInode<C>>,
@@ -43,7 +46,8 @@ pub(crate) struct Leased<C: Cluster> {
 }
 
 impl<C: Cluster> Leased<C> {
-    /// Whether `answer` shows an inode with queued changes. That happens if the query reached it by a name that was not cached.
+    /// Whether `answer` shows an inode with queued changes. That happens if the query reached it by a name
+    /// that was not cached.
     pub(crate) fn is_ahead_of(&self, answer: &Result<Reply, FsError>) -> bool {
         let mut found = answer.iter().flat_map(Reply::found);
         !self.queue.is_empty() && found.any(|found| self.queue.changes(found.inode))
@@ -145,16 +149,16 @@ impl<C: Cluster> Leases<C> {
         self.cluster.lease().map(|(_, number)| number)
     }
 
-    /// Returns the number of commands with an unknown outcome so far, or `None` if one of them may still take effect. Must be called
-    /// before sending a request whose reply may be cached.
+    /// Returns the number of commands with an unknown outcome so far, or `None` if one of them may still take
+    /// effect. Must be called before sending a request whose reply may be cached.
     pub(crate) fn undecided(&self) -> Option<u64> {
         // In this order, a command that times out between the two reads is noticed by one of them.
         let undecided = self.lock().undecided;
         (!self.cluster.has_unsettled_changes()).then_some(undecided)
     }
 
-    /// Sends `command`, whose `stored` chunks have been put, and caches its outcome. `through` is the number of the last queue entry
-    /// in the command, or 0 if it has none.
+    /// Sends `command`, whose `stored` chunks have been put, and caches its outcome. `through` is the number
+    /// of the last queue entry in the command, or 0 if it has none.
     pub(crate) async fn send_command(
         &self,
         command: Command,
@@ -171,7 +175,8 @@ impl<C: Cluster> Leases<C> {
         let decided = self.cluster.mutate_covered(command, stored).await;
         pending.is_decided = !decided.value.as_ref().is_err_and(|error| error.is_undecided());
         let outcome = decided.value?;
-        // Read this before the write leases, which are valid only under the lease with which they were granted.
+        // Read this before the write leases, which are valid only under the lease with which they were
+        // granted.
         let present_lease = decided.lease.or_else(|| self.lease_number());
         let leased = &mut *self.lock();
         let is_certain = undecided == Some(leased.undecided);
@@ -182,8 +187,8 @@ impl<C: Cluster> Leases<C> {
             leased.queue.expose_all();
         }
         leased.queue.content_changed(&effects.written, &outcome);
-        // The outcome does not reflect later entries. The cached attributes do, and stay valid unless something else changed the
-        // inode.
+        // The outcome does not reflect later entries. The cached attributes do, and stay valid unless
+        // something else changed the inode.
         let later = outcome
             .touched
             .iter()
@@ -255,7 +260,8 @@ impl<C: Cluster> Leases<C> {
         }
         let number = self.lease_number()?;
         let mut leased = self.lock();
-        // Others cannot see an inode on which this session has a write lease, or that only this session knows.
+        // Others cannot see an inode on which this session has a write lease, or that only this session
+        // knows.
         let is_own = || match query {
             Query::Attributes { inode } | Query::GetXattr { inode, .. } | Query::ListXattrs { inode } => {
                 leased.queue.is_private(*inode) || self.cluster.write_lease(*inode).is_some()
@@ -269,7 +275,8 @@ impl<C: Cluster> Leases<C> {
         }
     }
 
-    /// Caches the `extras` that came with a reply under `lease`, except those that queued entries have overtaken.
+    /// Caches the `extras` that came with a reply under `lease`, except those that queued entries have
+    /// overtaken.
     pub(crate) fn keep_extras(&self, lease: LeaseNumber, extras: Vec<InodeExtras>) {
         let Leased { view, queue, .. } = &mut *self.lock();
         if view.switch_to(lease) {
@@ -278,8 +285,8 @@ impl<C: Cluster> Leases<C> {
         }
     }
 
-    /// Like [`Leases::keep_reply`], for a page of `directory` that was requested without waiting for the queue. The names and attributes
-    /// that queued entries change keep their cached state.
+    /// Like [`Leases::keep_reply`], for a page of `directory` that was requested without waiting for the
+    /// queue. The names and attributes that queued entries change keep their cached state.
     pub(crate) fn keep_page(
         &self,
         directory: InodeNumber,
@@ -310,7 +317,8 @@ impl<C: Cluster> Leases<C> {
         }
     }
 
-    /// Caches a reply, unless a change may have overtaken it. `undecided` is the result of [`Leases::undecided`] before the query.
+    /// Caches a reply, unless a change may have overtaken it. `undecided` is the result of
+    /// [`Leases::undecided`] before the query.
     pub(crate) fn keep_reply(
         &self,
         query: &Query,
@@ -399,14 +407,16 @@ struct Effects {
     xattrs: Vec<usize>,
     /// Deferred operations that change no file data. Their effects are already in the cache.
     deferred: Vec<usize>,
-    /// Whether the command adds a name to a directory whose number is unknown, because an earlier operation creates or opens it.
+    /// Whether the command adds a name to a directory whose number is unknown, because an earlier operation
+    /// creates or opens it.
     in_created: bool,
     /// Whether the first operation is one that the leader may drop.
     has_piggyback: bool,
 }
 
 impl Effects {
-    /// Returns the effects of `command`, except those of deferred metadata changes, which are already in the cache.
+    /// Returns the effects of `command`, except those of deferred metadata changes, which are already in the
+    /// cache.
     fn of(command: &Command) -> Effects {
         let mut effects = Effects {
             has_piggyback: command.has_piggyback(),
@@ -460,7 +470,8 @@ impl Effects {
         outcome
             .changed_snapshots()
             .for_each(|leased| view.forget_past(index, leased));
-        // In a command with a piggybacked operation, only that operation changes names, and the leader may have dropped it.
+        // In a command with a piggybacked operation, only that operation changes names, and the leader may
+        // have dropped it.
         let is_dropped = self.has_piggyback && !outcome.has_piggyback();
         let names = if is_dropped { &[] } else { &self.names[..] };
         for (parent, name, at, change) in names {

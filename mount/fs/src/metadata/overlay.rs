@@ -1,7 +1,9 @@
-//! Answers queries while the write-back queue cannot be committed, by applying its changes to the cluster's replies.
+//! Answers queries while the write-back queue cannot be committed, by applying its changes to the cluster's
+//! replies.
 //!
-//! Applications have seen those changes, so a reply without them would make their files disappear. The cache has the predicted
-//! state too, but it ends with the leases, and a queue may wait for disk space much longer. Nothing here is cached.
+//! Applications have seen those changes, so a reply without them would make their files disappear. The cache
+//! has the predicted state too, but it ends with the leases, and a queue may wait for disk space much longer.
+//! Nothing here is cached.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

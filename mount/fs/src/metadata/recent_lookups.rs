@@ -1,13 +1,14 @@
 //! Inodes that applications on this mount have recently looked up and may be about to open.
 //!
-//! A call by name is two requests: a lookup, then an open (or a stat, a chmod, …) of that inode. If another session removes the
-//! inode's last name in between, the call must not fail, because the name referred to it when the call began. So the cluster is
-//! told to keep recently looked-up inodes, and they can be opened without a name. Every open of a file that is replaced again and
-//! again then sees one complete version.
+//! A call by name is two requests: a lookup, then an open (or a stat, a chmod, …) of that inode. If another
+//! session removes the inode's last name in between, the call must not fail, because the name referred to it
+//! when the call began. So the cluster is told to keep recently looked-up inodes, and they can be opened
+//! without a name. Every open of a file that is replaced again and again then sees one complete version.
 //!
-//! If a creation fails because the file exists, the kernel repeats the lookup. For the thread that tried to create it, that lookup
-//! returns the existing file even if it has been unlinked meanwhile. Only that one lookup does: the open may end without a request
-//! (EACCES, EISDIR), and later lookups of the thread must be current.
+//! If a creation fails because the file exists, the kernel repeats the lookup. For the thread that tried to
+//! create it, that lookup returns the existing file even if it has been unlinked meanwhile. Only that one
+//! lookup does: the open may end without a request (EACCES, EISDIR), and later lookups of the thread must be
+//! current.
 //!
 //! Invariant: an inode that was reported to the cluster as not in use is not opened afterwards.
 
@@ -21,10 +22,12 @@ use quorumfs_proto::{Attributes, InodeNumber};
 /// Maximum number of inodes in each half of a set. Beyond that, the older half is dropped earlier.
 const INODES_MAX: usize = 64 << 10;
 
-/// Maximum time from a failed creation to the repeated lookup, which may wait for other changes of the directory.
+/// Maximum time from a failed creation to the repeated lookup, which may wait for other changes of the
+/// directory.
 const EXISTING_MS_MAX: u64 = 5_000;
 
-/// Minimum time for which a file stays doubted: far longer than the leader takes to decide a removal and recall its leases.
+/// Minimum time for which a file stays doubted: far longer than the leader takes to decide a removal and
+/// recall its leases.
 const DOUBTED_MS: u64 = 60_000;
 
 /// Maximum number of threads with a failed creation.
@@ -39,7 +42,8 @@ struct RecentSet {
     newer: HashSet<InodeNumber, RandomState>,
     older: HashSet<InodeNumber, RandomState>,
     since: Instant,
-    /// The time after which the halves are rotated. An inode is kept at least this long, unless the set overflows.
+    /// The time after which the halves are rotated. An inode is kept at least this long, unless the set
+    /// overflows.
     kept: Duration,
 }
 
@@ -86,7 +90,8 @@ impl RecentSet {
 #[derive(Debug)]
 struct ExistingFile {
     attributes: Attributes,
-    /// The parent and name, until the lookup is repeated. After that, the entry only allows the inode to be opened.
+    /// The parent and name, until the lookup is repeated. After that, the entry only allows the inode to be
+    /// opened.
     name: Option<(InodeNumber, Vec<u8>)>,
     /// Time of the creation, or of the repeated lookup.
     at: Instant,
@@ -102,7 +107,8 @@ pub(crate) struct RecentLookups {
 struct State {
     looked_up: RecentSet,
     revoked: RecentSet,
-    /// Files that a late change of another mount may be about to remove, on this mount's word that it does not use them.
+    /// Files that a late change of another mount may be about to remove, on this mount's word that it does
+    /// not use them.
     doubted: RecentSet,
     existing: HashMap<ThreadId, ExistingFile>,
     opens_need_lookup: bool,
@@ -145,8 +151,9 @@ impl RecentLookups {
         self.state.lock().looked_up.insert(inode, Instant::now());
     }
 
-    /// Allows opens of all inodes that are not revoked. This is for a mount that holds every inode that its kernel uses: the
-    /// kernel opens a bind-mounted file or an O_PATH descriptor without a lookup, possibly before the cluster has polled for it.
+    /// Allows opens of all inodes that are not revoked. This is for a mount that holds every inode that its
+    /// kernel uses: the kernel opens a bind-mounted file or an O_PATH descriptor without a lookup, possibly
+    /// before the cluster has polled for it.
     pub(crate) fn allow_opens_without_lookup(&self) {
         self.state.lock().opens_need_lookup = false;
     }
@@ -231,7 +238,8 @@ impl RecentLookups {
         }
     }
 
-    /// Returns the file that prevented `caller` from creating `name`. Each record is returned only once, and only until it expires.
+    /// Returns the file that prevented `caller` from creating `name`. Each record is returned only once, and
+    /// only until it expires.
     pub(crate) fn take_existing(
         &self,
         caller: ThreadId,

@@ -1,4 +1,5 @@
-//! Tells the cluster which unlinked inodes this mount no longer uses. [`crate::metadata::unlinked`] explains the rules.
+//! Tells the cluster which unlinked inodes this mount no longer uses. [`crate::metadata::unlinked`] explains
+//! the rules.
 
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
@@ -15,10 +16,12 @@ const INODES_PER_RELEASE_MAX: usize = 1000;
 
 /// Queries whether the kernel still references an unlinked inode.
 pub trait KernelInodes: Send + Sync {
-    /// Returns whether the kernel may know `inode`, if only by an unused name in its cache. Waits for no request.
+    /// Returns whether the kernel may know `inode`, if only by an unused name in its cache. Waits for no
+    /// request.
     fn may_know(&self, inode: InodeNumber) -> bool;
 
-    /// Makes the kernel drop the unused names of `inode`, and returns whether it still uses the inode. May block.
+    /// Makes the kernel drop the unused names of `inode`, and returns whether it still uses the inode. May
+    /// block.
     fn uses(&self, inode: InodeNumber, unlinked_by: UnlinkedBy) -> bool;
 }
 
@@ -42,7 +45,8 @@ impl<C: Cluster> Reclaimer<C> {
     pub(crate) fn not_held(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         // This check comes first, so that the checks below see the outcomes of all completed calls.
         let mut unaffected = self.mount.unlinked.unaffected(inodes);
-        // No call in flight can open a revoked inode. Such a call may be a creation that waits for the space of this very inode.
+        // No call in flight can open a revoked inode. Such a call may be a creation that waits for the space
+        // of this very inode.
         let known: HashSet<InodeNumber> = unaffected.iter().copied().collect();
         let is_revoked =
             |inode: &&InodeNumber| !known.contains(*inode) && self.mount.recent_lookups.is_revoked(**inode);
@@ -52,8 +56,8 @@ impl<C: Cluster> Reclaimer<C> {
         unaffected.retain(|inode| !self.mount.leases.lock().queue.changes(*inode));
         let mut unknown = self.mount.recent_lookups.not_recent(&unaffected);
         if let Some(kernel) = self.kernel.get() {
-            // Dropping cached names may block, so `unused` finds out later whether the inodes that the kernel knows are really in
-            // use.
+            // Dropping cached names may block, so `unused` finds out later whether the inodes that the kernel
+            // knows are really in use.
             unknown.retain(|inode| !kernel.may_know(*inode));
         }
         let not_held = self.revoke_closed(&unknown);
@@ -74,7 +78,8 @@ impl<C: Cluster> Reclaimer<C> {
         not_open
     }
 
-    /// Releases the unlinked inodes that are not in use. If a command fails, the cluster polls for its inodes later.
+    /// Releases the unlinked inodes that are not in use. If a command fails, the cluster polls for its inodes
+    /// later.
     pub(crate) async fn release_unlinked(&self) {
         for inodes in self.unused().await.chunks(INODES_PER_RELEASE_MAX) {
             // From now on, a poll by the cluster also finds them unused.
@@ -94,8 +99,9 @@ impl<C: Cluster> Reclaimer<C> {
     /// Revokes and returns the unlinked inodes that are not in use.
     async fn unused(&self) -> Vec<InodeNumber> {
         let (by_this_mount, by_others) = self.mount.unlinked.all();
-        // Check our tables first, because the kernel knows of any file that is opened in between. It also knows of every lookup of
-        // an inode that this mount unlinked, except for the lookup that follows a failed creation.
+        // Check our tables first, because the kernel knows of any file that is opened in between. It also
+        // knows of every lookup of an inode that this mount unlinked, except for the lookup that follows a
+        // failed creation.
         let not_open = |inodes: Vec<_>| self.mount.open.partition(&inodes).1;
         let mut own = self
             .mount
@@ -103,7 +109,8 @@ impl<C: Cluster> Reclaimer<C> {
             .without_existing(not_open(by_this_mount));
         let mut others = self.mount.recent_lookups.not_recent(&not_open(by_others));
         if let Some(kernel) = self.kernel.get().cloned() {
-            // The check waits for a last user that is just releasing the inode. After a panic nothing is released.
+            // The check waits for a last user that is just releasing the inode. After a panic nothing is
+            // released.
             let checked = quorumfs_runtime::blocking(move || {
                 own.retain(|inode| !kernel.uses(*inode, UnlinkedBy::ThisMount));
                 others.retain(|inode| !kernel.uses(*inode, UnlinkedBy::Another));

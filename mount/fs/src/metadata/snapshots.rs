@@ -28,9 +28,10 @@ impl<C: Cluster> Snapshots<C> {
         }
     }
 
-    /// Looks up `name` in `parent`. In a live directory, `.snapshots` refers to the list of its snapshots unless a real entry has
-    /// that name. A directory that is in no snapshot has no such list, so that applications can unpack a tree with a real
-    /// `.snapshots`. The exception is the root of a mount that manages snapshots, whose list exists even when it is empty.
+    /// Looks up `name` in `parent`. In a live directory, `.snapshots` refers to the list of its snapshots
+    /// unless a real entry has that name. A directory that is in no snapshot has no such list, so that
+    /// applications can unpack a tree with a real `.snapshots`. The exception is the root of a mount that
+    /// manages snapshots, whose list exists even when it is empty.
     pub(crate) async fn find_name(&self, parent: InodeNumber, name: Name) -> Result<Attributes, FsError> {
         let may_be_list = self.is_name_of_snapshots(&name) && !parent.is_past();
         match self.metadata.ask(Query::lookup(parent, name)).await {
@@ -69,8 +70,8 @@ impl<C: Cluster> Snapshots<C> {
         self.metadata.ask(Query::resolve(from, path.to_vec())).await
     }
 
-    /// Whether mkdir and rmdir in `directory` create and delete snapshots. Snapshots cover the whole cluster, so a mount of a
-    /// subdirectory must opt in, and a mount token never permits it.
+    /// Whether mkdir and rmdir in `directory` create and delete snapshots. Snapshots cover the whole cluster,
+    /// so a mount of a subdirectory must opt in, and a mount token never permits it.
     pub fn manages_snapshots_in(&self, directory: InodeNumber) -> bool {
         let root = self.mount.options.root;
         directory == root.in_snapshot(SnapshotId::LIST)
@@ -78,9 +79,10 @@ impl<C: Cluster> Snapshots<C> {
             && (root == InodeNumber::ROOT || self.mount.options.manages_snapshots)
     }
 
-    /// Fails with [`FsError::AccessDenied`] unless the user `uid` could reach `directory` when its snapshot was taken. The kernel
-    /// checks only the current path to `.snapshots`, and the directory may have been moved or shared since. An unknown user
-    /// (`None`) could be anyone, and is admitted only if every user could reach the directory.
+    /// Fails with [`FsError::AccessDenied`] unless the user `uid` could reach `directory` when its snapshot
+    /// was taken. The kernel checks only the current path to `.snapshots`, and the directory may have been
+    /// moved or shared since. An unknown user (`None`) could be anyone, and is admitted only if every user
+    /// could reach the directory.
     pub async fn require_reachable(
         &self,
         directory: &Attributes,
@@ -118,8 +120,8 @@ impl<C: Cluster> Snapshots<C> {
         Ok(())
     }
 
-    /// Whether the mount lets the user `uid` bypass `directory`, that is, whether `directory` is an ancestor of the mounted
-    /// directory that the user cannot search.
+    /// Whether the mount lets the user `uid` bypass `directory`, that is, whether `directory` is an ancestor
+    /// of the mounted directory that the user cannot search.
     async fn is_bypassed(
         &self,
         directory: InodeNumber,
@@ -136,8 +138,9 @@ impl<C: Cluster> Snapshots<C> {
         Ok(!self.metadata.may_search(&above, uid, is_in_group).await?)
     }
 
-    /// Fails with [`FsError::AccessDenied`] for a privileged executable in a snapshot, which may have been removed because of a
-    /// security hole. Its mode is left unchanged, so that copies and backups preserve it.
+    /// Fails with [`FsError::AccessDenied`] for a privileged executable in a snapshot, which may have been
+    /// removed because of a security hole. Its mode is left unchanged, so that copies and backups preserve
+    /// it.
     pub async fn require_executable(&self, inode: InodeNumber) -> Result<(), FsError> {
         if !inode.is_past() {
             return Ok(());
@@ -152,17 +155,20 @@ impl<C: Cluster> Snapshots<C> {
         }
     }
 
-    /// Changes the snapshots of the whole cluster, with the rights of a mount. Returns the one that was made or deleted.
+    /// Changes the snapshots of the whole cluster, with the rights of a mount. Returns the one that was made
+    /// or deleted.
     pub async fn change_snapshots(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
         Ok(self.change(Operation::Snapshot(action)).await?.0)
     }
 
-    /// Like [`Snapshots::change_snapshots`], with the rights of an administrator. All nodes must support `level::SPACE`.
+    /// Like [`Snapshots::change_snapshots`], with the rights of an administrator. All nodes must support
+    /// `level::SPACE`.
     pub async fn administer(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
         Ok(self.administer_reporting(action).await?.0)
     }
 
-    /// Like [`Snapshots::administer`], but also returns the mounts whose deferred changes a new snapshot lacks.
+    /// Like [`Snapshots::administer`], but also returns the mounts whose deferred changes a new snapshot
+    /// lacks.
     pub async fn administer_reporting(
         &self,
         action: SnapshotAction,

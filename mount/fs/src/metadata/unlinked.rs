@@ -1,16 +1,16 @@
 //! Tracks unlinked inodes that may still be in use on this mount. [`crate::metadata::reclaim`] releases them.
 //!
-//! This crate knows which files are open, but only the kernel knows about FIFOs, working directories, O_PATH descriptors and opens in
-//! flight. Therefore:
+//! This crate knows which files are open, but only the kernel knows about FIFOs, working directories, O_PATH
+//! descriptors and opens in flight. Therefore:
 //!
-//! - A command that may remove a last name always tells the cluster to keep the inode (`Held::Open`), even if it is not open: an open
-//!   may arrive before the reply.
-//! - The inode is released soon afterwards, unless it is open or the kernel still knows it. The kernel forgets an unlinked inode
-//!   when its last user releases it, and no later FUSE reply mentions the inode. It is thus enough to poll the kernel for these few
-//!   inodes, and lookups need not be counted.
-//! - An inode that another mount unlinked is held while it is open here, while an open may follow a recent lookup, and while the
-//!   kernel uses it. The kernel may cache the removed name for days, so it is first told to drop the name. If it still knows the
-//!   inode after that, an application is using it.
+//! - A command that may remove a last name always tells the cluster to keep the inode (`Held::Open`), even if
+//!   it is not open: an open may arrive before the reply.
+//! - The inode is released soon afterwards, unless it is open or the kernel still knows it. The kernel
+//!   forgets an unlinked inode when its last user releases it, and no later FUSE reply mentions the inode. It
+//!   is thus enough to poll the kernel for these few inodes, and lookups need not be counted.
+//! - An inode that another mount unlinked is held while it is open here, while an open may follow a recent
+//!   lookup, and while the kernel uses it. The kernel may cache the removed name for days, so it is first
+//!   told to drop the name. If it still knows the inode after that, an application is using it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -20,10 +20,12 @@ use parking_lot::Mutex;
 use quorumfs_proto::InodeNumber;
 use tokio::sync::{Notify, watch};
 
-/// Maximum size of each set in [`Inodes`]. Further inodes are held only while they are open, and the cluster polls for them again.
+/// Maximum size of each set in [`Inodes`]. Further inodes are held only while they are open, and the cluster
+/// polls for them again.
 const UNLINKED_MAX: usize = 65_536;
 
-/// Maximum wait for the release of closed files, which never comes while the kernel uses them, for example through O_PATH.
+/// Maximum wait for the release of closed files, which never comes while the kernel uses them, for example
+/// through O_PATH.
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The mount that removed the last name of an inode.
@@ -31,8 +33,8 @@ const RELEASE_WAIT_MAX: Duration = Duration::from_secs(3);
 pub enum UnlinkedBy {
     /// A call of this mount, so the kernel has dropped the name.
     ThisMount,
-    /// Another session, so the kernel may still cache the name. Also used when the remover is unknown, as on the last close of an
-    /// unlinked file.
+    /// Another session, so the kernel may still cache the name. Also used when the remover is unknown, as on
+    /// the last close of an unlinked file.
     Another,
 }
 
@@ -43,7 +45,8 @@ pub(crate) struct Unlinked {
     pending: Mutex<PendingCalls>,
     /// Directories that are filled before they get their name.
     detached: Mutex<HashSet<InodeNumber>>,
-    /// Files that were closed without a name. They may count towards a quota until the cluster has confirmed their release.
+    /// Files that were closed without a name. They may count towards a quota until the cluster has confirmed
+    /// their release.
     closed: watch::Sender<HashSet<InodeNumber>>,
     /// Wakes the worker that releases the inodes.
     pub(crate) added: Arc<Notify>,
@@ -56,8 +59,8 @@ struct Inodes {
     by_others: HashSet<InodeNumber>,
 }
 
-/// Calls in flight after which this mount may have to hold an inode: removals, creations and lookups. The inode is unknown until the
-/// reply arrives, and the cluster may poll for it before that.
+/// Calls in flight after which this mount may have to hold an inode: removals, creations and lookups. The
+/// inode is unknown until the reply arrives, and the cluster may poll for it before that.
 #[derive(Default)]
 struct PendingCalls {
     started: u64,
@@ -67,8 +70,8 @@ struct PendingCalls {
 }
 
 impl Unlinked {
-    /// Returns the `inodes` that no call in flight can affect. An inode qualifies once every call that began before the cluster
-    /// first polled for that inode has completed.
+    /// Returns the `inodes` that no call in flight can affect. An inode qualifies once every call that began
+    /// before the cluster first polled for that inode has completed.
     pub(crate) fn unaffected(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let pending = &mut *self.pending.lock();
         let before = std::mem::take(&mut pending.first_queried);
@@ -83,8 +86,8 @@ impl Unlinked {
         inodes.iter().filter(is_unaffected).copied().collect()
     }
 
-    /// Registers a call that may remove a last name, create an inode or look one up. Must be called before the call is sent.
-    /// The guard is dropped once its outcome is recorded.
+    /// Registers a call that may remove a last name, create an inode or look one up. Must be called before
+    /// the call is sent. The guard is dropped once its outcome is recorded.
     pub(crate) fn begin_call(&self) -> impl Drop + Send {
         let mut pending = self.pending.lock();
         pending.started += 1;
@@ -135,8 +138,8 @@ impl Unlinked {
             .send_if_modified(|closed| inodes.iter().filter(|inode| closed.remove(inode)).count() > 0);
     }
 
-    /// Returns a future that waits for the release of the files that are closed when it is first polled. It yields whether any file
-    /// may have been released since this call.
+    /// Returns a future that waits for the release of the files that are closed when it is first polled. It
+    /// yields whether any file may have been released since this call.
     pub(crate) fn releases(&self) -> impl Future<Output = bool> {
         let mut closed = self.closed.subscribe();
         async move {

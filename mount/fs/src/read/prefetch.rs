@@ -1,12 +1,16 @@
 //! Requests listings, small files and write leases ahead of an application that works through a tree.
 //!
-//! Calls report what they use, and whether it was there. From that, a [`walk`] for each [`Kind`] of need learns where the application
-//! is and how densely it uses the entries there. One task sends the unused ones in [`round`]s: a query with all guesses, and then their reads.
+//! Calls report what they use, and whether it was there. From that, a [`walk`] for each [`Kind`] of need
+//! learns where the application is and how densely it uses the entries there. One task sends the unused ones
+//! in [`round`]s: a query with all guesses, and then their reads.
 //!
 //! Invariants:
-//! - Guesses only fill the caches, under the same rules as other replies. They affect nothing but speed, and report no error.
-//! - Only one round is in flight, and it occupies the link for a few round trips, so other requests never queue long behind it.
-//! - A call waits only for rounds that bring what it needs, or are about to, and only for as long as a round should take.
+//! - Guesses only fill the caches, under the same rules as other replies. They affect nothing but speed, and
+//!   report no error.
+//! - Only one round is in flight, and it occupies the link for a few round trips, so other requests never
+//!   queue long behind it.
+//! - A call waits only for rounds that bring what it needs, or are about to, and only for as long as a round
+//!   should take.
 
 mod round;
 mod walk;
@@ -45,22 +49,26 @@ const WINDOW_MAX: u64 = 2 << 20;
 const ROUND_BYTES_MIN: u64 = 16 << 10;
 const ROUND_BYTES_MAX: u64 = 4 << 20;
 const ROUND_BYTES_AT_FIRST: u64 = 128 << 10;
-/// A round should take this many round trips, two of which it spends waiting, plus a time for the nodes' work.
+/// A round should take this many round trips, two of which it spends waiting, plus a time for the nodes'
+/// work.
 const ROUND_TRIPS_PER_ROUND: u32 = 4;
 const WORK_TIME: Duration = Duration::from_millis(15);
-/// On a slow link, rounds shrink by this factor for a while after an application has sent a query, so that its next one does not queue.
+/// On a slow link, rounds shrink by this factor for a while after an application has sent a query, so that
+/// its next one does not queue.
 const YIELD_DIVISOR: u64 = 4;
 const YIELD_TIME: Duration = Duration::from_millis(250);
 /// A call stops waiting for a round that takes this many times as long.
 const PATIENCE: u32 = 4;
-/// The reads of a round are split into requests of about this size, whose files become available one after another.
+/// The reads of a round are split into requests of about this size, whose files become available one after
+/// another.
 const READ_BYTES: u64 = 256 << 10;
 /// A walk ends after this pause, and a round is abandoned after this time.
 const PAUSE: Duration = Duration::from_millis(LEASE_MS as u64);
 /// The largest directory in which lookups fetch pages, and the maximum number of pending pages.
 const PAGED_ENTRIES_MAX: u64 = 32 << 10;
 const PAGES_MAX: usize = 32;
-/// The number of inodes whose directory is remembered. The kernel repeats a lookup after a fraction of a second.
+/// The number of inodes whose directory is remembered. The kernel repeats a lookup after a fraction of a
+/// second.
 const PLACES_MAX: usize = 16 << 10;
 
 /// Guesses what applications need next.
@@ -236,8 +244,9 @@ impl<C: Cluster> Prefetcher<C> {
         }
     }
 
-    /// Waits for the round that brings the file `inode`. Readers of an open directory also wait for the rounds before that one, because
-    /// they would otherwise fetch one by one what is about to arrive together.
+    /// Waits for the round that brings the file `inode`. Readers of an open directory also wait for the
+    /// rounds before that one, because they would otherwise fetch one by one what is about to arrive
+    /// together.
     pub(crate) async fn before_open(&self, inode: InodeNumber) {
         let is_coming = |state: &State| state.is_running && state.is_about_to_guess(inode);
         let (extents, _) = Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX).into_parts();
@@ -285,7 +294,8 @@ impl<C: Cluster> Prefetcher<C> {
         }
     }
 
-    /// Records that an application is about to change `inode`, and waits for its write lease if that is on its way.
+    /// Records that an application is about to change `inode`, and waits for its write lease if that is on
+    /// its way.
     pub(crate) async fn before_change(self: &Arc<Self>, kind: Kind, inode: InodeNumber) {
         let Mount {
             options,
@@ -312,7 +322,8 @@ impl<C: Cluster> Prefetcher<C> {
             .await
     }
 
-    /// Waits while `is_pending`, but only as long as the current round should take. Returns whether it was pending at first.
+    /// Waits while `is_pending`, but only as long as the current round should take. Returns whether it was
+    /// pending at first.
     async fn wait_while(&self, is_pending: impl Fn(&State) -> bool + Send + Sync) -> bool {
         let began = || {
             let state = self.state.lock();
@@ -431,7 +442,8 @@ impl<C: Cluster> Prefetcher<C> {
             let state = &mut *self.state.lock();
             let speed = self.round_time().div_duration_f64(state.round_began.elapsed());
             let fitting = (bytes as f64 * speed) as u64;
-            // A small round says little about the link: it may be quick on a slow one, or wait for a disk on a fast one.
+            // A small round says little about the link: it may be quick on a slow one, or wait for a disk on
+            // a fast one.
             let is_too_large = speed < 1.0 && round.bytes > ROUND_BYTES_MIN;
             let least = if is_too_large {
                 state.round_bytes / 2
@@ -471,7 +483,8 @@ impl<C: Cluster> Prefetcher<C> {
         metadata_bytes + read.iter().sum::<u64>()
     }
 
-    /// Sends `guesses`, and caches the replies like those to ordinary queries. Returns their approximate size.
+    /// Sends `guesses`, and caches the replies like those to ordinary queries. Returns their approximate
+    /// size.
     async fn ask(&self, guesses: &[Guess]) -> u64 {
         let (leases, mut entries) = (&self.mount.leases, 0);
         let undecided = leases.undecided();
@@ -515,7 +528,8 @@ impl<C: Cluster> Prefetcher<C> {
         entries * round::ENTRY_BYTES
     }
 
-    /// Fetches the beginnings of files into the chunk cache, with one request to each holder. Returns their size.
+    /// Fetches the beginnings of files into the chunk cache, with one request to each holder. Returns their
+    /// size.
     async fn read(&self, heads: &[(InodeNumber, u64)]) -> u64 {
         let Mount {
             cluster,

@@ -1,13 +1,14 @@
 //! Distinguishes sequential from random readers, and decides what to fetch ahead.
 //!
-//! A handle has several *runs* of adjacent reads, because all programs of a guest share one handle. What is fetched beyond a read stays
-//! in proportion to the bytes of its run: first nothing, then growing blocks, then whole chunks ahead. Only a reader that begins at the
-//! start of the file, or states where it will stop, gets whole chunks at once.
+//! A handle has several *runs* of adjacent reads, because all programs of a guest share one handle. What is
+//! fetched beyond a read stays in proportion to the bytes of its run: first nothing, then growing blocks,
+//! then whole chunks ahead. Only a reader that begins at the start of the file, or states where it will stop,
+//! gets whole chunks at once.
 //!
-//! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and doubles up to its limit,
-//! or is full immediately if the offset at which the reader will stop is known. The limit is doubled while a reader in a long
-//! sequential run has to wait for its chunks. Only such a reader benefits, and with doubled windows many slower readers would evict
-//! each other's chunks from the cache.
+//! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and
+//! doubles up to its limit, or is full immediately if the offset at which the reader will stop is known. The
+//! limit is doubled while a reader in a long sequential run has to wait for its chunks. Only such a reader
+//! benefits, and with doubled windows many slower readers would evict each other's chunks from the cache.
 //!
 //! This module does no I/O and must not know extents, caches or the cluster.
 
@@ -15,18 +16,21 @@ use std::ops::Range;
 
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 
-/// Maximum number of chunks fetched ahead of a reader that does not have to wait: a few concurrent requests to each of three nodes.
+/// Maximum number of chunks fetched ahead of a reader that does not have to wait: a few concurrent requests
+/// to each of three nodes.
 pub const READAHEAD_CHUNKS_MAX: u64 = 8;
 
 const CHUNK: u64 = CHUNK_BYTES_MAX as u64;
 
-/// Maximum distance by which sequential reads arrive out of order, because the kernel sends several concurrently.
+/// Maximum distance by which sequential reads arrive out of order, because the kernel sends several
+/// concurrently.
 const REORDER_BYTES_MAX: u64 = CHUNK;
 
 /// A reader that gets beyond this offset wants more than a header. It allows for the kernel's own readahead.
 pub const HEAD_BYTES: u64 = 512 << 10;
 
-/// The sizes of the aligned blocks in which a chunk is fetched for a reader that is not sequential, in ascending order.
+/// The sizes of the aligned blocks in which a chunk is fetched for a reader that is not sequential, in
+/// ascending order.
 pub const FETCH_BYTES: [u32; 4] = [BLOCK_BYTES, 16 << 10, 64 << 10, 256 << 10];
 
 /// The length from which a run counts as sequential.
@@ -40,9 +44,11 @@ const RUNS_MAX: usize = 32;
 pub enum Pattern {
     /// From front to back: whole chunks are fetched.
     Sequential,
-    /// The beginning of a file, which may be all that the reader wants: twice as much as it has read is fetched.
+    /// The beginning of a file, which may be all that the reader wants: twice as much as it has read is
+    /// fetched.
     Head,
-    /// Anywhere: only the blocks of this size, one of [`FETCH_BYTES`], that contain the requested bytes are fetched.
+    /// Anywhere: only the blocks of this size, one of [`FETCH_BYTES`], that contain the requested bytes are
+    /// fetched.
     Random(u32),
 }
 
@@ -63,8 +69,8 @@ pub struct Observation {
 /// Limits of the readahead of one reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadaheadLimits {
-    /// Maximum number of chunks ahead, at most [`READAHEAD_CHUNKS_MAX`]. Doubled for a reader that has to wait, unless `end` is
-    /// set. With 0, the reader counts as [`Pattern::Random`].
+    /// Maximum number of chunks ahead, at most [`READAHEAD_CHUNKS_MAX`]. Doubled for a reader that has to
+    /// wait, unless `end` is set. With 0, the reader counts as [`Pattern::Random`].
     pub chunks: u64,
     /// The offset at which the reader ends, if known: it then reads everything before it, in order.
     pub end: Option<u64>,
@@ -123,7 +129,8 @@ impl Readahead {
         }
     }
 
-    /// Records that the latest read has to wait for a chunk. Every reader does so at the start of a run, which does not count.
+    /// Records that the latest read has to wait for a chunk. Every reader does so at the start of a run,
+    /// which does not count.
     pub fn note_wait(&mut self) {
         let window_bytes = READAHEAD_CHUNKS_MAX * CHUNK;
         if let Some(run) = self.runs.last_mut()
@@ -146,7 +153,8 @@ impl Readahead {
         };
         let is_first = run.bytes == 0;
         (run.bytes, run.read_to) = (run.bytes.saturating_add(length), run.read_to.max(end));
-        // A part of at most one chunk is fetched in blocks: a whole chunk would be more than the reader wants.
+        // A part of at most one chunk is fetched in blocks: a whole chunk would be more than the reader
+        // wants.
         let is_long = limits.end.is_some_and(|end| end.saturating_sub(offset) > CHUNK);
         let is_proven = run.window_chunks > 0 || (!is_first && run.bytes >= SEQUENTIAL_BYTES_MIN);
         let observation = if limits.chunks > 0 && (is_from_start || is_long || is_proven) {

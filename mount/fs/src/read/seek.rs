@@ -11,7 +11,8 @@ pub enum Sought {
     Hole,
 }
 
-/// Returns the first offset at or after `from` that may be what is `sought`. It is certain if it is below `page.known_to`.
+/// Returns the first offset at or after `from` that may be what is `sought`. It is certain if it is below
+/// `page.known_to`.
 pub(crate) fn find(page: &ExtentsPage, from: u64, sought: Sought) -> u64 {
     let mut extents = page.extents.iter().filter(|extent| extent.file_end() > from);
     if sought == Sought::Data {

@@ -13,7 +13,8 @@ use super::support::{
 use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, Order, WritePosition};
 use quorumfs_memory::{Connection, MemoryCluster};
 
-/// The commits of [`in_two_parts`] wait at least this long for the second part; a test that was delayed for longer is inconclusive.
+/// The commits of [`in_two_parts`] wait at least this long for the second part; a test that was delayed for
+/// longer is inconclusive.
 const SECOND_PART_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Length of the second part.
 const SECOND_PART_BYTES: u64 = 100;
@@ -33,8 +34,8 @@ fn appended(cluster: &MemoryCluster) -> Vec<u32> {
     appends.collect()
 }
 
-/// Sends the first part of an append of 1 MiB to `log`, runs `between`, appends from another mount, and sends the
-/// second part. The record must be contiguous. `more_bytes` is what the mount knows of the second part.
+/// Sends the first part of an append of 1 MiB to `log`, runs `between`, appends from another mount, and sends
+/// the second part. The record must be contiguous. `more_bytes` is what the mount knows of the second part.
 async fn in_two_parts(
     options: FsOptions,
     more_bytes: Option<u64>,

@@ -213,7 +213,8 @@ fn change() -> impl Strategy<Value = Change> {
     ]
 }
 
-/// Looks up directory `number`: the root for 0, otherwise one of two subdirectories that were created beforehand.
+/// Looks up directory `number`: the root for 0, otherwise one of two subdirectories that were created
+/// beforehand.
 async fn directory(fs: &Mount, number: usize) -> Result<InodeNumber, FsError> {
     match number {
         0 => Ok(ROOT),

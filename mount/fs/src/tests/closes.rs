@@ -1,4 +1,5 @@
-//! With `durability=fsync`, other mounts see a file once it is closed, and a close that is committed after an eviction does no harm.
+//! With `durability=fsync`, other mounts see a file once it is closed, and a close that is committed after an
+//! eviction does no harm.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

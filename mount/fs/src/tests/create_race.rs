@@ -17,7 +17,8 @@ const NEW: NewFile = NewFile {
     gid: 0,
 };
 
-/// Creates two mounts. `THREAD` then fails to create "file" on the first, because the second has already created it.
+/// Creates two mounts. `THREAD` then fails to create "file" on the first, because the second has already
+/// created it.
 async fn failed_creation() -> (
     Arc<MemoryCluster>,
     Arc<Filesystem<Connection>>,

@@ -1,4 +1,5 @@
-//! With `durability=fsync`, a sole writer defers its appends. They stay atomic and ordered relative to those of other mounts.
+//! With `durability=fsync`, a sole writer defers its appends. They stay atomic and ordered relative to those
+//! of other mounts.
 
 use bytes::Bytes;
 use quorumfs_proto::command::Privileges;

@@ -109,7 +109,8 @@ async fn a_file_that_has_lost_bytes_does_not_replace_another() {
     assert_eq!(contents(&fs, "target").await, b"good");
 }
 
-/// Returns a mount with the intact file "target", and the open file "new", whose data was lost in the background.
+/// Returns a mount with the intact file "target", and the open file "new", whose data was lost in the
+/// background.
 async fn with_lost_write() -> (Arc<Filesystem<Connection>>, InodeNumber, Handle) {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());

@@ -261,7 +261,8 @@ async fn with_durability_fsync_closes_are_committed_in_order() {
         }
     };
     let watching = async {
-        // Check the state that a crash at any moment would leave: no missing or empty file precedes a complete one.
+        // Check the state that a crash at any moment would leave: no missing or empty file precedes a
+        // complete one.
         for _ in 0..40 {
             let mut sizes = Vec::new();
             for number in (0..FILES).rev() {

@@ -1,4 +1,5 @@
-//! Guarantees to the kernel: replies are no older than their requests, and the work that it leaves to the filesystem is done.
+//! Guarantees to the kernel: replies are no older than their requests, and the work that it leaves to the
+//! filesystem is done.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Privileges};

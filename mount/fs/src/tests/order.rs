@@ -34,7 +34,8 @@ async fn queued_closes_are_committed_in_order_and_before_later_changes() {
     close(&fs, data_handle).await;
     write(&fs, done_handle, 0, b"done").await;
     close(&fs, done_handle).await;
-    // The file is written again while the first commit waits. The second close gets its own position in the queue.
+    // The file is written again while the first commit waits. The second close gets its own position in the
+    // queue.
     tokio::task::yield_now().await;
     let again = fs.open(data, read_write()).await.unwrap().handle;
     write(&fs, again, 0, b"again").await;

@@ -1,7 +1,7 @@
 //! Random operations of two mounts on one cluster, against a model that is a map of byte vectors.
 //!
-//! While a file is open on one mount, the other does not touch its content; after its close either may open it and must
-//! see every byte (close-to-open). Names are changed by both mounts at any time.
+//! While a file is open on one mount, the other does not touch its content; after its close either may open
+//! it and must see every byte (close-to-open). Names are changed by both mounts at any time.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -1,4 +1,5 @@
-//! After an eviction, deferred changes destroy nothing, and rejected files are saved in the recovery directory.
+//! After an eviction, deferred changes destroy nothing, and rejected files are saved in the recovery
+//! directory.
 
 use std::sync::atomic::Ordering::SeqCst;
 

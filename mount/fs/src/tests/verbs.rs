@@ -323,8 +323,8 @@ async fn a_chunk_of_many_extents_is_not_fetched_for_each() {
     }
     close(&fs, handle).await;
     assert!(contents(&reader, "database").await == data);
-    // The chunk is fetched once up to the end known from the first page of extents, and once in full. The reader and its read-ahead
-    // may each make both fetches.
+    // The chunk is fetched once up to the end known from the first page of extents, and once in full. The
+    // reader and its read-ahead may each make both fetches.
     let gets = cluster.gets.load(Ordering::Relaxed);
     assert!(gets <= 4, "{gets} fetches for 250 extents of one chunk");
 }
@@ -515,8 +515,8 @@ async fn holes_and_truncated_ranges_read_as_zeros() {
     assert_eq!(fs.attributes(inode, None).await.unwrap().size, 0);
 }
 
-/// Readers concurrent with a writer and its commits see every byte that was written before the read began, whatever
-/// stage it is in.
+/// Readers concurrent with a writer and its commits see every byte that was written before the read began,
+/// whatever stage it is in.
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn a_reader_never_sees_less_than_was_written_before() {
     const BLOCKS: u64 = 48;

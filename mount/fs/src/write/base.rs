@@ -1,7 +1,9 @@
-//! The state of a file that the changes of this mount's applications are based on, and what an absence means for each handle.
+//! The state of a file that the changes of this mount's applications are based on, and what an absence means
+//! for each handle.
 //!
-//! While the mount is in contact, the base is the newest version that it knows. The base freezes when a tenure ends, before any later
-//! attributes arrive, and stays frozen until [`crate::write::validation`] has compared it. This module does no I/O.
+//! While the mount is in contact, the base is the newest version that it knows. The base freezes when a
+//! tenure ends, before any later attributes arrive, and stays frozen until [`crate::write::validation`] has
+//! compared it. This module does no I/O.
 
 use quorumfs_proto::{Attributes, Timestamp};
 
@@ -33,12 +35,14 @@ impl Base {
         self.frozen
     }
 
-    /// Whether other clients have written between two commits of this mount, so that its applications expect such writes.
+    /// Whether other clients have written between two commits of this mount, so that its applications expect
+    /// such writes.
     pub fn is_shared(&self) -> bool {
         self.is_shared
     }
 
-    /// Counts a write handle. Writes of other clients before the first one are those of a service that has moved here.
+    /// Counts a write handle. Writes of other clients before the first one are those of a service that has
+    /// moved here.
     pub fn writer_opened(&mut self) {
         if self.writers == 0 {
             (self.last_own, self.is_shared) = (None, false);
@@ -50,7 +54,8 @@ impl Base {
         self.writers -= 1;
     }
 
-    /// Records that a command is sent. If the previous one had no result, the next gap between versions may be its work.
+    /// Records that a command is sent. If the previous one had no result, the next gap between versions may
+    /// be its work.
     pub fn begin_command(&mut self) {
         if std::mem::replace(&mut self.is_undecided, true) {
             self.last_own = None;
@@ -72,14 +77,16 @@ impl Base {
         });
     }
 
-    /// Lets the base follow the known version again. Writes during the absence do not make the file a shared one.
+    /// Lets the base follow the known version again. Writes during the absence do not make the file a shared
+    /// one.
     pub fn thaw(&mut self) {
         if self.frozen.take().is_some() {
             self.last_own = None;
         }
     }
 
-    /// Records that a command of this mount has made this number of `changes` to the data, which now has this `version`.
+    /// Records that a command of this mount has made this number of `changes` to the data, which now has this
+    /// `version`.
     pub fn committed(&mut self, version: u64, changes: u64) {
         match &mut self.frozen {
             // The command was applied before the tenure ended, and only its reply is late.
@@ -93,7 +100,8 @@ impl Base {
         }
     }
 
-    /// Records that an application has locked the clean file at `version`, and therefore reads it again before it writes.
+    /// Records that an application has locked the clean file at `version`, and therefore reads it again
+    /// before it writes.
     pub fn locked_at(&mut self, version: u64) {
         if let Some(frozen) = &mut self.frozen {
             frozen.content_version = version;
@@ -114,7 +122,8 @@ pub struct HandleHistory {
     pub was_absent: bool,
     /// Whether it has made no change since then.
     pub is_unchecked: bool,
-    /// Whether another client changed its file during the absence, and its process has not locked the file since.
+    /// Whether another client changed its file during the absence, and its process has not locked the file
+    /// since.
     pub is_outdated: bool,
     /// Whether the handle fails with EIO until it is closed.
     pub is_fenced: bool,

@@ -1,14 +1,15 @@
 //! The uncommitted bytes of one file.
 //!
-//! Guarantees: reads through the buffer see the newest bytes; bytes that are committed together fill as few chunks as possible; a
-//! full chunk of a sequential writer is sealed immediately.
+//! Guarantees: reads through the buffer see the newest bytes; bytes that are committed together fill as few
+//! chunks as possible; a full chunk of a sequential writer is sealed immediately.
 //!
-//! The buffer has two stages. *Active* segments are mutable; they are disjoint, and none crosses a multiple of [`CELL_BYTES`] (the
-//! border of a *cell*), so that a fully written cell becomes one chunk. A [`Pack`] is *sealed*: the immutable data of one future
-//! chunk, with the file ranges of its bytes.
+//! The buffer has two stages. *Active* segments are mutable; they are disjoint, and none crosses a multiple
+//! of [`CELL_BYTES`] (the border of a *cell*), so that a fully written cell becomes one chunk. A [`Pack`] is
+//! *sealed*: the immutable data of one future chunk, with the file ranges of its bytes.
 //!
-//! Invariants: packs are committed in the order in which they were sealed; a later pack overrides an earlier one, active segments
-//! override all packs. An empty pack is a *truncation* to zero, which hides the committed data and all earlier packs.
+//! Invariants: packs are committed in the order in which they were sealed; a later pack overrides an earlier
+//! one, active segments override all packs. An empty pack is a *truncation* to zero, which hides the
+//! committed data and all earlier packs.
 //!
 //! This module uses no I/O, clock or randomness, and must not know chunk ids, commands or the cluster.
 
@@ -29,17 +30,20 @@ pub const CELL_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 /// Maximum number of ranges in one pack: four such packs fill a command.
 pub const PACK_RANGES_MAX: usize = COMMAND_EXTENTS_MAX / 4;
 
-/// Memory of a range in addition to its bytes (map node, buffer header, extent), so that many tiny writes are charged for the
-/// memory that they use.
+/// Memory of a range in addition to its bytes (map node, buffer header, extent), so that many tiny writes are
+/// charged for the memory that they use.
 const RANGE_OVERHEAD_BYTES: u64 = 128;
 
-/// A full commit is due when the number of active ranges exceeds this limit, which is the most that fit into one pack.
+/// A full commit is due when the number of active ranges exceeds this limit, which is the most that fit into
+/// one pack.
 const ACTIVE_RANGES_MAX: usize = PACK_RANGES_MAX;
 
-/// The amount of active data that triggers a full commit. It lets random writers fill chunks, yet is a small part of the dirty limit.
+/// The amount of active data that triggers a full commit. It lets random writers fill chunks, yet is a small
+/// part of the dirty limit.
 const ACTIVE_BYTES_MAX: u64 = 8 << 20;
 
-/// The number of sealed packs that triggers a commit. One command per 8 MiB is negligible, and frees buffer space early.
+/// The number of sealed packs that triggers a commit. One command per 8 MiB is negligible, and frees buffer
+/// space early.
 const SEALED_PACKS_MAX: usize = 8;
 
 /// A range of a file, and the offset of its bytes in a pack.
@@ -126,8 +130,8 @@ pub fn packs_of(offset: u64, data: Bytes) -> Vec<Arc<Pack>> {
     buffer.sealed.into()
 }
 
-/// Like [`packs_of`], for several `writes` at offsets. Where they overlap, the later one wins. With `prefers_inline`, as
-/// [`WriteBuffer::seal_inline`].
+/// Like [`packs_of`], for several `writes` at offsets. Where they overlap, the later one wins. With
+/// `prefers_inline`, as [`WriteBuffer::seal_inline`].
 pub fn packs_of_all(writes: impl Iterator<Item = (u64, Bytes)>, prefers_inline: bool) -> Vec<Arc<Pack>> {
     let mut buffer = WriteBuffer::default();
     for (offset, data) in writes {
@@ -188,7 +192,8 @@ impl WriteBuffer {
         self.active_bytes + self.active.len() as u64 * RANGE_OVERHEAD_BYTES + self.sealed_footprint_bytes
     }
 
-    /// Uncommitted bytes since the last truncation; bytes written again while their pack is sealed count twice.
+    /// Uncommitted bytes since the last truncation; bytes written again while their pack is sealed count
+    /// twice.
     pub fn bytes(&self) -> u64 {
         self.bytes_after(self.truncation.unwrap_or(0))
     }
@@ -333,8 +338,8 @@ impl WriteBuffer {
         }
     }
 
-    /// Fills a gap, by extending the segment that ends at `offset` or by adding a segment. A new segment reuses `data` if it is not
-    /// shared.
+    /// Fills a gap, by extending the segment that ends at `offset` or by adding a segment. A new segment
+    /// reuses `data` if it is not shared.
     fn add(&mut self, cell: u64, offset: u64, data: Bytes) {
         self.active_bytes += data.len() as u64;
         *self.cells.entry(cell).or_default() += data.len() as u64;
@@ -370,8 +375,8 @@ impl WriteBuffer {
         self.seal_in_packs_of(CELL_BYTES as usize)
     }
 
-    /// Seals all active segments into inline packs, if one command can carry them together with the sealed packs. A caller that waits
-    /// for them then saves the round trip and the flush of a put.
+    /// Seals all active segments into inline packs, if one command can carry them together with the sealed
+    /// packs. A caller that waits for them then saves the round trip and the flush of a put.
     pub fn seal_inline(&mut self) {
         if self.bytes_after(0) <= COMMAND_INLINE_BYTES_MAX as u64 {
             self.seal_in_packs_of(INLINE_BYTES_MAX as usize);
@@ -435,7 +440,8 @@ impl WriteBuffer {
         pack
     }
 
-    /// Returns the oldest packs up to `last_sequence` that fit into one command. They remain until [`WriteBuffer::remove_through`].
+    /// Returns the oldest packs up to `last_sequence` that fit into one command. They remain until
+    /// [`WriteBuffer::remove_through`].
     pub fn next_batch(&self, last_sequence: u64) -> Vec<Arc<Pack>> {
         let (mut extents, mut inline_bytes) = (0, 0);
         let fits = |pack: &&Arc<Pack>| {

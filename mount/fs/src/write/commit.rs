@@ -1,11 +1,13 @@
 //! Decides when and how the dirty data of a file is committed. [`crate::write::send`] builds the commands.
 //!
-//! Invariants: commands that change the data of a file are sent one at a time under its commit lock, so they take effect in the order
-//! of the writes. Packs stay readable in the buffer until their command has completed.
+//! Invariants: commands that change the data of a file are sent one at a time under its commit lock, so they
+//! take effect in the order of the writes. Packs stay readable in the buffer until their command has
+//! completed.
 //!
-//! Data either joins the write-back queue or is committed *directly*. If there is no space for the data of a direct commit, it is
-//! kept and retried. After a conflict it is saved in the recovery directory. After any other failure it is discarded, and each handle
-//! reports the error, as after a failed write-back in the kernel ([`crate::write::failures`]).
+//! Data either joins the write-back queue or is committed *directly*. If there is no space for the data of a
+//! direct commit, it is kept and retried. After a conflict it is saved in the recovery directory. After any
+//! other failure it is discarded, and each handle reports the error, as after a failed write-back in the
+//! kernel ([`crate::write::failures`]).
 
 mod accept;
 mod append;
@@ -31,12 +33,13 @@ use crate::write_back::WriteBack;
 use crate::write_back::deferral::DirectCommit;
 use crate::{Cluster, Durability, OpenInode, Put};
 
-/// Maximum number of unfinished puts that one command waits for. A command that waited for all of them would free buffer space only
-/// after the last put, and the network would be idle until the application has written more.
+/// Maximum number of unfinished puts that one command waits for. A command that waited for all of them would
+/// free buffer space only after the last put, and the network would be idle until the application has written
+/// more.
 const AWAITED_PUTS_MAX: usize = 8;
 
-/// Maximum number of concurrent background commits. The other lanes stay free for calls that an application waits for, which would
-/// otherwise queue behind the commits of all dirty files.
+/// Maximum number of concurrent background commits. The other lanes stay free for calls that an application
+/// waits for, which would otherwise queue behind the commits of all dirty files.
 const BACKGROUND_COMMITS_MAX: usize = LANES_MAX as usize / 2;
 
 /// Decides when the data of a file is committed, and whether through the write-back queue.
@@ -84,7 +87,8 @@ impl<C: Cluster> Committer<C> {
             .await
     }
 
-    /// Commits the data that must precede a change which other mounts can see. Lost data is reported to the handles of the file.
+    /// Commits the data that must precede a change which other mounts can see. Lost data is reported to the
+    /// handles of the file.
     ///
     /// # Errors
     /// Fails if the data is still uncommitted. The change must not be made then.
@@ -98,17 +102,20 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Whether commits continue after a call has timed out, because the application might never learn of a failure.
+    /// Whether commits continue after a call has timed out, because the application might never learn of a
+    /// failure.
     fn keeps_bytes(&self) -> bool {
         self.mount.options.durability == Durability::Fsync
     }
 
-    /// Tries to commit the data of `open_inode` as part of the write-back queue. Returns false if it needs a direct commit.
+    /// Tries to commit the data of `open_inode` as part of the write-back queue. Returns false if it needs a
+    /// direct commit.
     async fn commit_with_queue(&self, open_inode: &OpenInode<C>, scope: Scope) -> Result<bool, FsError> {
         if scope != Scope::Everything {
             return Ok(false);
         }
-        // Finish the puts first, so that entries of other applications do not wait for them. The commit checks their results.
+        // Finish the puts first, so that entries of other applications do not wait for them. The commit
+        // checks their results.
         self.mount.dirty.seal(open_inode, scope);
         self.write_back
             .within_call_time(|| open_inode.awaited(), interruptible(open_inode.puts().map(Ok)))
@@ -141,8 +148,8 @@ impl<C: Cluster> Committer<C> {
             .await
     }
 
-    /// Commits in a background task, unless one is already waiting to commit this file; that task's scope is then widened to
-    /// include `scope`.
+    /// Commits in a background task, unless one is already waiting to commit this file; that task's scope is
+    /// then widened to include `scope`.
     pub(crate) fn commit_in_background(self: &Arc<Self>, open_inode: &OpenInode<C>, scope: Scope) {
         if let Some(last) = self.write_back.queue_appends(open_inode) {
             drop(self.write_back.start_commits(last));
@@ -221,7 +228,8 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Drops the refused data of a file that was closed and deleted, which would otherwise keep the file's space from being freed.
+    /// Drops the refused data of a file that was closed and deleted, which would otherwise keep the file's
+    /// space from being freed.
     fn drop_if_deleted(&self, open_inode: &OpenInode<C>) {
         if open_inode.state.lock().pending.refusal().is_none()
             || self.mount.open.use_count(open_inode.inode) > 0
@@ -238,8 +246,8 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Sends `operation`, which refers to `open_inode`, together with the commit of the bytes written before the call: in the same command,
-    /// unless the cluster rejects that.
+    /// Sends `operation`, which refers to `open_inode`, together with the commit of the bytes written before
+    /// the call: in the same command, unless the cluster rejects that.
     pub(crate) async fn commit_with(
         &self,
         open_inode: &OpenInode<C>,
@@ -309,8 +317,8 @@ impl<C: Cluster> Committer<C> {
         sent.map_err(|error| state.explain(error))
     }
 
-    /// Waits until the mount can buffer more data of `open_inode`, and commits all dirty files meanwhile. Any put helps to free space.
-    /// Returns false if the buffers are full of refused data.
+    /// Waits until the mount can buffer more data of `open_inode`, and commits all dirty files meanwhile. Any
+    /// put helps to free space. Returns false if the buffers are full of refused data.
     async fn has_buffer_space(self: &Arc<Self>, open_inode: &OpenInode<C>) -> Result<bool, FsError> {
         let commit_all = || {
             for dirty in self.mount.dirty.open_inodes() {
@@ -339,7 +347,8 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Announces a write to `open_inode` that bypasses the buffer, and commits the entries of the queue that must precede it.
+    /// Announces a write to `open_inode` that bypasses the buffer, and commits the entries of the queue that
+    /// must precede it.
     async fn begin_unbuffered<'a>(
         self: &'a Arc<Self>,
         open_inode: &'a OpenInode<C>,
@@ -353,7 +362,8 @@ impl<C: Cluster> Committer<C> {
             .await
     }
 
-    /// Commits the buffered data that precedes the write of `direct`, and returns its last pack. The caller holds the commit lock.
+    /// Commits the buffered data that precedes the write of `direct`, and returns its last pack. The caller
+    /// holds the commit lock.
     async fn commit_earlier(
         &self,
         open_inode: &OpenInode<C>,
@@ -378,7 +388,8 @@ fn cuts_off_pending<Put>(operation: &Operation, state: &InodeState<Put>) -> bool
     })
 }
 
-/// Returns the packs up to `last` for the next command, of which at most [`AWAITED_PUTS_MAX`] have unfinished puts.
+/// Returns the packs up to `last` for the next command, of which at most [`AWAITED_PUTS_MAX`] have unfinished
+/// puts.
 fn next_ready_batch<C: Cluster>(state: &InodeState<Put<C>>, last: u64) -> Vec<Arc<Pack>> {
     let mut awaited = 0;
     let is_ready = |pack: &Arc<Pack>| {

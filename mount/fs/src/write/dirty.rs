@@ -1,7 +1,8 @@
 //! Buffers and seals written data, starts its puts, and limits the total amount of dirty data.
 //!
-//! Invariant: a file is in `Totals::open_inodes` if and only if it has uncommitted data, and its memory footprint counts towards the
-//! limit. The lock on the totals is taken while a file's state is locked, and no other lock is taken under it.
+//! Invariant: a file is in `Totals::open_inodes` if and only if it has uncommitted data, and its memory
+//! footprint counts towards the limit. The lock on the totals is taken while a file's state is locked, and no
+//! other lock is taken under it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::write::drain_limit::DrainLimit;
 use crate::write::pending::{PendingWrites, Refusal, WriteAttributes};
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
-/// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does not block other
-/// writers.
+/// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does
+/// not block other writers.
 const RESERVE_DIVISOR: u64 = 16;
 
 #[derive(Debug)]
@@ -32,8 +33,8 @@ struct Totals<Put> {
     open_inodes: BTreeMap<InodeNumber, Arc<SharedInode<Put>>>,
 }
 
-/// Maximum number of puts in flight for one file. That saturates the network and the disks; more would only delay the puts and
-/// commands of other applications.
+/// Maximum number of puts in flight for one file. That saturates the network and the disks; more would only
+/// delay the puts and commands of other applications.
 const FILE_PUTS_MAX: usize = 32;
 
 /// The uncommitted data of all files of a mount.
@@ -43,7 +44,8 @@ pub(crate) struct DirtyData<C: Cluster> {
     options: FsOptions,
     totals: Mutex<Totals<Put<C>>>,
     freed: Notify,
-    /// Wakes the worker that commits by age. Notified when a file becomes dirty, and when a change is deferred.
+    /// Wakes the worker that commits by age. Notified when a file becomes dirty, and when a change is
+    /// deferred.
     pub(crate) added: Arc<Notify>,
     drain_limit: Arc<DrainLimit>,
 }
@@ -63,7 +65,8 @@ impl<C: Cluster> DirtyData<C> {
         }
     }
 
-    /// Applies `change` to the pending writes of `open_inode`, whose locked state is `state`, and charges the difference in memory.
+    /// Applies `change` to the pending writes of `open_inode`, whose locked state is `state`, and charges the
+    /// difference in memory.
     pub(super) fn change<T>(
         &self,
         open_inode: &OpenInode<C>,
@@ -73,7 +76,8 @@ impl<C: Cluster> DirtyData<C> {
         let before = state.pending.footprint_bytes();
         let result = change(&mut state.pending);
         let after = state.pending.footprint_bytes();
-        // A late commit may still hold the clean state of an earlier open of the file, while the state of a newer open is listed.
+        // A late commit may still hold the clean state of an earlier open of the file, while the state of a
+        // newer open is listed.
         if after == before {
             return result;
         }
@@ -108,8 +112,8 @@ impl<C: Cluster> DirtyData<C> {
         self.totals.lock().bytes
     }
 
-    /// Waits until there is space for more dirty data of `open_inode`. Calls `write_back_all` whenever there is none. Returns false
-    /// if refused data fills the buffers, because that may never leave.
+    /// Waits until there is space for more dirty data of `open_inode`. Calls `write_back_all` whenever there
+    /// is none. Returns false if refused data fills the buffers, because that may never leave.
     pub(crate) async fn wait_for_space(
         &self,
         open_inode: &SharedInode<Put<C>>,
@@ -139,7 +143,8 @@ impl<C: Cluster> DirtyData<C> {
         &self.drain_limit
     }
 
-    /// Writes `data` to the buffer of `open_inode`, whose locked state is `state`, and starts the puts of full chunks.
+    /// Writes `data` to the buffer of `open_inode`, whose locked state is `state`, and starts the puts of
+    /// full chunks.
     pub(crate) fn add_to_buffer(
         &self,
         open_inode: &OpenInode<C>,
@@ -253,7 +258,8 @@ impl<C: Cluster> DirtyData<C> {
         self.change(open_inode, state, |pending| pending.settle(last));
     }
 
-    /// Keeps the data of `open_inode`, which could not be stored because of `error`, for later attempts. The caller holds the commit lock.
+    /// Keeps the data of `open_inode`, which could not be stored because of `error`, for later attempts. The
+    /// caller holds the commit lock.
     pub(crate) fn keep_refused(&self, open_inode: &OpenInode<C>, error: FsError) {
         let mut state = open_inode.state.lock();
         if state.pending.refusal().is_none() {
@@ -267,7 +273,8 @@ impl<C: Cluster> DirtyData<C> {
         });
     }
 
-    /// Seals all data of `open_inode` for the recovery directory, and returns the last pack. The caller holds the commit lock.
+    /// Seals all data of `open_inode` for the recovery directory, and returns the last pack. The caller holds
+    /// the commit lock.
     pub(crate) fn seal_for_recovery(&self, open_inode: &OpenInode<C>) -> u64 {
         let state = &mut *open_inode.state.lock();
         let end = state.committed_size();

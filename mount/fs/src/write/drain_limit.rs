@@ -1,9 +1,10 @@
 //! Limits the write-back queue to the amount that this mount has been measured to commit in one second.
 //!
-//! A mount that recalls a lease waits for the whole queue, and a crash loses it. A queue of fixed size would drain in a moment on a
-//! fast network and in half a minute on a slow one.
+//! A mount that recalls a lease waits for the whole queue, and a crash loses it. A queue of fixed size would
+//! drain in a moment on a fast network and in half a minute on a slow one.
 //!
-//! Each put and each command gives a lower bound on the throughput, and raises the limit accordingly. A late commit halves the limit.
+//! Each put and each command gives a lower bound on the throughput, and raises the limit accordingly. A late
+//! commit halves the limit.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -12,8 +13,8 @@ use quorumfs_proto::limits::{QUEUE_BYTES_MAX, QUEUE_ENTRIES_MAX};
 
 /// The time in which the queue should be committed.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
-/// The limits before the first measurement: the bytes sent in a second at 2 Mbit/s, and about as many entries as fit into one
-/// command.
+/// The limits before the first measurement: the bytes sent in a second at 2 Mbit/s, and about as many entries
+/// as fit into one command.
 const BYTES_AT_FIRST: u64 = 256 << 10;
 const ENTRIES_AT_FIRST: u64 = 128;
 /// The limits are not halved below these, so that there are still commits to measure.

@@ -1,8 +1,9 @@
 //! Remembers which files have lost written data, and decides which calls report that.
 //!
-//! The kernel sends a close for every descriptor, including those that child processes have inherited and never look at. A close
-//! therefore reports a loss but does not consume it. The loss stays with the inode until an `fsync` has reported it, or until the
-//! file is emptied or deleted. As with `errseq_t` in Linux, each handle that was open by then reports it to one `fsync`.
+//! The kernel sends a close for every descriptor, including those that child processes have inherited and
+//! never look at. A close therefore reports a loss but does not consume it. The loss stays with the inode
+//! until an `fsync` has reported it, or until the file is emptied or deleted. As with `errseq_t` in Linux,
+//! each handle that was open by then reports it to one `fsync`.
 //!
 //! No other lock is taken under the lock of the table.
 
@@ -14,7 +15,8 @@ use quorumfs_proto::{FsError, InodeNumber};
 
 use crate::at_risk::Mark;
 
-/// Maximum number of remembered files: about 3 MiB. Beyond that, the closed file with the lowest number is forgotten; it was logged.
+/// Maximum number of remembered files: about 3 MiB. Beyond that, the closed file with the lowest number is
+/// forgotten; it was logged.
 const FILES_MAX: usize = 64 << 10;
 
 /// The calls that have reported a loss.
@@ -177,7 +179,8 @@ impl HandleFailures {
         self.report(|_, _| true)
     }
 
-    /// Reports a loss to one write, so that an application that never syncs or closes notices that it is losing data.
+    /// Reports a loss to one write, so that an application that never syncs or closes notices that it is
+    /// losing data.
     pub(crate) fn report_to_write(&self) -> Result<(), FsError> {
         self.report(|loss, seen| std::mem::replace(&mut seen.by_write, loss.number) < loss.number)
     }

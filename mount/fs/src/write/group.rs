@@ -1,8 +1,9 @@
-//! The writes to one file that bypass its buffer and wait for a command. Whichever gets the commit lock first sends a *group* of them.
+//! The writes to one file that bypass its buffer and wait for a command. Whichever gets the commit lock first
+//! sends a *group* of them.
 //!
-//! Invariant: each write learns its own fate. It is in at most one group, and the holder of the commit lock records the outcome for
-//! all members before it releases the lock. A write that has left the queue without an outcome has had no effect, and its caller sends
-//! it alone.
+//! Invariant: each write learns its own fate. It is in at most one group, and the holder of the commit lock
+//! records the outcome for all members before it releases the lock. A write that has left the queue without
+//! an outcome has had no effect, and its caller sends it alone.
 //!
 //! This module does no I/O, and no other lock is taken under its lock.
 
@@ -55,7 +56,8 @@ impl<File> WaitingWrites<File> {
         })
     }
 
-    /// Removes and returns the group of `own`, which begins with it. The buffer is committed up to the pack `committed`.
+    /// Removes and returns the group of `own`, which begins with it. The buffer is committed up to the pack
+    /// `committed`.
     pub fn take_group(&self, own: &Arc<WaitingWrite<File>>, committed: u64) -> Vec<Arc<WaitingWrite<File>>> {
         let (waiting, mut group) = (&mut *self.0.lock(), vec![Arc::clone(own)]);
         let Some(at) = waiting.iter().position(|other| Arc::ptr_eq(other, own)) else {

@@ -1,6 +1,7 @@
 //! The uncommitted changes to the data of one file, from the write until a command has settled them.
 //!
-//! Data is written to the buffer, sealed into packs, optionally deferred to the write-back queue, taken in batches and settled.
+//! Data is written to the buffer, sealed into packs, optionally deferred to the write-back queue, taken in
+//! batches and settled.
 //!
 //! Invariants:
 //! - Changes leave in the order in which they were made: the held append, then the packs by sequence.
@@ -46,7 +47,8 @@ pub enum Waiting {
     Caller,
 }
 
-/// The data of a file that is in the write-back queue. After an eviction, it is committed only if the file is unchanged.
+/// The data of a file that is in the write-back queue. After an eviction, it is committed only if the file is
+/// unchanged.
 #[derive(Clone, Copy, Debug)]
 pub struct Queued {
     pub through: Through,
@@ -73,7 +75,8 @@ pub struct HeldAppend {
     pub privileges: Privileges,
     /// When the first part arrived; reset when the mount replies to that write.
     pub since: Instant,
-    /// Whether a second part can be joined, with or without the commit lock. False once it is complete or being committed.
+    /// Whether a second part can be joined, with or without the commit lock. False once it is complete or
+    /// being committed.
     pub is_open: bool,
     /// Whether a second part is known to follow.
     pub expects_more: bool,
@@ -167,7 +170,8 @@ impl<Put> Default for PendingWrites<Put> {
     }
 }
 
-/// Writing. The transitions that change the memory footprint are private to `write`, where [`crate::write::dirty`] charges them.
+/// Writing. The transitions that change the memory footprint are private to `write`, where
+/// [`crate::write::dirty`] charges them.
 impl<Put> PendingWrites<Put> {
     pub fn buffer(&self) -> &WriteBuffer {
         &self.buffer
@@ -254,8 +258,8 @@ impl<Put> PendingWrites<Put> {
         self.commit_later();
     }
 
-    /// Closes the held append. Joins `data` to it if both fit into one chunk and nothing was written beyond the end of the first part
-    /// meanwhile, and returns whether it did.
+    /// Closes the held append. Joins `data` to it if both fit into one chunk and nothing was written beyond
+    /// the end of the first part meanwhile, and returns whether it did.
     pub(super) fn join_append(&mut self, data: &Bytes, privileges: Privileges, committed_size: u64) -> bool {
         let Some(held) = self.held_append.as_mut().filter(|held| held.is_open) else {
             return false;
@@ -272,14 +276,16 @@ impl<Put> PendingWrites<Put> {
         true
     }
 
-    /// Restarts the wait for the second part of the held append, which the kernel sends only after the reply to the first.
+    /// Restarts the wait for the second part of the held append, which the kernel sends only after the reply
+    /// to the first.
     pub fn append_replied(&mut self) {
         if let Some(held) = &mut self.held_append {
             held.since = Instant::now();
         }
     }
 
-    /// Records that an application has set attributes after the uncommitted writes, whose commit must not change them again.
+    /// Records that an application has set attributes after the uncommitted writes, whose commit must not
+    /// change them again.
     pub fn attributes_set(&mut self, changes: &AttributeChanges) {
         if changes.mtime.is_some() {
             self.mtime = None;
@@ -289,7 +295,8 @@ impl<Put> PendingWrites<Put> {
         }
     }
 
-    /// The session under whose lock the data was written, if that lock has been released. No other session may commit the data.
+    /// The session under whose lock the data was written, if that lock has been released. No other session
+    /// may commit the data.
     pub fn locked_in(&self) -> Option<SessionId> {
         self.locked_in
     }
@@ -340,7 +347,8 @@ impl<Put> PendingWrites<Put> {
         self.held_append.is_none() && self.direct_commits == 0 && self.refusal.is_none() && !self.is_rejected
     }
 
-    /// Routes all data written so far through the write-back queue. `committed` is the file without that data.
+    /// Routes all data written so far through the write-back queue. `committed` is the file without that
+    /// data.
     pub fn defer(&mut self, tenure: Tenure, committed: &Attributes, waiting: Waiting, are_appends: bool) {
         debug_assert!(self.may_defer());
         let kept_size = if self.buffer.truncation().is_some() {
@@ -396,7 +404,8 @@ impl<Put> PendingWrites<Put> {
         ))
     }
 
-    /// Returns the last pack that the queue must commit for an entry that ends at `last`. Refused data has left the queue.
+    /// Returns the last pack that the queue must commit for an entry that ends at `last`. Refused data has
+    /// left the queue.
     pub fn queued_up_to(&self, last: u64) -> u64 {
         self.queued()
             .map_or(0, |queued| self.last_of(queued.through).min(last))
@@ -429,7 +438,8 @@ impl<Put> PendingWrites<Put> {
         self.buffer.truncation() == Some(self.entered_through)
     }
 
-    /// Returns the last pack and the bytes of a new entry for the queued packs, unless entries cover them already.
+    /// Returns the last pack and the bytes of a new entry for the queued packs, unless entries cover them
+    /// already.
     pub fn take_entry(&mut self) -> Option<(u64, u64)> {
         let last = self.last_of(self.queued()?.through);
         if last <= self.entered_through {
@@ -475,7 +485,8 @@ impl<Put> PendingWrites<Put> {
         self.commit_later();
     }
 
-    /// Requests a background commit of `scope`. Returns false if one is waiting already, whose scope is widened instead.
+    /// Requests a background commit of `scope`. Returns false if one is waiting already, whose scope is
+    /// widened instead.
     pub fn request_background(&mut self, scope: Scope) -> bool {
         let waiting = self.background;
         self.background = waiting.max(Some(scope));
@@ -487,7 +498,8 @@ impl<Put> PendingWrites<Put> {
         self.background.take()
     }
 
-    /// Returns the oldest packs up to `last` that fit into one command. They stay readable until they are settled.
+    /// Returns the oldest packs up to `last` that fit into one command. They stay readable until they are
+    /// settled.
     pub fn batch(&self, last: u64) -> Vec<Arc<Pack>> {
         let mut packs = self.buffer.next_batch(last);
         if self.refusal.is_some() {
@@ -582,7 +594,8 @@ impl<Put> PendingWrites<Put> {
         self.refusal
     }
 
-    /// Keeps the data for later direct commits. It leaves the queue, where it would block the removals that free space.
+    /// Keeps the data for later direct commits. It leaves the queue, where it would block the removals that
+    /// free space.
     pub(super) fn refuse(&mut self, refusal: Refusal) {
         self.refusal.get_or_insert(refusal).error = refusal.error;
         (self.route, self.entered_through) = (Route::Direct, 0);
@@ -608,7 +621,8 @@ impl<Put> PendingWrites<Put> {
         self.rejections
     }
 
-    /// Prepares the data for the recovery directory: the held append becomes a write at the `end` of the file.
+    /// Prepares the data for the recovery directory: the held append becomes a write at the `end` of the
+    /// file.
     pub(super) fn begin_saving(&mut self, end: u64) {
         self.rejections += 1;
         if let Some(held) = self.held_append.take() {

@@ -1,7 +1,8 @@
-//! Builds every command that changes the data of an open file, adds its conditions, sends it, and records the outcome.
+//! Builds every command that changes the data of an open file, adds its conditions, sends it, and records the
+//! outcome.
 //!
-//! Invariant: a command references a chunk only after its put was acknowledged (P2). The caller holds the commit lock of each file,
-//! and decides what happens to the packs if the command fails.
+//! Invariant: a command references a chunk only after its put was acknowledged (P2). The caller holds the
+//! commit lock of each file, and decides what happens to the packs if the command fails.
 
 use std::sync::Arc;
 
@@ -24,11 +25,13 @@ use crate::write::pending::{HeldAppend, PendingWrites, Queued, Refusal, Through,
 use crate::write::tenure::Period;
 use crate::{Cluster, FreshContent as _, OpenInode, Put};
 
-/// Maximum number of times that a command replaces chunks which the cluster declared dead although their session is alive. Chunks of
-/// an expired session do not count: a session expires after a minute without contact, and a commit must outlast that (P6).
+/// Maximum number of times that a command replaces chunks which the cluster declared dead although their
+/// session is alive. Chunks of an expired session do not count: a session expires after a minute without
+/// contact, and a commit must outlast that (P6).
 const CHUNK_RETRIES_MAX: usize = 3;
 
-/// Maximum number of puts that one command repeats concurrently. One at a time would leave the link idle between them.
+/// Maximum number of puts that one command repeats concurrently. One at a time would leave the link idle
+/// between them.
 const REPEATED_PUTS_MAX: usize = 16;
 
 /// Whether a commit uses the puts that were started when its packs were sealed, or replaces their chunks.
@@ -153,7 +156,8 @@ pub(crate) struct ChunkRetries {
 }
 
 impl ChunkRetries {
-    /// Records that chunks of `session` are dead. Fails with [`FsError::Io`] if that has happened too often in this session.
+    /// Records that chunks of `session` are dead. Fails with [`FsError::Io`] if that has happened too often
+    /// in this session.
     pub(crate) fn record(&mut self, session: SessionId) -> Result<(), FsError> {
         if self.session.replace(session) != Some(session) {
             self.in_session = 0;
@@ -177,9 +181,10 @@ pub(crate) struct Entries {
 
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
 impl<C: Cluster> Mount<C> {
-    /// Whether data that a caller waits for is split into inline chunks. A file that is written only once stays in one chunk, which is
-    /// cheaper to read. Nodes that name no tenure may be too old for such commands. On nearly full disks, small chunks waste too much: they
-    /// lengthen the log, and their space returns only when their segment is rewritten.
+    /// Whether data that a caller waits for is split into inline chunks. A file that is written only once
+    /// stays in one chunk, which is cheaper to read. Nodes that name no tenure may be too old for such
+    /// commands. On nearly full disks, small chunks waste too much: they lengthen the log, and their space
+    /// returns only when their segment is rewritten.
     pub(crate) fn prefers_inline(&self, open_inode: &OpenInode<C>) -> bool {
         let is_rewritten = open_inode.state.lock().committed_size() > 0;
         is_rewritten
@@ -198,7 +203,8 @@ impl<C: Cluster> Mount<C> {
             .await
     }
 
-    /// Sends `data`, which is not in the write buffer, in one command. An append that succeeds settles the held append.
+    /// Sends `data`, which is not in the write buffer, in one command. An append that succeeds settles the
+    /// held append.
     pub(crate) async fn send_unbuffered(
         &self,
         open_inode: &OpenInode<C>,
@@ -220,11 +226,12 @@ impl<C: Cluster> Mount<C> {
         .map(drop)
     }
 
-    /// Like [`Self::send`], for packs of several files. The command begins with the queue entries in `before`.
+    /// Like [`Self::send`], for packs of several files. The command begins with the queue entries in
+    /// `before`.
     ///
     /// # Errors
-    /// [`FsError::Stale`] also if the command was not sent because of a conflict; [`FsError::Io`] instead if the conflict is that of
-    /// `requester`, and the command has no buffered data.
+    /// [`FsError::Stale`] also if the command was not sent because of a conflict; [`FsError::Io`] instead if
+    /// the conflict is that of `requester`, and the command has no buffered data.
     pub(crate) async fn send_together(
         &self,
         parts: &[Part<'_, C>],
@@ -347,7 +354,8 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Fails with [`FsError::Stale`] if the command would give a file rejected data, or the attributes that belong to such data.
+    /// Fails with [`FsError::Stale`] if the command would give a file rejected data, or the attributes that
+    /// belong to such data.
     fn require_unrejected(&self, parts: &[Part<'_, C>], before: &Entries) -> Result<(), FsError> {
         let changed = before.operations.iter().filter_map(|operation| match operation {
             Operation::SetAttributes { inode, .. } => self.open.find(inode.number()?),
@@ -361,7 +369,8 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Surrounds the `write` of `part` with the conditions of its file. If it `overdraws`, quotas do not reject it.
+    /// Surrounds the `write` of `part` with the conditions of its file. If it `overdraws`, quotas do not
+    /// reject it.
     fn with_conditions(
         &self,
         part: &Part<'_, C>,
@@ -431,15 +440,16 @@ impl<C: Cluster> Mount<C> {
         .flatten()
     }
 
-    /// If `open_inode` has no name, returns [`crate::metadata::unlinked::Unlinked::releases`]. Temporary files that were just closed still count
-    /// towards its quota, so a write that exceeds the quota is repeated once after their release.
+    /// If `open_inode` has no name, returns [`crate::metadata::unlinked::Unlinked::releases`]. Temporary
+    /// files that were just closed still count towards its quota, so a write that exceeds the quota is
+    /// repeated once after their release.
     fn releases_for(&self, open_inode: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {
         let is_unlinked = open_inode.state.lock().is_unlinked();
         is_unlinked.then(|| self.unlinked.releases().boxed())
     }
 
-    /// Checks that the packs were not written under a lock that has been lost. Data of a deferred close was never written under a
-    /// lock.
+    /// Checks that the packs were not written under a lock that has been lost. Data of a deferred close was
+    /// never written under a lock.
     pub(crate) fn may_commit(&self, part: &Part<'_, C>) -> Result<(), FsError> {
         let may_be_locked = part.source != Source::Buffer
             || part
@@ -454,7 +464,8 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Returns the chunks of each part once they are stored. Puts that must be repeated start in order and run concurrently.
+    /// Returns the chunks of each part once they are stored. Puts that must be repeated start in order and
+    /// run concurrently.
     async fn put_chunks(&self, parts: &[Part<'_, C>], which: Puts) -> Result<Vec<Vec<C::Chunk>>, FsError> {
         let mut puts = Vec::new();
         for part in parts {
@@ -483,7 +494,8 @@ impl<C: Cluster> Mount<C> {
             .cloned();
         if let (Puts::Started, Source::Buffer, Some(put)) = (which, part.source, started) {
             match put.await {
-                // Repeat the put if its session has ended, if this commit has no time limit, or if the data must not be lost.
+                // Repeat the put if its session has ended, if this commit has no time limit, or if the data
+                // must not be lost.
                 Err(FsError::ChunkDead) => {}
                 Err(FsError::TimedOut) if !has_time_limit() => {}
                 Err(_) if open_inode.state.lock().pending.is_acknowledged(pack) => {}
@@ -498,8 +510,8 @@ impl<C: Cluster> Mount<C> {
         Box::pin(self.put_new_chunk(pack, place, &mut ChunkRetries::default())).await
     }
 
-    /// Puts the bytes of `pack`, which will be at `place`, as a new chunk, and retries with another chunk if the session ends
-    /// meanwhile. An inline pack gets a chunk, but needs no put.
+    /// Puts the bytes of `pack`, which will be at `place`, as a new chunk, and retries with another chunk if
+    /// the session ends meanwhile. An inline pack gets a chunk, but needs no put.
     async fn put_new_chunk(
         &self,
         pack: &Pack,
@@ -518,7 +530,8 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Puts `pack`, which no write buffer tracks for `inode`, and adds its write to `command`. Returns the chunks that were put.
+    /// Puts `pack`, which no write buffer tracks for `inode`, and adds its write to `command`. Returns the
+    /// chunks that were put.
     pub(crate) async fn add_write(
         &self,
         command: &mut Command,
@@ -564,13 +577,14 @@ impl<C: Cluster> Mount<C> {
                     }
                 } else if !packs.is_empty() {
                     if part.truncates() {
-                        // The patch turns this empty file into the complete new version, before the lock is released.
+                        // The patch turns this empty file into the complete new version, before the lock is
+                        // released.
                         state.extents.store(after - 1, 0..FILE_BYTES_MAX, Vec::new());
                     }
                     state.extents.patch(after, extents);
                 }
-                // A command with extents created this version, even if another reply reported it first. After a command that changed
-                // no data, a new version is the work of another mount.
+                // A command with extents created this version, even if another reply reported it first. After
+                // a command that changed no data, a new version is the work of another mount.
                 if !packs.is_empty() || (resizes && known.is_some_and(|known| known + 1 == after)) {
                     self.open
                         .page_versions
@@ -582,7 +596,8 @@ impl<C: Cluster> Mount<C> {
         self.open.bound_extents(open_inode);
     }
 
-    /// Caches the extents of a file that was just written, and the `chunks` of a small one, for reads after it has been closed.
+    /// Caches the extents of a file that was just written, and the `chunks` of a small one, for reads after
+    /// it has been closed.
     fn keep_written(&self, part: &Part<'_, C>, chunks: &[C::Chunk], outcome: &Outcome) {
         if !self.leases.takes_leases {
             return;
@@ -606,7 +621,8 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Drops the `packs` whose commit has failed, or the held append if there are none, and records the failure for every handle.
+    /// Drops the `packs` whose commit has failed, or the held append if there are none, and records the
+    /// failure for every handle.
     pub(crate) fn discard_failed(&self, open_inode: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
         let bytes: usize = match packs {
             [] => open_inode
@@ -645,7 +661,8 @@ impl<C: Cluster> Mount<C> {
         {
             extents.iter_mut().for_each(|extent| extent.file_offset += offset);
             state.extents.patch(attributes.content_version, &extents);
-            // Update the size under the same lock that settles the held append, or its bytes would be counted twice.
+            // Update the size under the same lock that settles the held append, or its bytes would be counted
+            // twice.
             state.content_committed(attributes, 1);
             let byte = part.packs.last().and_then(|pack| pack.payload.last());
             state.last_appended = byte.zip(extents.last()).map(|(byte, extent)| LastByte {
@@ -664,7 +681,8 @@ impl<C: Cluster> Mount<C> {
     }
 }
 
-/// Adds `chunk`, which has the bytes of `pack`, to `command`, and also to `stored` unless its data is inlined.
+/// Adds `chunk`, which has the bytes of `pack`, to `command`, and also to `stored` unless its data is
+/// inlined.
 fn add_chunk<C: Cluster>(command: &mut Command, stored: &mut Vec<C::Chunk>, pack: &Pack, chunk: &C::Chunk) {
     if pack.is_inline() {
         command.chunks.push(chunk.inline());
@@ -674,7 +692,8 @@ fn add_chunk<C: Cluster>(command: &mut Command, stored: &mut Vec<C::Chunk>, pack
     }
 }
 
-/// Returns the attributes of the inode in the last `Entry` result of `outcome`, such as that of a creation or link.
+/// Returns the attributes of the inode in the last `Entry` result of `outcome`, such as that of a creation or
+/// link.
 pub(crate) fn entry_of(outcome: &Outcome) -> Result<Attributes, FsError> {
     let entry = outcome.results.iter().rev().find_map(|result| match result {
         OperationResult::Entry { inode, .. } => Some(*inode),

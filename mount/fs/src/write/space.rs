@@ -1,7 +1,8 @@
 //! Remembers where the leader has reported enough space for all buffered writes.
 //!
-//! A write must not be accepted and then dropped, so it is buffered freely only where space is ample. If another client or an
-//! administrator takes that part of a quota meanwhile, the data is committed anyway. No other lock is taken under this one.
+//! A write must not be accepted and then dropped, so it is buffered freely only where space is ample. If
+//! another client or an administrator takes that part of a quota meanwhile, the data is committed anyway. No
+//! other lock is taken under this one.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use quorumfs_client::Report;
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
 
-/// Maximum number of remembered files and quotas. A write to a forgotten one waits for its commit, whose reply reports it again.
+/// Maximum number of remembered files and quotas. A write to a forgotten one waits for its commit, whose
+/// reply reports it again.
 const INODES_MAX: usize = 4096;
 
 /// The space for the writes to a file.

@@ -1,7 +1,8 @@
 //! The tenure in which this mount makes its changes, and the absences between tenures.
 //!
-//! Invariant: a command carries only a tenure for which the open files are validated ([`crate::write::validation`]). The lock of the
-//! state is taken before those of the open files, and never held across an await.
+//! Invariant: a command carries only a tenure for which the open files are validated
+//! ([`crate::write::validation`]). The lock of the state is taken before those of the open files, and never
+//! held across an await.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -20,8 +21,8 @@ const STALL_MIN: Duration = Duration::from_secs(2);
 /// The time that this process needs to read the requests that the kernel has queued during a stall.
 const BACKLOG_TIME: Duration = Duration::from_millis(250);
 
-/// The tenure in which a call began. A call that names its file by a path has no base version, so this record tells it whether
-/// another client has changed the file while it was waiting.
+/// The tenure in which a call began. A call that names its file by a path has no base version, so this record
+/// tells it whether another client has changed the file while it was waiting.
 #[derive(Debug, Default)]
 pub(crate) struct Period(Mutex<PeriodState>);
 
@@ -41,8 +42,8 @@ impl Period {
         self.0.lock().has_ended
     }
 
-    /// Whether `found` may belong to an application whose process was fenced, or whose data was rejected, since the end. The processes
-    /// of an application cannot be identified, but its files have one owner.
+    /// Whether `found` may belong to an application whose process was fenced, or whose data was rejected,
+    /// since the end. The processes of an application cannot be identified, but its files have one owner.
     pub(crate) fn has_conflict(&self, found: &Attributes) -> bool {
         let owners = &self.0.lock().conflicted_owners;
         owners.contains(&Some(found.uid)) || owners.contains(&None)
@@ -64,14 +65,15 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Whether another client has changed `found` while the thread was waiting. Earlier changes do not count, so the first command after
-    /// a suspend works as usual.
+    /// Whether another client has changed `found` while the thread was waiting. Earlier changes do not count,
+    /// so the first command after a suspend works as usual.
     pub(crate) fn has_missed(&self, found: &Attributes) -> bool {
         self.period.has_ended() && self.during.contains(&found.ctime) && self.period.is_changed(found)
     }
 }
 
-/// A moment at which this process was running. The clock ignores a suspend, during which no application can begin a call.
+/// A moment at which this process was running. The clock ignores a suspend, during which no application can
+/// begin a call.
 #[derive(Clone, Debug)]
 pub(crate) struct Heartbeat {
     pub(crate) at: Instant,
@@ -120,8 +122,8 @@ pub(crate) struct Tenures {
     state: Mutex<State>,
     /// Held by the task that validates.
     pub(super) turn: tokio::sync::Mutex<()>,
-    /// Each command holds this for reading until its outcome is recorded. A validation waits for them, or it would take their effect
-    /// for the work of another client.
+    /// Each command holds this for reading until its outcome is recorded. A validation waits for them, or it
+    /// would take their effect for the work of another client.
     pub(super) commands: tokio::sync::RwLock<()>,
 }
 
@@ -143,10 +145,12 @@ impl Tenures {
         Arc::clone(&self.state.lock().period)
     }
 
-    /// Records that the leader has named `tenure` at the time `at`. Calls `freeze` with the last contact if that ends the current tenure.
+    /// Records that the leader has named `tenure` at the time `at`. Calls `freeze` with the last contact if
+    /// that ends the current tenure.
     pub(super) fn observe(&self, tenure: Tenure, at: Option<Timestamp>, freeze: impl FnOnce(Timestamp)) {
         let state = &mut *self.state.lock();
-        // The rest of a system call follows within a keep-alive interval, and a thread that has ended makes no further request.
+        // The rest of a system call follows within a keep-alive interval, and a thread that has ended makes
+        // no further request.
         state
             .waits
             .retain(|_, wait| wait.ended_at.elapsed() < Duration::from_millis(KEEP_ALIVE_INTERVAL_MS));
@@ -169,7 +173,8 @@ impl Tenures {
         }
     }
 
-    /// Completes the validation for `tenure`, unless that has ended meanwhile. `decide` returns the owners of the files in conflict.
+    /// Completes the validation for `tenure`, unless that has ended meanwhile. `decide` returns the owners of
+    /// the files in conflict.
     pub(super) fn conclude(&self, tenure: Tenure, decide: impl FnOnce() -> BTreeSet<Option<u32>>) {
         let state = &mut *self.state.lock();
         if state.current == Some(tenure) {
@@ -183,7 +188,8 @@ impl Tenures {
         self.state.lock().beat(now);
     }
 
-    /// Returns the last heartbeat before a stall, if a request that is read `now` may have waited in the kernel since then.
+    /// Returns the last heartbeat before a stall, if a request that is read `now` may have waited in the
+    /// kernel since then.
     pub(crate) fn stall_before(&self, now: Instant) -> Option<Heartbeat> {
         let state = &mut *self.state.lock();
         state.heartbeat.as_ref()?;
@@ -191,7 +197,8 @@ impl Tenures {
         state.stall.as_ref().map(|(last, _)| last.clone())
     }
 
-    /// Records that a request of `thread`, which began in `period`, has `waited` until `now` on the cluster's clock.
+    /// Records that a request of `thread`, which began in `period`, has `waited` until `now` on the cluster's
+    /// clock.
     pub(crate) fn note_wait(&self, thread: ThreadId, period: Arc<Period>, waited: Duration, now: Timestamp) {
         let began = Timestamp::from_unix_ns(now.unix_ns().saturating_sub_unsigned(waited.as_nanos() as u64));
         // A new session ends two periods, and the first wait is the long one.

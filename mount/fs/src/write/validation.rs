@@ -1,15 +1,17 @@
 //! Keeps a mount that returns from an absence from undoing the work of other clients.
 //!
-//! Every command that changes data or removes a name carries the mount's tenure, and the cluster rejects it once that has ended. That
-//! also stops commands which were already on their way. The mount then compares all its open and dirty files with their bases
-//! ([`crate::write::base`]), and only afterwards uses the new tenure.
+//! Every command that changes data or removes a name carries the mount's tenure, and the cluster rejects it
+//! once that has ended. That also stops commands which were already on their way. The mount then compares all
+//! its open and dirty files with their bases ([`crate::write::base`]), and only afterwards uses the new
+//! tenure.
 //!
-//! A database is consistent only as a whole. If one file of a process has changed, or the process has lost a lock, all write handles
-//! that it had open are *fenced*, and their pending data is *rejected*: its next commit saves it in the recovery directory. A process
-//! without pending data is fenced only when it attempts a change, because it may first lock the file and read it again.
+//! A database is consistent only as a whole. If one file of a process has changed, or the process has lost a
+//! lock, all write handles that it had open are *fenced*, and their pending data is *rejected*: its next
+//! commit saves it in the recovery directory. A process without pending data is fenced only when it attempts
+//! a change, because it may first lock the file and read it again.
 //!
-//! These are no conflicts: writes under a lock that was never lost, writes to a file that several clients were writing anyway, and
-//! appends through a handle that has neither synced nor locked.
+//! These are no conflicts: writes under a lock that was never lost, writes to a file that several clients
+//! were writing anyway, and appends through a handle that has neither synced nor locked.
 //!
 //! Invariant: validation takes no commit lock and bypasses the write-back queue, both of which wait for it.
 
@@ -64,7 +66,8 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Like [`crate::write::tenure::Tenures::validated`], but also fails in a new session of which no report has arrived yet.
+    /// Like [`crate::write::tenure::Tenures::validated`], but also fails in a new session of which no report
+    /// has arrived yet.
     fn validated(&self) -> Result<Option<Tenure>, Tenure> {
         match self.tenures.validated()? {
             Some(tenure) if tenure.session != self.cluster.session() => Err(tenure),
@@ -96,7 +99,8 @@ impl<C: Cluster> Mount<C> {
             return Ok(());
         };
         let _settled = self.tenures.commands.write().await;
-        // This command waits until a new session has reclaimed its locks, and its response names the current tenure.
+        // This command waits until a new session has reclaimed its locks, and its response names the current
+        // tenure.
         let confirm = Command::single(Operation::Require(Condition::Tenure(tenure)));
         let confirmed = self.cluster.mutate(confirm, &[]).await;
         if self.tenures.current() != Some(tenure) {
@@ -133,7 +137,8 @@ impl<C: Cluster> Mount<C> {
                 .is_err()
     }
 
-    /// Returns the number of `open_inode` if another client has changed it in a way that its writers do not expect.
+    /// Returns the number of `open_inode` if another client has changed it in a way that its writers do not
+    /// expect.
     async fn if_changed(&self, open_inode: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
         let base = open_inode.state.lock().base.frozen();
         let is_exposed =
@@ -145,7 +150,8 @@ impl<C: Cluster> Mount<C> {
         let is_changed = match found.filter(|found| found.links > 0) {
             Some(found) => {
                 let state = open_inode.state.lock();
-                // An idle handle does not hear of the writes that other clients make while the mount is in contact.
+                // An idle handle does not hear of the writes that other clients make while the mount is in
+                // contact.
                 let is_newer = |base: Frozen| {
                     base.content_version != found.content_version
                         && (!state.is_clean() || found.ctime > base.last_contact)
@@ -158,8 +164,8 @@ impl<C: Cluster> Mount<C> {
         Ok(is_changed.then_some(open_inode.inode))
     }
 
-    /// Fences processes and rejects data, given the `changed` files. Returns the owners of the rejected files, and of all files
-    /// that the affected processes have open.
+    /// Fences processes and rejects data, given the `changed` files. Returns the owners of the rejected
+    /// files, and of all files that the affected processes have open.
     fn decide(&self, changed: &BTreeSet<InodeNumber>) -> BTreeSet<Option<u32>> {
         let (writers, open_inodes) = (self.absent_writers(), self.open.open_inodes_with_closed());
         for file in &writers {
@@ -203,7 +209,8 @@ impl<C: Cluster> Mount<C> {
                 .filter(|file| file.outdates_process())
                 .map(|file| file.flags.process),
         );
-        // The data of a file cannot be told apart by process, so its rejection spreads to the other files of all its writers.
+        // The data of a file cannot be told apart by process, so its rejection spreads to the other files of
+        // all its writers.
         while let Some(at) = undecided.iter().position(|open_inode| {
             changed.contains(&open_inode.inode)
                 || self.has_lost_lock(open_inode)
@@ -229,7 +236,8 @@ impl<C: Cluster> Mount<C> {
             .collect()
     }
 
-    /// Waits until it is known whether `file` may make a change of this `kind`. Fails with [`FsError::Io`] if it is fenced.
+    /// Waits until it is known whether `file` may make a change of this `kind`. Fails with [`FsError::Io`] if
+    /// it is fenced.
     pub(crate) async fn require_writable(
         &self,
         file: &OpenFile<Put<C>>,
@@ -241,7 +249,8 @@ impl<C: Cluster> Mount<C> {
         self.open.admit_change(file, kind)
     }
 
-    /// Fails with [`FsError::Io`] if a call that `began` before an absence would remove, move or truncate another client's work.
+    /// Fails with [`FsError::Io`] if a call that `began` before an absence would remove, move or truncate
+    /// another client's work.
     pub(crate) async fn require_untouched(
         &self,
         operations: &[Operation],
@@ -281,7 +290,8 @@ impl<C: Cluster> Mount<C> {
     pub(crate) async fn permit(&self) -> Result<Permit<'_>, FsError> {
         loop {
             self.validate().await?;
-            // The lock is contended only after a tenure has ended, and the wait for that belongs under the timeout above.
+            // The lock is contended only after a tenure has ended, and the wait for that belongs under the
+            // timeout above.
             if let (Ok(_in_flight), Ok(tenure)) = (self.tenures.commands.try_read(), self.validated()) {
                 return Ok(Permit { tenure, _in_flight });
             }
@@ -289,7 +299,8 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Sends `command` in the tenure of `permit`. Returns `None` if it had no effect and that tenure has ended.
+    /// Sends `command` in the tenure of `permit`. Returns `None` if it had no effect and that tenure has
+    /// ended.
     pub(crate) async fn send_in_tenure(
         &self,
         permit: &Permit<'_>,

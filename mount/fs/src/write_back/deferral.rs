@@ -1,26 +1,31 @@
 //! Decides which changes are deferred, and which must wait for the write-back queue.
 //!
-//! With [`Durability::Fsync`], every predictable change is deferred, and any other change waits for the whole queue. With
-//! [`Durability::Close`], the queue holds only new files that are still open, so that name, attributes and data take one command.
-//! Other changes are then sent immediately, unless they depend on the queue.
+//! With [`Durability::Fsync`], every predictable change is deferred, and any other change waits for the whole
+//! queue. With [`Durability::Close`], the queue holds only new files that are still open, so that name,
+//! attributes and data take one command. Other changes are then sent immediately, unless they depend on the
+//! queue.
 //!
 //! # File data
 //!
-//! The queue takes the data of closed files and of deferred appends. Below a tight quota it also takes buffered writes, because only
-//! the allowance of a write lease reserves space for them. They count as deferred appends, except that no close has relied on them.
+//! The queue takes the data of closed files and of deferred appends. Below a tight quota it also takes
+//! buffered writes, because only the allowance of a write lease reserves space for them. They count as
+//! deferred appends, except that no close has relied on them.
 //!
-//! The data stays in the write buffer of its file. An entry only records the last pack to commit at that position in the queue.
+//! The data stays in the write buffer of its file. An entry only records the last pack to commit at that
+//! position in the queue.
 //!
 //! Invariants:
-//! - Queued packs are committed only by the queue, and the queue accepts no data of a file with a pending [`DirectCommit`]. Thus
-//!   neither overtakes the other, and neither waits for the other's commit lock while the cluster is waiting for it.
+//! - Queued packs are committed only by the queue, and the queue accepts no data of a file with a pending
+//!   [`DirectCommit`]. Thus neither overtakes the other, and neither waits for the other's commit lock while
+//!   the cluster is waiting for it.
 //! - A deferred append becomes an entry before any later change does, and before any write lease is returned.
 //!
 //! # Rewrites
 //!
-//! The truncation of `open(O_TRUNC)` is a pack in the write buffer. Like a deferred append, it becomes an entry only when something
-//! must follow it, when it is old, or when the file's lease ends. If the file is closed first, the truncation and the new content
-//! are one entry and one operation, so a crash leaves the old content or the new. Otherwise the close waits for its commit.
+//! The truncation of `open(O_TRUNC)` is a pack in the write buffer. Like a deferred append, it becomes an
+//! entry only when something must follow it, when it is old, or when the file's lease ends. If the file is
+//! closed first, the truncation and the new content are one entry and one operation, so a crash leaves the
+//! old content or the new. Otherwise the close waits for its commit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -53,13 +58,14 @@ const APPEND_BYTES_MAX: usize = 128 << 10;
 
 /// About as many entries as fit into one command. A full batch is committed without waiting for more.
 const BATCH_ENTRIES: u64 = 120;
-/// How long nothing is deferred after an unmount or the stop of a node was announced. It is limited because the unmount may fail,
-/// and the quorum may outlast the node.
+/// How long nothing is deferred after an unmount or the stop of a node was announced. It is limited because
+/// the unmount may fail, and the quorum may outlast the node.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
 
 impl<C: Cluster> WriteBack<C> {
-    /// Applies `operation` to the cache and queues it, if its call may return early and no other mount could observe the difference.
-    /// The operations that follow it, `then`, must be those with which a new inode inherits its ACLs.
+    /// Applies `operation` to the cache and queues it, if its call may return early and no other mount could
+    /// observe the difference. The operations that follow it, `then`, must be those with which a new inode
+    /// inherits its ACLs.
     pub(crate) fn defer(
         self: &Arc<Self>,
         operation: &Operation,
@@ -77,7 +83,8 @@ impl<C: Cluster> WriteBack<C> {
                 let has_queued_data =
                     open_inode.is_some_and(|open_inode| open_inode.state.lock().pending.queued().is_some());
                 let queue = &self.mount.leases.lock().queue;
-                // Other attributes may control access too, and a late change of them is not compared with the current value.
+                // Other attributes may control access too, and a late change of them is not compared with the
+                // current value.
                 let is_safe_late = AclKind::of(name).is_some() || name.as_bytes().starts_with(b"user.");
                 queue.creates(inode) || (is_safe_late && (has_queued_data || queue.changes(inode)))
             }
@@ -113,8 +120,8 @@ impl<C: Cluster> WriteBack<C> {
         if !queue.accepts(view, growth, self.queue_limits(&terms)?) {
             return None;
         }
-        // Defer links only to uncommitted files. If this mount were evicted, another mount would not see a deferred link to a
-        // committed file, and could delete the file by removing its only visible name.
+        // Defer links only to uncommitted files. If this mount were evicted, another mount would not see a
+        // deferred link to a committed file, and could delete the file by removing its only visible name.
         if let Operation::Link { inode, .. } = operation
             && !queue.creates(inode.number()?)
         {
@@ -142,8 +149,8 @@ impl<C: Cluster> WriteBack<C> {
         if let Operation::SetAttributes { inode, changes } = operation
             && let Some(open_inode) = inode.number().and_then(|inode| self.mount.open.find(inode))
         {
-            // This must happen before a commit can see the entry, because the command places earlier writes after the entry, where they
-            // would otherwise override the new attributes.
+            // This must happen before a commit can see the entry, because the command places earlier writes
+            // after the entry, where they would otherwise override the new attributes.
             open_inode.state.lock().pending.attributes_set(changes);
         }
         queue.based_on(view);
@@ -164,7 +171,8 @@ impl<C: Cluster> WriteBack<C> {
         private.or_else(|| Some(self.mount.cluster.write_lease(inode)?.quota))
     }
 
-    /// Returns how much the queue may add to the filesystem, and how many entries it may have; `None` while it cannot be committed.
+    /// Returns how much the queue may add to the filesystem, and how many entries it may have; `None` while
+    /// it cannot be committed.
     fn queue_limits(&self, terms: &WriteTerms) -> Option<(Allowance, usize)> {
         let limit = self.mount.dirty.drain_limit();
         let allowance = Allowance {
@@ -209,8 +217,8 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Whether the data of `inode` is committed through the queue, either to preserve order or to share a command with other new
-    /// files.
+    /// Whether the data of `inode` is committed through the queue, either to preserve order or to share a
+    /// command with other new files.
     pub(crate) fn goes_with_queue(&self, inode: InodeNumber) -> bool {
         self.follows_queue(inode) || {
             let queue = &self.mount.leases.lock().queue;
@@ -252,8 +260,8 @@ impl<C: Cluster> WriteBack<C> {
         }
         let rejections = self.rejections.load(Relaxed);
         self.commit_queue().await?;
-        // Like a later queue entry, this call assumes that the earlier entries took effect. If one was rejected, the call must not
-        // destroy anything.
+        // Like a later queue entry, this call assumes that the earlier entries took effect. If one was
+        // rejected, the call must not destroy anything.
         if rejections != self.rejections.load(Relaxed) && operations.iter().any(may_destroy) {
             return Err(FsError::Io);
         }
@@ -263,8 +271,8 @@ impl<C: Cluster> WriteBack<C> {
     /// Prepares for an unmount: commits the queue, and defers nothing for a few seconds.
     ///
     /// # Errors
-    /// As [`WriteBack::commit_queue`]; [`FsError::Io`] if a deferred change was rejected, until a caller who `may_unmount` has got
-    /// that error.
+    /// As [`WriteBack::commit_queue`]; [`FsError::Io`] if a deferred change was rejected, until a caller who
+    /// `may_unmount` has got that error.
     pub async fn prepare_to_leave(self: &Arc<Self>, may_unmount: bool) -> Result<(), FsError> {
         loop {
             self.stop_deferring();
@@ -285,7 +293,8 @@ impl<C: Cluster> WriteBack<C> {
             .close_until(Instant::now() + LEAVING_TIME);
     }
 
-    /// Defers the bytes written to `open_inode`, if its close may return before their commit. Returns false if they must be committed.
+    /// Defers the bytes written to `open_inode`, if its close may return before their commit. Returns false
+    /// if they must be committed.
     pub(crate) fn defer_content(self: &Arc<Self>, open_inode: &OpenInode<C>) -> bool {
         self.mount.options.durability == Durability::Fsync && self.append_content(open_inode, Waiting::Nobody)
     }
@@ -294,7 +303,8 @@ impl<C: Cluster> WriteBack<C> {
     pub(crate) fn append_content(self: &Arc<Self>, open_inode: &OpenInode<C>, waiting: Waiting) -> bool {
         {
             let state = open_inode.state.lock();
-            // A shell closes one descriptor of a redirection before anything is written, so a truncation keeps waiting for data.
+            // A shell closes one descriptor of a redirection before anything is written, so a truncation
+            // keeps waiting for data.
             if state.is_clean()
                 || (waiting == Waiting::Nobody && state.pending.buffer().ends_with_truncation())
             {
@@ -307,7 +317,8 @@ impl<C: Cluster> WriteBack<C> {
         let state = &mut *open_inode.state.lock();
         // Seal under both locks, so that no append can be deferred between sealing and adding the entry.
         self.mount.dirty.seal_locked(open_inode, state);
-        // There may be nothing new: a commit may have finished meanwhile, and a release follows the close that queued the data.
+        // There may be nothing new: a commit may have finished meanwhile, and a release follows the close
+        // that queued the data.
         if state.is_clean() || state.pending.is_entered(waiting) {
             return true;
         }
@@ -333,8 +344,8 @@ impl<C: Cluster> WriteBack<C> {
         true
     }
 
-    /// Appends `data` to `open_inode` without a commit, if this mount is the only writer, the append is short, and both the durability
-    /// mode and the queue allow it. Returns whether the append was deferred.
+    /// Appends `data` to `open_inode` without a commit, if this mount is the only writer, the append is
+    /// short, and both the durability mode and the queue allow it. Returns whether the append was deferred.
     pub(crate) fn defer_append(
         self: &Arc<Self>,
         open_inode: &OpenInode<C>,
@@ -385,8 +396,9 @@ impl<C: Cluster> WriteBack<C> {
             })
     }
 
-    /// Calls `write`, which adds up to `length` bytes to the buffer of `open_inode`, if the allowance of the write leases covers them.
-    /// Returns whether it did. The data is then committed before the leases are returned.
+    /// Calls `write`, which adds up to `length` bytes to the buffer of `open_inode`, if the allowance of the
+    /// write leases covers them. Returns whether it did. The data is then committed before the leases are
+    /// returned.
     pub(crate) fn write_within_allowance(
         self: &Arc<Self>,
         open_inode: &OpenInode<C>,
@@ -411,14 +423,16 @@ impl<C: Cluster> WriteBack<C> {
         true
     }
 
-    /// Turns the rewrite of any file other than `inode` into an entry, because no deferred data may overtake it.
+    /// Turns the rewrite of any file other than `inode` into an entry, because no deferred data may overtake
+    /// it.
     fn queue_other_rewrite(&self, queue: &mut WriteBackQueue<OpenInode<C>>, inode: InodeNumber) {
         if let Some(other) = queue.rewrite().filter(|file| file.inode != inode) {
             self.add_appends(queue, other.inode);
         }
     }
 
-    /// Counts the deferred bytes of `open_inode` that are no entry yet, or starts their commit if that `is_due`.
+    /// Counts the deferred bytes of `open_inode` that are no entry yet, or starts their commit if that
+    /// `is_due`.
     fn note_unentered(
         self: &Arc<Self>,
         leased: &mut Leased<C>,
@@ -438,8 +452,8 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Empties `open_inode` without a commit, if it is open for writing and both the settings and the queue allow it. Returns the file's
-    /// committed attributes if the truncation was deferred.
+    /// Empties `open_inode` without a commit, if it is open for writing and both the settings and the queue
+    /// allow it. Returns the file's committed attributes if the truncation was deferred.
     pub(crate) fn defer_truncation(
         &self,
         open_inode: &OpenInode<C>,
@@ -479,8 +493,8 @@ impl<C: Cluster> WriteBack<C> {
         Some(committed)
     }
 
-    /// If `inode` is being rewritten, queues its truncation together with the data so far. `cp -p` sets attributes before it closes
-    /// the file, and that change would otherwise come between the two.
+    /// If `inode` is being rewritten, queues its truncation together with the data so far. `cp -p` sets
+    /// attributes before it closes the file, and that change would otherwise come between the two.
     pub(crate) fn queue_rewrite(self: &Arc<Self>, inode: InodeNumber) {
         let rewrite = self.mount.leases.lock().queue.rewrite();
         if rewrite.is_some_and(|file| file.inode == inode)
@@ -511,12 +525,14 @@ impl<C: Cluster> WriteBack<C> {
             bytes: (state.pending.unentered_bytes() + more).saturating_sub(counted),
             inodes: 0,
         };
-        // Data written under a lock is discarded if the session expires, so the application must wait for the result.
+        // Data written under a lock is discarded if the session expires, so the application must wait for the
+        // result.
         let is_locked =
             || state.pending.locked_in().is_some() || self.mount.lock_table.is_locked(open_inode.inode);
         let (mut allowance, entries_max) = self.queue_limits(&terms)?;
         if more > 0 && waiting == Waiting::Caller {
-            // A plain write promises no commit within a second, so only its close is subject to the drain limit.
+            // A plain write promises no commit within a second, so only its close is subject to the drain
+            // limit.
             allowance = terms.allowance;
         }
         let is_taken = queue.accepts(view, growth, (allowance, entries_max))
@@ -527,7 +543,8 @@ impl<C: Cluster> WriteBack<C> {
         is_taken.then_some(terms.tenure)
     }
 
-    /// Whether `bytes` more would make the queue over half full. Commits start then, so that applications need not wait for space.
+    /// Whether `bytes` more would make the queue over half full. Commits start then, so that applications
+    /// need not wait for space.
     fn is_half_full(&self, queue: &WriteBackQueue<OpenInode<C>>, bytes: u64) -> bool {
         let limits = self
             .mount
@@ -537,20 +554,22 @@ impl<C: Cluster> WriteBack<C> {
         limits.is_some_and(|(allowance, _)| queue.content_bytes() + bytes > allowance.bytes / 2)
     }
 
-    /// Turns the deferred appends of `open_inode`, if any, into an entry, and returns the number of the last entry.
+    /// Turns the deferred appends of `open_inode`, if any, into an entry, and returns the number of the last
+    /// entry.
     pub(crate) fn queue_appends(&self, open_inode: &OpenInode<C>) -> Option<u64> {
         self.add_appends(&mut self.mount.leases.lock().queue, open_inode.inode)
     }
 
-    /// Turns all deferred appends into entries, and records that other mounts may learn of all new inodes. Returns the number of the
-    /// last entry, if any.
+    /// Turns all deferred appends into entries, and records that other mounts may learn of all new inodes.
+    /// Returns the number of the last entry, if any.
     pub(super) fn expose(&self, queue: &mut WriteBackQueue<OpenInode<C>>) -> Option<u64> {
         self.queue_other_appends(queue, None);
         queue.expose_all();
         (!queue.is_empty()).then(|| queue.last())
     }
 
-    /// Turns the deferred appends of all files except `but` into entries. The caller must not hold the state lock of any file.
+    /// Turns the deferred appends of all files except `but` into entries. The caller must not hold the state
+    /// lock of any file.
     pub(super) fn queue_other_appends(
         &self,
         queue: &mut WriteBackQueue<OpenInode<C>>,
@@ -579,7 +598,8 @@ impl<C: Cluster> WriteBack<C> {
         Some(queue.last())
     }
 
-    /// Begins a direct commit of `open_inode`, and commits the entries that must precede it. The caller must hold no commit lock.
+    /// Begins a direct commit of `open_inode`, and commits the entries that must precede it. The caller must
+    /// hold no commit lock.
     pub(crate) async fn begin_direct_commit<'a>(
         self: &'a Arc<Self>,
         open_inode: &'a OpenInode<C>,
@@ -607,8 +627,8 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Returns the last pack that `direct` commits; the caller holds the commit lock. Bytes that were written during the wait are
-    /// included, unless they would overtake an entry.
+    /// Returns the last pack that `direct` commits; the caller holds the commit lock. Bytes that were written
+    /// during the wait are included, unless they would overtake an entry.
     pub(crate) fn last_in_order(&self, direct: &DirectCommit<'_, C>) -> u64 {
         let open_inode = direct.open_inode;
         let last = self.mount.dirty.seal(open_inode, direct.scope);
@@ -621,7 +641,8 @@ impl<C: Cluster> WriteBack<C> {
     }
 }
 
-/// Whether `scope` permits `operation` on any inode inside it. A fixed owner permits the setgid bit only on directories.
+/// Whether `scope` permits `operation` on any inode inside it. A fixed owner permits the setgid bit only on
+/// directories.
 fn is_surely_permitted(scope: quorumfs_proto::scope::Scope, operation: &Operation) -> bool {
     let sets_group_id = match operation {
         Operation::SetAttributes { changes, .. } => changes.mode.is_some_and(|mode| mode & 0o2000 != 0),
@@ -630,8 +651,9 @@ fn is_surely_permitted(scope: quorumfs_proto::scope::Scope, operation: &Operatio
     scope.permits(operation).is_ok() && !(sets_group_id && scope.owner.is_some())
 }
 
-/// Marks a commit that bypasses the queue as pending, including the time in which it waits for earlier entries. However the commit
-/// ends, remaining data is committed by age, and a file that is closed and clean is forgotten.
+/// Marks a commit that bypasses the queue as pending, including the time in which it waits for earlier
+/// entries. However the commit ends, remaining data is committed by age, and a file that is closed and clean
+/// is forgotten.
 pub(crate) struct DirectCommit<'a, C: Cluster> {
     open: &'a OpenFiles<Put<C>>,
     open_inode: &'a OpenInode<C>,

@@ -1,6 +1,8 @@
-//! Predicts the outcome of an operation by applying the cluster's rules ([`quorumfs_proto::rules`]) to cached metadata, without I/O.
+//! Predicts the outcome of an operation by applying the cluster's rules ([`quorumfs_proto::rules`]) to cached
+//! metadata, without I/O.
 //!
-//! A prediction is valid only if no other mount can change its inputs or observe its effects. Errors are never predicted.
+//! A prediction is valid only if no other mount can change its inputs or observe its effects. Errors are
+//! never predicted.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, NewKind, RenameMode, SeenState, Target};
@@ -62,8 +64,9 @@ struct Prediction<'a> {
     quota: Option<Quota>,
 }
 
-/// Applies `operation` to the view. Returns the outcome for the application, and the change to queue. Returns `None`, and applies
-/// nothing, if the operation would fail or cannot be predicted, or if `then` is not exactly what a new inode inherits.
+/// Applies `operation` to the view. Returns the outcome for the application, and the change to queue. Returns
+/// `None`, and applies nothing, if the operation would fail or cannot be predicted, or if `then` is not
+/// exactly what a new inode inherits.
 pub(super) fn predict(
     known: Known<'_>,
     operation: &Operation,
@@ -177,7 +180,8 @@ impl Prediction<'_> {
         self.known.terms.defers_acls()
     }
 
-    /// Returns the current permissions of the inode whose permissions `operation` sets, if the cluster can compare them.
+    /// Returns the current permissions of the inode whose permissions `operation` sets, if the cluster can
+    /// compare them.
     fn access_changed_by(&mut self, operation: &Operation) -> Result<Option<Access>, Unknown> {
         let target = match operation {
             Operation::SetAttributes { inode, changes }
@@ -203,8 +207,8 @@ impl Prediction<'_> {
         }
     }
 
-    /// Gives the inode that `operation` has created its ACLs, which the caller has computed as `then`. Returns the default ACL from
-    /// which they stem, if the cluster can compare it.
+    /// Gives the inode that `operation` has created its ACLs, which the caller has computed as `then`.
+    /// Returns the default ACL from which they stem, if the cluster can compare it.
     fn inherit(
         &mut self,
         operation: &Operation,
@@ -268,8 +272,9 @@ impl Prediction<'_> {
         Ok(existed)
     }
 
-    /// Returns the marker that tells the cluster what the prediction assumed. `inode` and `other` come from the predicted result.
-    /// `seen` is the prior state of the inodes that must be unchanged if the operation arrives after an eviction.
+    /// Returns the marker that tells the cluster what the prediction assumed. `inode` and `other` come from
+    /// the predicted result. `seen` is the prior state of the inodes that must be unchanged if the operation
+    /// arrives after an eviction.
     fn statement(
         &self,
         operation: &Operation,
@@ -314,9 +319,10 @@ impl Prediction<'_> {
         Operation::Deferred { at, inode, other }
     }
 
-    /// Whether the change of an inode can be deferred. An inode that this mount does not own may still lose or change its only name
-    /// in a directory that the mount owns; otherwise `rm -r` would need a lease on every file. Only a process that has the file
-    /// open can notice the delay, through ctime and the link count.
+    /// Whether the change of an inode can be deferred. An inode that this mount does not own may still lose
+    /// or change its only name in a directory that the mount owns; otherwise `rm -r` would need a lease on
+    /// every file. Only a process that has the file open can notice the delay, through ctime and the link
+    /// count.
     fn may_change(&self, Loaded { before, after, .. }: &Loaded) -> bool {
         let Some(before) = before else {
             return true;
@@ -329,8 +335,8 @@ impl Prediction<'_> {
         (self.found.contains(&before.inode) && keeps_the_rest) || (self.known.own)(before.inode).is_some()
     }
 
-    /// Checks that `inode` is owned by this mount, and counts towards the same quota as the inodes checked before. Only the cluster
-    /// knows whether something fits into another quota.
+    /// Checks that `inode` is owned by this mount, and counts towards the same quota as the inodes checked
+    /// before. Only the cluster knows whether something fits into another quota.
     fn require_own(&mut self, inode: InodeNumber) -> Result<(), Unknown> {
         let quota = (self.known.own)(inode).ok_or(Unknown)?;
         if *self.quota.get_or_insert(quota) == quota {

@@ -1,7 +1,7 @@
 //! The write-back queue: changes that applications on this mount have seen, but that are not committed yet.
 //!
-//! An entry is a change of names or attributes, or the sealed data of a file. This module is only the data structure;
-//! [`crate::write_back`] fills and commits it, and states the invariants.
+//! An entry is a change of names or attributes, or the sealed data of a file. This module is only the data
+//! structure; [`crate::write_back`] fills and commits it, and states the invariants.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -91,7 +91,8 @@ pub(crate) struct WriteBackQueue<File> {
     sent: u64,
     /// A call has stopped waiting for the entries up to this one. No later change may overtake them.
     overdue: u64,
-    /// Other mounts may know the inodes created up to this entry, because of a recall or a new name elsewhere.
+    /// Other mounts may know the inodes created up to this entry, because of a recall or a new name
+    /// elsewhere.
     exposed: u64,
     inodes: Counted<InodeNumber>,
     names: Counted<(InodeNumber, Name)>,
@@ -99,10 +100,11 @@ pub(crate) struct WriteBackQueue<File> {
     created: HashMap<InodeNumber, (u64, Quota)>,
     /// New files until their first close, even if their creation is already committed.
     unclosed: HashMap<InodeNumber, Unclosed>,
-    /// For each file with a deferred removal or rename, the content version that it has if no other session has written to it.
+    /// For each file with a deferred removal or rename, the content version that it has if no other session
+    /// has written to it.
     versions: HashMap<InodeNumber, u64>,
-    /// Files with deferred appends that are not entries yet, with their byte counts. One entry per append would turn every line of
-    /// a log file into a separate chunk.
+    /// Files with deferred appends that are not entries yet, with their byte counts. One entry per append
+    /// would turn every line of a log file into a separate chunk.
     appending: HashMap<InodeNumber, (File, u64)>,
     /// The file in `appending` whose truncation waits for the new content. It is then the only file there.
     rewrite: Option<Rewrite>,
@@ -111,7 +113,8 @@ pub(crate) struct WriteBackQueue<File> {
 
     /// The time of the last change.
     last_at: Timestamp,
-    /// [`LeaseView::clears`] when the last entry was added. If the cache was cleared since, the leases may have expired.
+    /// [`LeaseView::clears`] when the last entry was added. If the cache was cleared since, the leases may
+    /// have expired.
     clears: u64,
     /// Nothing is deferred until this time, because an unmount or the stop of a node is in progress.
     closed_until: Option<Instant>,
@@ -160,7 +163,8 @@ impl<File> WriteBackQueue<File> {
         changes.collect()
     }
 
-    /// Returns the names in `directory` that entries change, or `None` if `view` was cleared since they were predicted.
+    /// Returns the names in `directory` that entries change, or `None` if `view` was cleared since they were
+    /// predicted.
     pub(crate) fn names_in(&self, view: &LeaseView, directory: InodeNumber) -> Option<Vec<Name>> {
         let changes = if self.changes(directory) {
             self.queued_changes()
@@ -256,9 +260,11 @@ impl<File> WriteBackQueue<File> {
         self.exposed = self.last();
     }
 
-    /// Records that other mounts may learn of the inodes that are reachable through `idle` without crossing another write lease.
+    /// Records that other mounts may learn of the inodes that are reachable through `idle` without crossing
+    /// another write lease.
     ///
-    /// A new directory gets its own lease when it is committed. Inodes below it therefore stay private, unless it is still queued.
+    /// A new directory gets its own lease when it is committed. Inodes below it therefore stay private,
+    /// unless it is still queued.
     pub(crate) fn expose_below(&mut self, view: &LeaseView, idle: &[InodeNumber]) {
         if !self.is_based_on(view) || idle.iter().any(|inode| self.changes(*inode)) {
             self.expose_all();
@@ -271,8 +277,8 @@ impl<File> WriteBackQueue<File> {
         self.unclosed.remove(&inode);
     }
 
-    /// Whether the queue can take an entry that was predicted from `view` and adds `growth`. The queue may hold `entries_max`
-    /// entries, which together may grow the filesystem by `allowance`.
+    /// Whether the queue can take an entry that was predicted from `view` and adds `growth`. The queue may
+    /// hold `entries_max` entries, which together may grow the filesystem by `allowance`.
     pub(crate) fn accepts(
         &mut self,
         view: &LeaseView,
@@ -378,7 +384,8 @@ impl<File> WriteBackQueue<File> {
         operations
     }
 
-    /// Updates the expected content versions after a command of this mount. `written` lists a file once for each write to it.
+    /// Updates the expected content versions after a command of this mount. `written` lists a file once for
+    /// each write to it.
     pub(crate) fn content_changed(&mut self, written: &[InodeNumber], outcome: &Outcome) {
         for inode in written {
             if let Some(expected) = self.versions.get_mut(inode)
@@ -418,7 +425,8 @@ impl<File> WriteBackQueue<File> {
         }
     }
 
-    /// Checks that the entries have left nothing behind. A wrong count lasts, so it need not be looked for after every change.
+    /// Checks that the entries have left nothing behind. A wrong count lasts, so it need not be looked for
+    /// after every change.
     fn check_drained(&self) {
         assert!(self.inodes.is_empty(), "left over: {:?}", self.inodes);
         assert!(self.names.is_empty(), "left over: {:?}", self.names);
@@ -428,8 +436,8 @@ impl<File> WriteBackQueue<File> {
         assert_eq!(self.content_bytes, appended, "bytes in an empty queue");
     }
 
-    /// Whether queued entries may make the cluster's reply to `query` outdated. For a name that is not in `view`, the caller must
-    /// also check the inode in the reply.
+    /// Whether queued entries may make the cluster's reply to `query` outdated. For a name that is not in
+    /// `view`, the caller must also check the inode in the reply.
     pub(crate) fn concerns(&self, view: &LeaseView, query: &Query) -> bool {
         if self.is_empty() {
             return false;

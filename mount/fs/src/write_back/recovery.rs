@@ -1,12 +1,13 @@
-//! Saves the files of rejected changes in the cluster's recovery directory, under their original paths, for example
-//! `/quorumfs-recovered/TIME-SESSION/home/ann/notes`.
+//! Saves the files of rejected changes in the cluster's recovery directory, under their original paths, for
+//! example `/quorumfs-recovered/TIME-SESSION/home/ann/notes`.
 //!
 //! Files keep their owner and mode, but the copy of a file with extended attributes is private to its owner.
 //! Their parent directories belong to root and have mode 0700, because the original directories may
-//! have restricted access. With a mount token, the recovery directory is in the token's directory, and a fixed owner replaces all others.
+//! have restricted access. With a mount token, the recovery directory is in the token's directory, and a
+//! fixed owner replaces all others.
 //!
-//! All commands here bypass the write-back queue, because this module is called while that queue is being committed. Each step can
-//! be repeated after a failure.
+//! All commands here bypass the write-back queue, because this module is called while that queue is being
+//! committed. Each step can be repeated after a failure.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,7 +34,8 @@ use crate::{Cluster, OpenInode};
 
 /// Maximum number of files whose names are remembered. The names take about 3 MiB of memory.
 const FILE_NAMES_MAX: usize = 32 << 10;
-/// Maximum number of attempts to save one file. An attempt fails if the recovery directory is removed concurrently.
+/// Maximum number of attempts to save one file. An attempt fails if the recovery directory is removed
+/// concurrently.
 const ATTEMPTS_MAX: usize = 3;
 
 const PRIVATE_DIRECTORY: NewInode = NewInode {
@@ -51,7 +53,8 @@ type Stored = (InodeNumber, String);
 /// The inodes that one incident has created in the recovery directory.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// The counterpart of each original directory. The root's counterpart is the incident's top-level directory.
+    /// The counterpart of each original directory. The root's counterpart is the incident's top-level
+    /// directory.
     mirrors: HashMap<InodeNumber, Stored>,
     /// The file that is being copied, and its copy.
     copy: Option<(InodeNumber, Stored)>,
@@ -62,7 +65,8 @@ pub(super) struct Recovery {
 /// Saves the files of rejected changes.
 pub struct RecoveryDirectory<C: Cluster> {
     mount: Arc<Mount<C>>,
-    /// The names under which files were recently found. The cluster cannot supply them: a file does not record its directory.
+    /// The names under which files were recently found. The cluster cannot supply them: a file does not
+    /// record its directory.
     file_names: Mutex<Cache<InodeNumber, ParentAndName>>,
 }
 
@@ -90,16 +94,16 @@ impl<C: Cluster> RecoveryDirectory<C> {
         inode
     }
 
-    /// Records the name of the file `inode`, so that a copy in the recovery directory can have the same name. This is called after
-    /// a lookup, creation or rename. It is also called when a file is opened for writing, because the kernel skips the lookup for
-    /// files that it knows from a listing.
+    /// Records the name of the file `inode`, so that a copy in the recovery directory can have the same name.
+    /// This is called after a lookup, creation or rename. It is also called when a file is opened for
+    /// writing, because the kernel skips the lookup for files that it knows from a listing.
     pub fn note_name(&self, inode: InodeNumber, parent: InodeNumber, name: Name) {
         self.file_names.lock().insert(inode, (parent, name));
     }
 
-    /// Applies `change`, a deferred creation, in the recovery directory instead of in its original parent. The inode keeps its
-    /// number, so its data and its children follow it. Returns the path, or `None` if the cluster rejects the creation. After an
-    /// error, the caller must retry later.
+    /// Applies `change`, a deferred creation, in the recovery directory instead of in its original parent.
+    /// The inode keeps its number, so its data and its children follow it. Returns the path, or `None` if the
+    /// cluster rejects the creation. After an error, the caller must retry later.
     pub(super) async fn divert(
         &self,
         change: &Change,
@@ -139,9 +143,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
         Ok(None)
     }
 
-    /// Saves a copy of `inode` as applications on this mount see it: its committed data, overlaid with the sealed packs of `file`.
-    /// Returns the path, or `None` if it is not a regular file or the cluster rejects the copy. The caller holds the commit lock, and
-    /// must retry later after an error.
+    /// Saves a copy of `inode` as applications on this mount see it: its committed data, overlaid with the
+    /// sealed packs of `file`. Returns the path, or `None` if it is not a regular file or the cluster rejects
+    /// the copy. The caller holds the commit lock, and must retry later after an error.
     pub(super) async fn store_copy(
         &self,
         inode: InodeNumber,
@@ -155,7 +159,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 state.pending.buffer().packs_through(u64::MAX),
                 state.queued_attributes(),
             );
-            // The writer that has emptied the file again can no longer fill it, so the content before that is saved.
+            // The writer that has emptied the file again can no longer fill it, so the content before that is
+            // saved.
             if let Some(last) = packs
                 .iter()
                 .rposition(|pack| !pack.is_truncation())
@@ -243,7 +248,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
     }
 
-    /// Whether `copy` can take `bytes` and leave as much for the service that has taken over, which may share its quotas.
+    /// Whether `copy` can take `bytes` and leave as much for the service that has taken over, which may share
+    /// its quotas.
     async fn fits_quotas(&self, copy: InodeNumber, bytes: u64) -> Result<bool, FsError> {
         let quotas = self.mount.cluster.ask(Query::quotas(copy)).await?;
         Ok(quotas.iter().all(|quota| {
@@ -254,7 +260,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }))
     }
 
-    /// Applies `operation`, a change of attributes or extended attributes, to the saved copy of `original`, if there is one.
+    /// Applies `operation`, a change of attributes or extended attributes, to the saved copy of `original`,
+    /// if there is one.
     pub(super) async fn change_copy(
         &self,
         original: InodeNumber,
@@ -282,7 +289,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
             .map(drop)
     }
 
-    /// Returns the copy that is being filled. If there is none, creates an empty file with the owner and mode of `seen`.
+    /// Returns the copy that is being filled. If there is none, creates an empty file with the owner and mode
+    /// of `seen`.
     async fn create_copy(
         &self,
         seen: &Attributes,
@@ -330,7 +338,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
         Ok(())
     }
 
-    /// Returns the counterpart of `directory` in the recovery directory, creating missing directories on its path.
+    /// Returns the counterpart of `directory` in the recovery directory, creating missing directories on its
+    /// path.
     async fn mirror(&self, directory: InodeNumber, recovery: &mut Recovery) -> Result<Stored, FsError> {
         let (mut missing, mut at) = (Vec::new(), directory);
         let mut mirror = loop {
@@ -389,7 +398,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
         .await
     }
 
-    /// Returns the parent and the name of a directory; `None` if the directory is no longer in its parent's listing.
+    /// Returns the parent and the name of a directory; `None` if the directory is no longer in its parent's
+    /// listing.
     async fn place_of(&self, directory: InodeNumber) -> Result<Option<ParentAndName>, FsError> {
         let Some(Attributes { parent, .. }) =
             unless_rejected(self.mount.cluster.ask(Query::attributes(directory)).await)?
@@ -411,8 +421,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
     }
 
-    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. For a deferred creation, `deferred` has its
-    /// marker, which supplies the inode number, and the operations that follow.
+    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. For a deferred creation,
+    /// `deferred` has its marker, which supplies the inode number, and the operations that follow.
     async fn create_beside(
         &self,
         (parent, path): &Stored,
@@ -435,7 +445,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
             match self.mount.leases.send_command(command, &[], 0).await {
                 Err(FsError::Exists) => taken += 1,
                 outcome => {
-                    // `send_command` assumes that a deferred creation is already cached, but this one has a different parent.
+                    // `send_command` assumes that a deferred creation is already cached, but this one has a
+                    // different parent.
                     self.mount.leases.lock().view.forget(*parent);
                     let path = format!("{path}/{}", String::from_utf8_lossy(free.as_bytes()));
                     return Ok((entry_of(&outcome?)?.inode, path));
@@ -466,7 +477,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
     }
 }
 
-/// Returns the mode bits that a copy of `original` may have. The copy has no ACL, which may have denied what the other bits grant.
+/// Returns the mode bits that a copy of `original` may have. The copy has no ACL, which may have denied what
+/// the other bits grant.
 fn mode_mask(original: &Attributes) -> u16 {
     if original.xattr_count > 0 { !0o077 } else { !0 }
 }
@@ -484,8 +496,8 @@ fn name_by_number(kind: &str, inode: InodeNumber) -> Result<Name, FsError> {
     Name::new(format!("{kind}-{inode}"))
 }
 
-/// Returns the value of an attempt, or `None` if the next attempt needs a new directory. After an error, the caller must pause
-/// before it retries.
+/// Returns the value of an attempt, or `None` if the next attempt needs a new directory. After an error, the
+/// caller must pause before it retries.
 fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Result<Option<T>, FsError> {
     match result {
         Ok(value) => Ok(Some(value)),

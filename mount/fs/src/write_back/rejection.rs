@@ -1,12 +1,14 @@
-//! Handles changes that the cluster rejects. That happens only if the disks are full, if the mount token is revoked, or if this mount
-//! was evicted and another mount made a conflicting change.
+//! Handles changes that the cluster rejects. That happens only if the disks are full, if the mount token is
+//! revoked, or if this mount was evicted and another mount made a conflicting change.
 //!
-//! Applications were told that the entry succeeded and may have acted on that; `gzip`, for example, has removed its input. Therefore:
+//! Applications were told that the entry succeeded and may have acted on that; `gzip`, for example, has
+//! removed its input. Therefore:
 //! - Later entries in the queue do not remove, replace or overwrite anything.
-//! - Data that cannot be stored at its path is saved in the recovery directory. Its entry stays queued until then.
+//! - Data that cannot be stored at its path is saved in the recovery directory. Its entry stays queued until
+//!   then.
 //! - Later changes to the attributes of such a file go to the saved copy.
-//! - If a change of permissions is rejected, the later data of that file is saved there too. For a directory, that holds for
-//!   all later names and data, because the mount cannot tell which files are below it.
+//! - If a change of permissions is rejected, the later data of that file is saved there too. For a directory,
+//!   that holds for all later names and data, because the mount cannot tell which files are below it.
 //! - Syncs of the affected files and directories fail, and the log explains what happened.
 
 use std::collections::HashSet;
@@ -56,23 +58,27 @@ impl Incident {
         }
     }
 
-    /// Whether `change` must not be sent, because it is destructive or may put a file below an unprotected directory.
+    /// Whether `change` must not be sent, because it is destructive or may put a file below an unprotected
+    /// directory.
     pub(super) fn withholds(&self, change: &Change) -> bool {
         let mut names = change.names.iter().zip(&change.named);
         change.removed.is_some()
             || names.any(|((directory, _), entry)| entry.is_some() && self.exposes(*directory))
     }
 
-    /// Whether additions to `inode` may reach users whom the rejected permissions of a directory were to exclude.
+    /// Whether additions to `inode` may reach users whom the rejected permissions of a directory were to
+    /// exclude.
     fn exposes(&self, inode: InodeNumber) -> bool {
         self.is_unprotected && !self.diverted.contains(&inode)
     }
 
-    /// Whether `packs` must not be written to `file`, because they would destroy committed data or be exposed during an incident.
+    /// Whether `packs` must not be written to `file`, because they would destroy committed data or be exposed
+    /// during an incident.
     pub(super) fn forbids<Put>(&self, file: &crate::handles::SharedInode<Put>, packs: &[Arc<Pack>]) -> bool {
         self.is_open() && !self.diverted.contains(&file.inode) && {
             let state = file.state.lock();
-            // Data whose caller still waits is in the queue only to keep its order, and would otherwise be committed directly.
+            // Data whose caller still waits is in the queue only to keep its order, and would otherwise be
+            // committed directly.
             let packs = &packs[..packs.partition_point(|pack| state.pending.is_acknowledged(pack))];
             let size = state.committed.as_ref().map_or(0, |committed| committed.size);
             let mut ranges = packs.iter().flat_map(|pack| &pack.ranges);
@@ -106,8 +112,8 @@ impl<C: Cluster> WriteBack<C> {
             .then_some(file)
     }
 
-    /// Handles a change that the cluster rejected with `error`, or that was withheld because it is destructive. Fails if its data
-    /// cannot be saved yet; the entry then stays queued.
+    /// Handles a change that the cluster rejected with `error`, or that was withheld because it is
+    /// destructive. Fails if its data cannot be saved yet; the entry then stays queued.
     pub(super) async fn reject_change(
         &self,
         change: &Change,
@@ -152,8 +158,9 @@ impl<C: Cluster> WriteBack<C> {
             .names()
             .filter(|(.., used)| matches!(used, NameUse::New | NameUse::Given));
         let place = new_names.find_map(|(parent, name, _)| Some((parent.number()?, name.clone())));
-        // With `durability=close`, the queue has only files that are still open, so no application may rely on their data yet. A
-        // waiting call is endangered only if another mount has taken the name. On full disks, removals must keep working.
+        // With `durability=close`, the queue has only files that are still open, so no application may rely
+        // on their data yet. A waiting call is endangered only if another mount has taken the name. On full
+        // disks, removals must keep working.
         let is_name_taken = place.is_some() && error != Some(FsError::NoSpace);
         if self.mount.options.durability == Durability::Fsync || is_name_taken {
             self.rejections.fetch_add(1, Relaxed);
@@ -222,7 +229,8 @@ impl<C: Cluster> WriteBack<C> {
         Ok(())
     }
 
-    /// Reports a committed change if it landed in a diverted directory, and thus not at the path that the application used.
+    /// Reports a committed change if it landed in a diverted directory, and thus not at the path that the
+    /// application used.
     pub(super) fn follow_diversion(&self, change: &Change, incident: &mut Incident) {
         if change
             .names
@@ -276,8 +284,9 @@ impl<C: Cluster> WriteBack<C> {
         self.save_content(file, error, &mut incident.recovery).await
     }
 
-    /// Decides the fate of `packs`, or of the held append if there are none, after their commit has failed with `error`. No close has
-    /// returned for them. Returns the error for the caller, who holds the commit lock.
+    /// Decides the fate of `packs`, or of the held append if there are none, after their commit has failed
+    /// with `error`. No close has returned for them. Returns the error for the caller, who holds the commit
+    /// lock.
     pub(crate) async fn settle_failure(
         &self,
         file: &OpenInode<C>,
@@ -301,7 +310,8 @@ impl<C: Cluster> WriteBack<C> {
                 Err(unsaved) => error = unsaved,
             }
         } else if tenure.is_none() || !matches!(error, FsError::NoSpace | FsError::QuotaExceeded) {
-            // Without the leader's reports, nothing would stop further writes. That suits an upload, which fails as a whole.
+            // Without the leader's reports, nothing would stop further writes. That suits an upload, which
+            // fails as a whole.
             self.mount.discard_failed(file, packs, error);
             return error;
         }
@@ -309,7 +319,8 @@ impl<C: Cluster> WriteBack<C> {
         error
     }
 
-    /// Moves all pending data of `file` to the recovery directory, and reports that. The caller holds the commit lock.
+    /// Moves all pending data of `file` to the recovery directory, and reports that. The caller holds the
+    /// commit lock.
     async fn save_content(
         &self,
         file: &OpenInode<C>,
@@ -320,8 +331,9 @@ impl<C: Cluster> WriteBack<C> {
             self.rejections.fetch_add(1, Relaxed);
         }
         let place = self.recovery.name_of(file.inode);
-        // Later writes build on the rejected ones, so they must not reach the file either. After a truncation, that holds for as
-        // long as the writers have the file open: they believe it to be empty, and would overwrite its beginning.
+        // Later writes build on the rejected ones, so they must not reach the file either. After a
+        // truncation, that holds for as long as the writers have the file open: they believe it to be empty,
+        // and would overwrite its beginning.
         let is_rewrite = file.state.lock().pending.buffer().truncation().is_some();
         if is_rewrite {
             self.mount.open.fence_writers(file.inode);
@@ -347,7 +359,8 @@ impl<C: Cluster> WriteBack<C> {
             explain(error)
         );
         if is_rewrite {
-            // Writers may have opened the file meanwhile. What they have queued is decided with its own entry.
+            // Writers may have opened the file meanwhile. What they have queued is decided with its own
+            // entry.
             self.mount.open.fence_writers(file.inode);
             let state = &mut *file.state.lock();
             if state
@@ -358,8 +371,9 @@ impl<C: Cluster> WriteBack<C> {
                 last = self.mount.dirty.seal_locked(file, state);
             }
         }
-        // A handle that is opened later has lost nothing, and must be able to write. If no call has returned before the commit that
-        // it stands for, only the open handles need the error, and the application can start again at once.
+        // A handle that is opened later has lost nothing, and must be able to write. If no call has returned
+        // before the commit that it stands for, only the open handles need the error, and the application can
+        // start again at once.
         let reported_by = if was_deferred {
             ReportedBy::Close
         } else {
@@ -383,8 +397,8 @@ impl<C: Cluster> WriteBack<C> {
         Ok(())
     }
 
-    /// Whether `file` had no name when it was written, or was deleted through this mount, and has ended with the session. No other
-    /// mount is involved then, and later entries cannot depend on the data.
+    /// Whether `file` had no name when it was written, or was deleted through this mount, and has ended with
+    /// the session. No other mount is involved then, and later entries cannot depend on the data.
     async fn is_freed_temporary(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
         let was_named = file
             .state
@@ -402,7 +416,8 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// If all queued data of `file` was appended, appends it at the file's current end. Returns whether it did.
+    /// If all queued data of `file` was appended, appends it at the file's current end. Returns whether it
+    /// did.
     async fn append_late(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
         self.queue_appends(file);
         let Some((packs, privileges)) = file.state.lock().pending.queued_appends() else {
@@ -433,8 +448,9 @@ impl<C: Cluster> WriteBack<C> {
         Ok(true)
     }
 
-    /// Whether the cluster already has the state that `change` would produce: another mount has removed the same name, or an
-    /// earlier attempt (`was_sent`) took effect. The attributes of a file without a name no longer matter once it has been freed.
+    /// Whether the cluster already has the state that `change` would produce: another mount has removed the
+    /// same name, or an earlier attempt (`was_sent`) took effect. The attributes of a file without a name no
+    /// longer matter once it has been freed.
     async fn is_in_effect(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
         let [_, operation] = &change.operations;
         let Some((parent, name, used)) = operation.signature().names().last() else {
@@ -461,8 +477,8 @@ impl<C: Cluster> WriteBack<C> {
         })
     }
 
-    /// Whether the inode has the permissions or the extended attribute that `change` sets. If the change `was_sent`, later ones may
-    /// have taken effect with it.
+    /// Whether the inode has the permissions or the extended attribute that `change` sets. If the change
+    /// `was_sent`, later ones may have taken effect with it.
     async fn has_attributes_of(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
         let (cluster, inode) = (&self.mount.cluster, change.subject);
         let Some(now) = unless_rejected(cluster.ask(Query::attributes(inode)).await)? else {

@@ -8,11 +8,12 @@ use quorumfs_proto::{FsError, InodeNumber};
 
 use crate::at_risk::Mark;
 
-/// How long every sync of an affected inode fails. All syncs fail because the mount cannot know which application made the change.
-/// Afterwards a sync fails only if no earlier sync has reported the rejection, so that a directory does not stay unusable until the
-/// next mount.
+/// How long every sync of an affected inode fails. All syncs fail because the mount cannot know which
+/// application made the change. Afterwards a sync fails only if no earlier sync has reported the rejection,
+/// so that a directory does not stay unusable until the next mount.
 const REPORTING_TIME: Duration = Duration::from_secs(60);
-/// Maximum number of affected inodes: twice as many as a full queue can reference. At the limit, the older half is forgotten.
+/// Maximum number of affected inodes: twice as many as a full queue can reference. At the limit, the older
+/// half is forgotten.
 const INODES_MAX: usize = 6 * QUEUE_ENTRIES_MAX;
 
 #[derive(Debug, Default)]
@@ -80,8 +81,9 @@ impl Reports {
         }
     }
 
-    /// Returns the result of an unmount: an error if any change was rejected since the previous attempt. Only a caller who
-    /// `may_unmount` counts as an attempt. The reports to syncs stay, because the unmount may fail.
+    /// Returns the result of an unmount: an error if any change was rejected since the previous attempt. Only
+    /// a caller who `may_unmount` counts as an attempt. The reports to syncs stay, because the unmount may
+    /// fail.
     pub(super) fn unmount(&mut self, may_unmount: bool) -> Result<(), FsError> {
         let is_due = self.is_due_at_unmount;
         self.is_due_at_unmount &= !may_unmount;

@@ -103,8 +103,8 @@ fn busiest<Item>(
     all.into_iter().take(count)
 }
 
-/// Returns the deepest directory whose tree contains two thirds of the calls. For a program that walks a tree, that says more than
-/// its busiest directories do.
+/// Returns the deepest directory whose tree contains two thirds of the calls. For a program that walks a
+/// tree, that says more than its busiest directories do.
 fn main_directory(directories: &HashMap<INodeNo, Usage>, names: &Names) -> Option<INodeNo> {
     // A call that began in an earlier period counts too.
     let calls = |usage: &Usage| usage.work.calls.max(1);

@@ -11,8 +11,8 @@ const MIB: usize = 1 << 20;
 /// The number of records that each of the four writers appends.
 const RECORDS: usize = 6;
 
-/// Writes records of `bytes` from two writers on each of two mounts, each by a single call of `append(file, record)`.
-/// Returns how many of them contain bytes of others.
+/// Writes records of `bytes` from two writers on each of two mounts, each by a single call of
+/// `append(file, record)`. Returns how many of them contain bytes of others.
 fn torn(bytes: usize, append: fn(&File, &[u8])) -> usize {
     let cluster = MemoryCluster::new();
     let mounts = [mount(&cluster, 1), mount(&cluster, 2)];
@@ -77,7 +77,8 @@ fn write_in_eight(file: &File, record: &[u8]) {
     assert_eq!(written, record.len() as isize);
 }
 
-/// Writes all of `record` in one request, which the mount must treat as the possible first part of a longer append.
+/// Writes all of `record` in one request, which the mount must treat as the possible first part of a longer
+/// append.
 fn write_in_one(file: &File, record: &[u8]) {
     let mut room = vec![0u8; record.len() + 4096];
     let at = room.as_ptr().align_offset(4096);
@@ -237,7 +238,8 @@ fn accepted_append_waits_for_space() {
     mount.unmount();
 }
 
-/// Returns what splice(2) reads. It stops at the size that the kernel has, like a read(2) whose query of the size a write overtakes.
+/// Returns what splice(2) reads. It stops at the size that the kernel has, like a read(2) whose query of the
+/// size a write overtakes.
 fn read_without_query(file: &File) -> String {
     let (reader, writer) = io::pipe().unwrap();
     let (from, to, mut offset) = (file.as_raw_fd(), writer.as_raw_fd(), 0);

@@ -184,7 +184,8 @@ fn attributes_that_a_change_returned_are_asked_for_before_they_are_used() {
     for (number, change) in changes.iter().enumerate() {
         change();
         let path = if number == 3 { &folder } else { &file };
-        // The kernel accepts these attributes unchecked, although another mount may have changed them in the meantime.
+        // The kernel accepts these attributes unchecked, although another mount may have changed them in the
+        // meantime.
         let before = asked();
         nix::sys::stat::stat(path).unwrap();
         assert_eq!(asked(), before + 1, "change {number}");

@@ -17,7 +17,8 @@ fn open_with(path: &Path, flags: i32) -> File {
         .unwrap()
 }
 
-/// Defines `submit`, which starts one write of `data` with io_submit(2), and `wait`, which returns its result.
+/// Defines `submit`, which starts one write of `data` with io_submit(2), and `wait`, which returns its
+/// result.
 fn python_with_aio(script: &str) -> Command {
     let (setup, submit, wait) = (libc::SYS_io_setup, libc::SYS_io_submit, libc::SYS_io_getevents);
     let prelude = format!(

@@ -9,7 +9,8 @@ use super::*;
 /// Maximum time from a signal until the process exits, on a busy machine.
 const END_LIMIT: Duration = Duration::from_secs(60);
 
-/// Runs dd, which blocks in fsync while `cluster` accepts no data. Then kills it, and checks how long it takes to exit.
+/// Runs dd, which blocks in fsync while `cluster` accepts no data. Then kills it, and checks how long it
+/// takes to exit.
 fn kill_in_fsync(mount: &TestMount, first: Option<i32>, signal: i32) {
     let mut dd = Command::new("dd")
         .args([
@@ -29,7 +30,8 @@ fn kill_in_fsync(mount: &TestMount, first: Option<i32>, signal: i32) {
         assert!(begin.elapsed() < END_LIMIT, "dd does not wait");
         std::thread::sleep(Duration::from_millis(5));
     }
-    // The kernel reports only the first signal. dd handles SIGUSR1, so the mount must notice the fatal one by itself.
+    // The kernel reports only the first signal. dd handles SIGUSR1, so the mount must notice the fatal one by
+    // itself.
     if let Some(harmless) = first {
         check(unsafe { libc::kill(dd.id() as i32, harmless) }).unwrap();
         std::thread::sleep(Duration::from_secs(1));

@@ -1,4 +1,5 @@
-//! Linux-specific features: copy_file_range(2), fallocate(2), access times, ACLs, file handles and unlinked inodes in use.
+//! Linux-specific features: copy_file_range(2), fallocate(2), access times, ACLs, file handles and unlinked
+//! inodes in use.
 
 use std::collections::HashSet;
 use std::fs::{self, OpenOptions};
@@ -41,7 +42,8 @@ fn cp_of_a_large_file_shares_its_content() {
         "cmp '{0}/original' '{0}/copy'",
         other.directory().display()
     ));
-    // The two files are independent. (With random data, the byte would already have the new value one time in 256.)
+    // The two files are independent. (With random data, the byte would already have the new value one time in
+    // 256.)
     shell(&format!(
         "printf x | dd of='{}' bs=1 seek={bytes} conv=notrunc status=none",
         copy.display()
@@ -164,7 +166,8 @@ fn access_control_lists_are_enforced_inherited_and_copied() {
 }
 
 /// Opens a file and a directory by their handles, after the kernel has forgotten both, as a file server does
-/// (name_to_handle_at(2)). A remount makes it forget the unused names of this mount alone, so other tests keep theirs.
+/// (name_to_handle_at(2)). A remount makes it forget the unused names of this mount alone, so other tests
+/// keep theirs.
 const OPEN_BY_HANDLE: &str = "import ctypes, os, sys\n\
     libc = ctypes.CDLL(None, use_errno=True)\n\
     class Handle(ctypes.Structure):\n\
@@ -240,7 +243,8 @@ fn removed_inode_lives_until_last_use() {
     let kept = std::thread::scope(|scope| {
         let using = scope.spawn(|| shell(&script));
         wait_for("all is removed", HANG, || removed.exists() || using.is_finished());
-        // The mount releases the inodes that it considers unused, and the cluster frees them. No cache must hide such a loss.
+        // The mount releases the inodes that it considers unused, and the cluster frees them. No cache must
+        // hide such a loss.
         mount
             .runtime
             .block_on(mount.filesystem.flush_all())

@@ -1,4 +1,5 @@
-//! P5 for locks: a lock on one mount excludes other mounts until it is released, its file is closed, or its process exits.
+//! P5 for locks: a lock on one mount excludes other mounts until it is released, its file is closed, or its
+//! process exits.
 
 use std::fs::File;
 use std::process::{Command, Stdio};

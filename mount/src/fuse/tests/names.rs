@@ -1,5 +1,5 @@
-//! A call by name never fails because another mount gave the name to another inode meanwhile, and a directory that
-//! another mount has moved stays usable.
+//! A call by name never fails because another mount gave the name to another inode meanwhile, and a directory
+//! that another mount has moved stays usable.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,8 +19,8 @@ const NEW_FILE: NewFile = NewFile {
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
-/// Makes `change` on another mount, without a kernel in between, and lets the cluster reclaim unused inodes, repeatedly
-/// while `calls` runs.
+/// Makes `change` on another mount, without a kernel in between, and lets the cluster reclaim unused inodes,
+/// repeatedly while `calls` runs.
 fn meanwhile<Running: Future<Output = ()> + Send>(
     cluster: &Arc<MemoryCluster>,
     other: &Arc<Filesystem<Connection>>,
@@ -164,7 +164,8 @@ fn a_name_that_a_creation_found_is_not_seen_after_its_removal() {
     other.unmount();
 }
 
-/// Makes directories `p/sub` and `q`; the kernel of `one` knows the first, and then the other mount moves `sub` to `q`.
+/// Makes directories `p/sub` and `q`; the kernel of `one` knows the first, and then the other mount moves
+/// `sub` to `q`.
 fn moved_elsewhere(one: &TestMount, other: &TestMount, round: &str, seen: impl Fn(&Path)) {
     fs::create_dir_all(other.path(format!("{round}/p/sub/below"))).unwrap();
     fs::create_dir(other.path(format!("{round}/q"))).unwrap();
@@ -176,7 +177,8 @@ fn moved_elsewhere(one: &TestMount, other: &TestMount, round: &str, seen: impl F
     .unwrap();
 }
 
-/// Uses directories through `here` that `there` has moved, while other programs keep the kernel of `here` busy.
+/// Uses directories through `here` that `there` has moved, while other programs keep the kernel of `here`
+/// busy.
 fn use_moved_directories_in_a_busy_kernel(here: &TestMount, there: &TestMount) {
     for name in ["incoming", "running", "elsewhere"] {
         fs::create_dir(there.path(name)).expect("mkdir");
@@ -362,7 +364,8 @@ fn a_removed_working_directory_answers_stat_although_another_mount_moved_it_befo
         mount(&cluster, 1),
         mount_as(&cluster, 2, MsFlags::empty(), forgetful),
     );
-    // The directory is moved once, or away, back and away again. The kernel then knows it by several inode numbers.
+    // The directory is moved once, or away, back and away again. The kernel then knows it by several inode
+    // numbers.
     for (round, places) in [&["q"][..], &["q", "p", "q"]].into_iter().enumerate() {
         let at = |place: &str| format!("{round}/{place}/sub");
         fs::create_dir_all(other.path(at("p"))).unwrap();

@@ -71,7 +71,8 @@ fn the_birth_time_survives_changes_and_is_the_same_on_every_mount() {
     other.unmount();
 }
 
-/// The kernel forwards syncfs(2) only to `fuseblk`, so this test serves the filesystem a second time with that type.
+/// The kernel forwards syncfs(2) only to `fuseblk`, so this test serves the filesystem a second time with
+/// that type.
 #[test]
 fn syncfs_and_the_sync_attribute_commit_open_files() {
     let options = FsOptions {
@@ -123,7 +124,8 @@ fn syncfs_and_the_sync_attribute_commit_open_files() {
     mount.unmount();
 }
 
-/// A script that creates an idmapped mount, in which stored IDs 0 to 99 appear as 5000 to 5099, and uses it as user 5007.
+/// A script that creates an idmapped mount, in which stored IDs 0 to 99 appear as 5000 to 5099, and uses it
+/// as user 5007.
 const IDMAPPED: &str = r#"
 import ctypes, os, struct, subprocess, sys
 OPEN_TREE, MOUNT_SETATTR, CLONE, EMPTY_PATH, IDMAP = 428, 442, 1, 0x1000, 0x100000

@@ -48,7 +48,8 @@ fn git_collects_garbage_on_one_mount_while_the_other_commits() {
     let git = "git -c user.name=a -c user.email=a@b -c gc.auto=0 \
                -c core.filesRefLockTimeout=60000 -c core.packedRefsTimeout=60000 -C";
     shell(&format!("git init -q '{}'", mount.path("r").display()));
-    // On any filesystem, gc may remove the empty directory that git has just made for an object. No other error is excused.
+    // On any filesystem, gc may remove the empty directory that git has just made for an object. No other
+    // error is excused.
     let again = r#"again() { until said=$("$@" 2>&1); do case $said in
         *"unable to create temporary file: No such file"*) ;; *) echo "$said" >&2; exit 1 ;; esac; done; printf %s "$said" >&2; }"#;
     let commits = format!(
@@ -129,8 +130,8 @@ fn cargo_builds_in_a_mount() {
     mount.unmount();
 }
 
-/// In WAL mode SQLite needs a shared mapping, so only one mount can use the database at a time. The last process on that mount
-/// checkpoints all rows into the database.
+/// In WAL mode SQLite needs a shared mapping, so only one mount can use the database at a time. The last
+/// process on that mount checkpoints all rows into the database.
 const INSERT_WITH_WAL: &str = "import sqlite3, sys\n\
     db = sqlite3.connect(sys.argv[1])\n\
     assert db.execute('pragma journal_mode=wal').fetchone() == ('wal',)\n\

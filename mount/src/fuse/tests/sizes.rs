@@ -7,7 +7,8 @@ use super::*;
 
 /// Minimum time for which each way of following a file is tested.
 const FOLLOWED: Duration = Duration::from_secs(2);
-/// Minimum number of reads that return data in each mode. On a busy machine, the minimum time could pass without any.
+/// Minimum number of reads that return data in each mode. On a busy machine, the minimum time could pass
+/// without any.
 const READS_MIN: u32 = 60;
 
 /// How a file is followed.
@@ -19,8 +20,8 @@ enum Follow {
     OpenedAnew,
 }
 
-/// Lets `writer` append to a file while `reader` follows it, and other threads stat it. Returns how many reads returned bytes, and
-/// how many of these returned bytes that were not written.
+/// Lets `writer` append to a file while `reader` follows it, and other threads stat it. Returns how many
+/// reads returned bytes, and how many of these returned bytes that were not written.
 fn follow(reader: &TestMount, mut writer: File, name: &str, how: Follow) -> (u32, u32) {
     let path = reader.path(name);
     let stopped = AtomicBool::new(false);

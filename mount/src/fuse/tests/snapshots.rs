@@ -136,8 +136,8 @@ fn a_snapshot_exposes_nothing_that_was_out_of_reach_and_grants_no_privileges() {
         test -u .snapshots/then/tool
         test $(as 7 7 .snapshots/then/plain -u) = 7",
     );
-    // A mount of a subdirectory lets users bypass inaccessible directories above it, even in snapshots, but only while those
-    // directories are still its ancestors.
+    // A mount of a subdirectory lets users bypass inaccessible directories above it, even in snapshots, but
+    // only while those directories are still its ancestors.
     shell_in(
         mount.directory(),
         "mkdir private/shared; echo text >private/shared/file; mkdir .snapshots/later",

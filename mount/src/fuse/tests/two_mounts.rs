@@ -83,7 +83,8 @@ fn p5_open_file_shows_remote_writes() {
         drop(writer);
         assert_eq!(seen_by(&reader).as_bytes(), expected);
     }
-    // An overwrite that keeps the size is visible after the next open (close-to-open), and then through existing handles too.
+    // An overwrite that keeps the size is visible after the next open (close-to-open), and then through
+    // existing handles too.
     expected.make_ascii_uppercase();
     let writer = OpenOptions::new()
         .write(true)
@@ -191,7 +192,8 @@ fn p5_appends_of_two_mounts_are_all_kept_whole() {
                     .append(true)
                     .open(mount.path("log"));
                 let mut file = open.expect("open");
-                // Use one write per line. `writeln!` makes several, which could interleave with the other mount's writes.
+                // Use one write per line. `writeln!` makes several, which could interleave with the other
+                // mount's writes.
                 (0..100).for_each(|line| {
                     let line = format!("{number} {line:04}\n");
                     assert_eq!(file.write(line.as_bytes()).expect("append"), line.len());

@@ -1,13 +1,15 @@
 //! Learns about a quota that statvfs(3) does not show, such as a user quota or a btrfs qgroup.
 //!
-//! The first sign of such a quota is EDQUOT, when nothing may be left for the log and the metadata. So a node whose data is growing
-//! holds a reserve, and releases it on the first EDQUOT. The reserve is an unnamed file, so its space is also free at the next
-//! start, however the process ends. After the first EDQUOT, the free space is measured, by preallocating another unnamed file until
-//! that fails.
+//! The first sign of such a quota is EDQUOT, when nothing may be left for the log and the metadata. So a node
+//! whose data is growing holds a reserve, and releases it on the first EDQUOT. The reserve is an unnamed
+//! file, so its space is also free at the next start, however the process ends. After the first EDQUOT, the
+//! free space is measured, by preallocating another unnamed file until that fails.
 //!
 //! Invariants:
-//! - Nothing is measured before the first EDQUOT, and a measurement takes at most half of the filesystem's free space.
-//! - A measurement exhausts the quota for a moment. It holds [`MEASURING`], so a change that failed meanwhile is retried after it.
+//! - Nothing is measured before the first EDQUOT, and a measurement takes at most half of the filesystem's
+//!   free space.
+//! - A measurement exhausts the quota for a moment. It holds [`MEASURING`], so a change that failed meanwhile
+//!   is retried after it.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -22,10 +24,11 @@ use parking_lot::{Mutex, RwLock};
 
 /// Space that is kept for the log, the metadata and deletions under a quota.
 pub const QUOTA_RESERVE_BYTES: u64 = 48 << 20;
-/// The reserve is released when the filesystem itself has less than this free, and taken only if it has twice as much.
+/// The reserve is released when the filesystem itself has less than this free, and taken only if it has twice
+/// as much.
 const RELEASE_BELOW_BYTES: u64 = 512 << 20;
-/// The reserve is taken only after the stores have grown by this much since startup. A node that only starts and deletes must be
-/// able to use that space.
+/// The reserve is taken only after the stores have grown by this much since startup. A node that only starts
+/// and deletes must be able to use that space.
 const GROWTH_BYTES_MIN: u64 = 1 << 20;
 /// A quota that leaves this much free is forgotten until it is met again.
 const MEASURED_BYTES_MAX: u64 = 1 << 30;
@@ -116,7 +119,8 @@ impl Quota {
         Ok(quota)
     }
 
-    /// Returns the free space, given that statvfs shows `shown_bytes`. The reserve counts as free, because it is released in time.
+    /// Returns the free space, given that statvfs shows `shown_bytes`. The reserve counts as free, because it
+    /// is released in time.
     pub fn available_bytes(&self, shown_bytes: u64) -> u64 {
         let mut state = self.state.lock();
         let reserve_bytes = state.reserve.as_ref().map_or(0, |_| QUOTA_RESERVE_BYTES);

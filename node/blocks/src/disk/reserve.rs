@@ -2,9 +2,10 @@
 //!
 //! Invariant: the chunk store never takes the space that a restore needs, not even in order to free space.
 //!
-//! New data leaves 1/16 of the disk free for the log, the metadata and deletes: at least 23 MiB, at most 256 MiB, and 48 MiB under a
-//! filesystem quota. The rewriting of segments may use 5/8 of that reserve and compaction 3/8, so both work on a full disk. Both
-//! always leave what a restore needs, which is the size of a log file plus 5 MiB.
+//! New data leaves 1/16 of the disk free for the log, the metadata and deletes: at least 23 MiB, at most
+//! 256 MiB, and 48 MiB under a filesystem quota. The rewriting of segments may use 5/8 of that reserve and
+//! compaction 3/8, so both work on a full disk. Both always leave what a restore needs, which is the size of
+//! a log file plus 5 MiB.
 
 use super::{DiskSpace, QUOTA_RESERVE_BYTES};
 
@@ -19,8 +20,8 @@ const RESTORE_ROWS_BYTES: u64 = 1 << 20;
 /// The space in which compaction and the rewriting of segments work on a full disk.
 const WORKING_BYTES_MIN: u64 = 10 << 20;
 
-/// Returns the unit of the log's bounds on a disk of `capacity_bytes`: the log takes several units, and a small disk must
-/// have space for data.
+/// Returns the unit of the log's bounds on a disk of `capacity_bytes`: the log takes several units, and a
+/// small disk must have space for data.
 pub fn log_unit_bytes(capacity_bytes: u64) -> u64 {
     (capacity_bytes / 64).clamp(8 << 20, 64 << 20)
 }
@@ -47,7 +48,8 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// Returns the reserve of `disk`. The limit `bytes_max` takes precedence, for a store that has no log beside it.
+    /// Returns the reserve of `disk`. The limit `bytes_max` takes precedence, for a store that has no log
+    /// beside it.
     pub fn of(disk: &DiskSpace, bytes_max: u64) -> Reserve {
         let log_file_bytes = log_unit_bytes(disk.capacity_bytes).min(LOG_FILE_BYTES_MAX);
         let for_restores = needed_for_restores(log_file_bytes, FLUSH_MARGIN_BYTES + RESTORE_ROWS_BYTES);

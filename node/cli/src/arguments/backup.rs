@@ -11,8 +11,8 @@ use super::durations::whole_seconds;
 
 #[derive(Debug, Args)]
 pub struct BackupArgs {
-    /// Where the backup machine keeps its jobs' credentials. Defaults to /var/lib/quorumfs-backup for root, and otherwise to
-    /// ~/.local/state/quorumfs-backup.
+    /// Where the backup machine keeps its jobs' credentials. Defaults to /var/lib/quorumfs-backup for root,
+    /// and otherwise to ~/.local/state/quorumfs-backup.
     #[arg(long, global = true, env = "QUORUMFS_BACKUP_STATE", value_name = "DIR")]
     pub state: Option<PathBuf>,
     #[command(subcommand)]
@@ -25,8 +25,8 @@ pub enum BackupAction {
     Add(AddJobArgs),
     /// On the backup machine: set up a job with the invitation from standard input, and schedule it.
     ///
-    /// Repeat it for each disk that takes turns with the first. A directory that `snapshot send --to` has filled becomes the first
-    /// generation. The job keeps a --node that works, such as the end of a tunnel.
+    /// Repeat it for each disk that takes turns with the first. A directory that `snapshot send --to` has
+    /// filled becomes the first generation. The job keeps a --node that works, such as the end of a tunnel.
     Init(InitJobArgs),
     /// On the backup machine: make a backup now. Exits with 1 if files were skipped.
     Run(RunJobArgs),
@@ -38,12 +38,14 @@ pub enum BackupAction {
     },
     /// Read a generation, and compare it with its checksums. Exits with 1 if files are corrupt.
     Verify(GenerationArgs),
-    /// Copy a generation into a cluster, with its quotas, settings and S3 metadata, or into a local directory.
+    /// Copy a generation into a cluster, with its quotas, settings and S3 metadata, or into a local
+    /// directory.
     ///
-    /// Restoring into a cluster needs root, the package quorumfs-mount and an administrator's credential. Nothing is deleted, and an
-    /// interrupted restore can be repeated.
+    /// Restoring into a cluster needs root, the package quorumfs-mount and an administrator's credential.
+    /// Nothing is deleted, and an interrupted restore can be repeated.
     Restore(RestoreBackupArgs),
-    /// Remove a job: on a node, with its token and snapshots; on the backup machine, with its timer. The generations stay.
+    /// Remove a job: on a node, with its token and snapshots; on the backup machine, with its timer. The
+    /// generations stay.
     Remove {
         /// The job's name.
         #[arg(value_parser = job_name)]
@@ -56,14 +58,15 @@ pub struct AddJobArgs {
     /// A name for the job, such as that of the backup machine.
     #[arg(value_parser = job_name)]
     pub name: String,
-    /// Time between backups, such as 6h or 7d. The cluster raises an alarm after twice this time without a success.
+    /// Time between backups, such as 6h or 7d. The cluster raises an alarm after twice this time without a
+    /// success.
     #[arg(long, default_value = "1d", value_name = "TIME", value_parser = whole_seconds)]
     pub every: u32,
     /// Back up only this directory, given from the root of the filesystem.
     #[arg(long, value_name = "PATH")]
     pub directory: Option<String>,
-    /// Let the job mount that directory for a program such as restic. As with a mount token, files are then copied instead of moved
-    /// across its boundary.
+    /// Let the job mount that directory for a program such as restic. As with a mount token, files are then
+    /// copied instead of moved across its boundary.
     #[arg(long, requires = "directory")]
     pub allow_mount: bool,
 }
@@ -79,7 +82,8 @@ pub struct InitJobArgs {
     /// Number of generations to keep; 30 for a new job.
     #[arg(long, value_name = "COUNT", value_parser = value_parser!(u32).range(1..), conflicts_with = "command")]
     pub keep: Option<u32>,
-    /// Local time at which a daily backup is due; 02:00 for a new job. Other intervals are counted from this time.
+    /// Local time at which a daily backup is due; 02:00 for a new job. Other intervals are counted from this
+    /// time.
     #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
     pub at: Option<Time>,
     /// Enable no timer, and print no cron line.
@@ -107,11 +111,12 @@ pub struct RunOptions {
     /// Maximum bytes per second, such as 5MB; 0 for no limit.
     #[arg(long, value_name = "SIZE", value_parser = rate, conflicts_with = "command")]
     pub limit_rate: Option<u64>,
-    /// Continue a backup that was made of another cluster or directory. Its generations are then pruned as new ones arrive.
+    /// Continue a backup that was made of another cluster or directory. Its generations are then pruned as
+    /// new ones arrive.
     #[arg(long)]
     pub accept_other_filesystem: bool,
-    /// A program that makes the backup instead, such as `restic backup .`. Its working directory is a mount of the snapshot, always
-    /// at the same path.
+    /// A program that makes the backup instead, such as `restic backup .`. Its working directory is a mount
+    /// of the snapshot, always at the same path.
     #[arg(last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }

@@ -8,7 +8,8 @@ pub fn whole_seconds(text: &str) -> Result<u32, &'static str> {
         .ok_or("expected a time of at least one second with its unit, such as 90m, 4h or 2d")
 }
 
-/// Returns the length of a positive duration in seconds. Days and months have a length only from a given `start`.
+/// Returns the length of a positive duration in seconds. Days and months have a length only from a given
+/// `start`.
 pub fn seconds_after<T: TryFrom<i64>>(start: Timestamp, text: &str) -> Option<T> {
     let end = start
         .to_zoned_datetime(TimeZone::UTC)

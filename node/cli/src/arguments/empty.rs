@@ -1,4 +1,5 @@
-//! Rejects empty values. They usually come from an unset shell variable, and an empty path would mean the root.
+//! Rejects empty values. They usually come from an unset shell variable, and an empty path would mean the
+//! root.
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Command};
@@ -9,7 +10,8 @@ const MAY_BE_EMPTY: [&str; 6] = ["command", "mount_options", "node", "time_zone"
 /// The commands in which the root grants and destroys nothing. Scripts may name it with an empty path.
 const ACCEPT_EMPTY: [&str; 5] = ["du", "get", "ls", "put", "verify"];
 
-/// Checks the values of `command` and of its chosen subcommand. A value may be empty where that is the default.
+/// Checks the values of `command` and of its chosen subcommand. A value may be empty where that is the
+/// default.
 pub fn reject_empty_values(command: &Command, matches: &ArgMatches) -> Result<(), clap::Error> {
     for argument in command.get_arguments() {
         let id = argument.get_id().as_str();

@@ -55,7 +55,8 @@ pub struct ManifestArgs {
     /// The kubelet's directory on the workers. `quorumfs doctor` there shows it.
     #[arg(long, env = "QUORUMFS_KUBELET_DIR", default_value = DEFAULT_KUBELET_DIRECTORY, value_name = "DIR", value_parser = absolute)]
     pub kubelet_dir: String,
-    /// Add volume snapshots, which need the snapshot controller and its resource definitions in the Kubernetes cluster.
+    /// Add volume snapshots, which need the snapshot controller and its resource definitions in the
+    /// Kubernetes cluster.
     #[arg(long)]
     pub snapshots: bool,
     /// Where the images of the sidecars come from.

@@ -1,7 +1,8 @@
-//! The base of a delta: the earlier version of a file, which supplies the unchanged ranges in a format 2 stream.
+//! The base of a delta: the earlier version of a file, which supplies the unchanged ranges in a format 2
+//! stream.
 //!
-//! `node/docs/internals/formats.md` describes the pax records. A base is used only if its size and modification time are what
-//! the sender expects.
+//! `node/docs/internals/formats.md` describes the pax records. A base is used only if its size and
+//! modification time are what the sender expects.
 
 use std::fs;
 use std::io::Read;

@@ -1,4 +1,5 @@
-//! `snapshot.json`, which says what a backup directory contains, and `receiving.json`, which exists while `files` mixes two snapshots.
+//! `snapshot.json`, which says what a backup directory contains, and `receiving.json`, which exists while
+//! `files` mixes two snapshots.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -22,7 +23,8 @@ pub(super) const LATEST: &str = "latest";
 /// The file that `backup init` writes there, and the format of the generations' names.
 const MARKER: &str = "quorumfs-backup.json";
 pub(super) const NAME_FORMAT: &str = "%Y-%m-%dT%H%M%SZ";
-/// The stream formats: format 1 carries complete files, while format 2 may carry deltas against their earlier versions.
+/// The stream formats: format 1 carries complete files, while format 2 may carry deltas against their earlier
+/// versions.
 pub(super) const FORMAT_WHOLE: u32 = 1;
 pub(super) const FORMAT_REUSING: u32 = 2;
 
@@ -35,8 +37,8 @@ pub(super) struct Description {
     /// The directories whose contents the snapshot lacks.
     #[serde(default)]
     pub(super) excluded: Vec<String>,
-    /// The suffix of the name of a stream's staging directory. The receiver picks it after the snapshot was taken, so that no file
-    /// in the snapshot has that name.
+    /// The suffix of the name of a stream's staging directory. The receiver picks it after the snapshot was
+    /// taken, so that no file in the snapshot has that name.
     pub(super) staging: Option<u64>,
     /// The ID of the filesystem; earlier releases did not record it.
     pub(super) filesystem: Option<String>,
@@ -115,7 +117,8 @@ pub(super) fn existing_part(path: &Path) -> anyhow::Result<PathBuf> {
         .unwrap_or_default())
 }
 
-/// Whether the canonical path `place` is a generation of a job, or is inside one. An adopted generation does not say so itself.
+/// Whether the canonical path `place` is a generation of a job, or is inside one. An adopted generation does
+/// not say so itself.
 pub(super) fn is_in_generation(place: &Path) -> bool {
     place.ancestors().any(|dir| {
         let time = dir.file_name().and_then(|name| time_of(name.to_str()?));

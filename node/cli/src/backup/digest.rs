@@ -1,7 +1,9 @@
-//! The digests of local files: one of all data for the manifest, and one per block for a comparison with the cluster.
+//! The digests of local files: one of all data for the manifest, and one per block for a comparison with the
+//! cluster.
 //!
-//! A file's digest is its SHA-256, unless it has an aligned MiB of zeros. Such blocks count by their position instead, so that a sparse
-//! file of terabytes takes no longer than its data. Either way, the digest depends only on the bytes, not on which of them are holes.
+//! A file's digest is its SHA-256, unless it has an aligned MiB of zeros. Such blocks count by their position
+//! instead, so that a sparse file of terabytes takes no longer than its data. Either way, the digest depends
+//! only on the bytes, not on which of them are holes.
 
 use std::fs::File;
 use std::io;
@@ -77,7 +79,8 @@ impl Hasher {
     }
 }
 
-/// Calls `visit` with the offset and the bytes of each block that is not entirely a hole, and returns the file's digest.
+/// Calls `visit` with the offset and the bytes of each block that is not entirely a hole, and returns the
+/// file's digest.
 fn scan(file: &File, block_bytes: u64, mut visit: impl FnMut(u64, &[u8])) -> io::Result<Digest> {
     let (size, mut hasher) = (file.metadata()?.len(), Hasher::new());
     let (mut block, mut offset) = (vec![0; size.min(block_bytes) as usize], 0);

@@ -1,7 +1,7 @@
 //! Fetches the wanted entries into the staging directory, many with each request.
 //!
-//! Slow local work, such as copying or hashing a large file, happens between requests, because a node ends a response that is not
-//! read. A second thread keeps the link busy meanwhile.
+//! Slow local work, such as copying or hashing a large file, happens between requests, because a node ends a
+//! response that is not read. A second thread keeps the link busy meanwhile.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -42,7 +42,8 @@ const INVALID: &str = "the node's response does not fit the request";
 /// A pass over the entries that are not ready yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Round {
-    /// Confirms the data of files that were probably only renamed or given other metadata, so that they need no copy.
+    /// Confirms the data of files that were probably only renamed or given other metadata, so that they need
+    /// no copy.
     Compare,
     Fetch,
     /// Like `Fetch`, without the base snapshot, which may have been deleted meanwhile.

@@ -1,7 +1,8 @@
-//! The destination of a backup job: dated generations, each a complete backup directory, which share unchanged files by hard links.
+//! The destination of a backup job: dated generations, each a complete backup directory, which share
+//! unchanged files by hard links.
 //!
-//! Invariants: a generation appears and disappears by one rename, and never changes in between. Its name comes from this machine's
-//! clock, and sorts after all earlier ones even if that clock is wrong.
+//! Invariants: a generation appears and disappears by one rename, and never changes in between. Its name
+//! comes from this machine's clock, and sorts after all earlier ones even if that clock is wrong.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -95,7 +96,8 @@ fn names_in(dir: &Path) -> anyhow::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Returns the generations in `dir`, oldest first. One whose description is corrupt is left out, with a warning.
+/// Returns the generations in `dir`, oldest first. One whose description is corrupt is left out, with a
+/// warning.
 pub fn generations(dir: &Path) -> anyhow::Result<Vec<Generation>> {
     let read = |name: &String| {
         Generation::read(&dir.join(name))
@@ -144,7 +146,8 @@ impl Destination {
         }
     }
 
-    /// Turns the backup that `snapshot send --to` or `receive` has written here into a generation, or finishes doing so.
+    /// Turns the backup that `snapshot send --to` or `receive` has written here into a generation, or
+    /// finishes doing so.
     pub fn adopt(&self) -> anyhow::Result<Option<Generation>> {
         let (dir, adopting) = (&self.dir, self.dir.join(ADOPTING));
         // The first run resumes an interrupted `snapshot send --to`.
@@ -204,12 +207,14 @@ impl Destination {
                 self.adopt()?;
             }
             let incoming = self.dir.join(INCOMING);
-            // A run that was interrupted at its very end has a complete generation, and no staging directory to resume from.
+            // A run that was interrupted at its very end has a complete generation, and no staging directory
+            // to resume from.
             if incoming.join(COMPLETE).try_exists()? {
                 pull::remove_leftovers(&incoming)?;
                 self.publish(&incoming)?;
             }
-            // This only makes space. A file that cannot be removed must not stop the backups, and pruning reports it.
+            // This only makes space. A file that cannot be removed must not stop the backups, and pruning
+            // reports it.
             let _ = remove(&self.dir.join(REMOVING));
             remove(&incoming.join(FILES)).or_cannot("remove", &incoming.join(FILES))?;
             create_private_dirs(&incoming)?;
@@ -254,7 +259,8 @@ impl Destination {
         Generation::read(&self.dir.join(name))
     }
 
-    /// Removes all but the newest `keep` generations, and returns their names. The newest complete generation always stays.
+    /// Removes all but the newest `keep` generations, and returns their names. The newest complete generation
+    /// always stays.
     pub fn prune(&self, keep: usize) -> anyhow::Result<Vec<String>> {
         let mut names = names_in(&self.dir)?;
         let is_complete =

@@ -1,8 +1,10 @@
-//! Carries out the plan: builds `files` from the earlier backup and the staging directory, and writes the lists that describe it. This
-//! needs no network, and copies data only if a file that is shared must get other metadata.
+//! Carries out the plan: builds `files` from the earlier backup and the staging directory, and writes the
+//! lists that describe it. This needs no network, and copies data only if a file that is shared must get
+//! other metadata.
 //!
-//! Invariants: only a directory with no symbolic link on its way is written to, whatever paths and links the listing has. The metadata
-//! of a file that has a name outside this backup, as in a published generation, never changes.
+//! Invariants: only a directory with no symbolic link on its way is written to, whatever paths and links the
+//! listing has. The metadata of a file that has a name outside this backup, as in a published generation,
+//! never changes.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -33,7 +35,8 @@ use crate::output::complain;
 const LISTS: [&str; 3] = [MANIFEST, side_file::NAME, s3_list::COMPLETE];
 /// The maximum number of entries for which the side file is mentioned.
 const WARNINGS_MAX: u64 = 10;
-/// A file with more links is copied, so that all its names fit: ext4 allows 65,000, in all generations together.
+/// A file with more links is copied, so that all its names fit: ext4 allows 65,000, in all generations
+/// together.
 const SHARED_LINKS_MAX: u64 = 32_000;
 
 fn draft_of(dir: &Path, list: &str) -> PathBuf {
@@ -75,7 +78,8 @@ impl Names {
     }
 }
 
-/// Removes everything from `earlier` that the plan does not keep there, to make space before anything is fetched.
+/// Removes everything from `earlier` that the plan does not keep there, to make space before anything is
+/// fetched.
 pub(super) fn remove_first(earlier: &Backup, staging: &Staging) -> anyhow::Result<()> {
     let mut current = None::<(PathBuf, Names)>;
     let steps = records::read_all(&staging.dir.join(PLAN))?;
@@ -131,7 +135,8 @@ pub(super) struct Installer<'a> {
 }
 
 impl Installer<'_> {
-    /// Builds the backup in `dir`, which is that of `earlier` or has no `files` yet, and removes the staging directory.
+    /// Builds the backup in `dir`, which is that of `earlier` or has no `files` yet, and removes the staging
+    /// directory.
     pub(super) fn run(earlier: &Backup, staging: &Staging, dir: &Path) -> anyhow::Result<Totals> {
         let [manifest, side_file, s3_list] = LISTS.map(|list| Writer::create(&draft_of(dir, list)));
         let mut installer = Installer {
@@ -148,7 +153,8 @@ impl Installer<'_> {
             linked: HashSet::new(),
         };
         create_private_dirs(&installer.files)?;
-        // The top may contain the staging directory, and a directory without search permission would hide its subdirectories.
+        // The top may contain the staging directory, and a directory without search permission would hide its
+        // subdirectories.
         let mut last = Vec::new();
         let mut current = None::<(Record, Names)>;
         for step in records::read_all(&staging.dir.join(PLAN))? {
@@ -251,7 +257,8 @@ impl Installer<'_> {
         Ok(self.list(&record)?)
     }
 
-    /// Returns the metadata for the local entry. An ordinary user must be able to read a generation without changing it.
+    /// Returns the metadata for the local entry. An ordinary user must be able to read a generation without
+    /// changing it.
     fn local_details<'a>(&self, record: &'a Record) -> Cow<'a, Details> {
         let needed = if record.version.kind == FileKind::Directory {
             0o500
@@ -309,7 +316,8 @@ impl Installer<'_> {
         self.list(&record).map(|()| true)
     }
 
-    /// Creates a new inode at `place`, with the data of `source` if it is a regular file. Returns whether that was possible.
+    /// Creates a new inode at `place`, with the data of `source` if it is a regular file. Returns whether
+    /// that was possible.
     fn copy_to(&mut self, source: &Path, record: &mut Record, place: &Path) -> io::Result<bool> {
         let (copy, Details { target, device, .. }) = (self.staging.dir.join("copy"), &record.details);
         remove(&copy)?;

@@ -1,4 +1,5 @@
-//! Operations on the files of a backup that the standard library lacks. None follows a symbolic link at the end of its path.
+//! Operations on the files of a backup that the standard library lacks. None follows a symbolic link at the
+//! end of its path.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -37,7 +38,8 @@ pub(super) fn is_disk_full(error: &anyhow::Error) -> bool {
     matches!(cause, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded))
 }
 
-/// Returns the place of the relative `path`, which may be empty, without the trailing slash that would follow a symbolic link.
+/// Returns the place of the relative `path`, which may be empty, without the trailing slash that would follow
+/// a symbolic link.
 pub(super) fn below(top: &Path, path: &[u8]) -> PathBuf {
     match path {
         [] => top.to_path_buf(),
@@ -87,7 +89,8 @@ pub(super) fn has_own_filesystem(dir: &Path) -> bool {
 /// Makes all changes to the filesystem of `directory` durable.
 pub(super) fn sync(directory: &File) -> io::Result<()> {
     rustix::fs::syncfs(directory)?;
-    // Linux does not forward syncfs(2) to a QuorumFS mount, where the fsync of a directory commits all closed files instead.
+    // Linux does not forward syncfs(2) to a QuorumFS mount, where the fsync of a directory commits all closed
+    // files instead.
     directory.sync_all()
 }
 

@@ -1,7 +1,7 @@
 //! The manifest, which has a record for each entry of a pulled backup, and lookups in an existing backup.
 //!
-//! A manifest only saves work: without one, or beyond a corrupt record, files are compared with the cluster by their data. Memory holds
-//! 32 bytes for each record.
+//! A manifest only saves work: without one, or beyond a corrupt record, files are compared with the cluster
+//! by their data. Memory holds 32 bytes for each record.
 //!
 //! Invariant: a lookup never follows a symbolic link, so it finds nothing outside the backup.
 
@@ -139,7 +139,8 @@ impl Backup {
         Some((place, found))
     }
 
-    /// Returns a record for the entry at `path`, which is made from the entry itself if the manifest has none.
+    /// Returns a record for the entry at `path`, which is made from the entry itself if the manifest has
+    /// none.
     pub(super) fn describe(&self, path: &[u8]) -> io::Result<Option<Record>> {
         let Some((place, found)) = self.locate(path) else {
             return Ok(None);

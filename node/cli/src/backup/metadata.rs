@@ -44,8 +44,8 @@ pub(super) fn mtime_of(found: &fs::Metadata) -> Timestamp {
     }
 }
 
-/// Returns the mode for a local copy. Without its owner, it loses the setuid and setgid bits; otherwise the file would run as the
-/// user who makes the backup.
+/// Returns the mode for a local copy. Without its owner, it loses the setuid and setgid bits; otherwise the
+/// file would run as the user who makes the backup.
 fn mode_for(details: &Details, has_owner: bool) -> u32 {
     details.mode & if has_owner { 0o7777 } else { 0o1777 }
 }
@@ -77,7 +77,8 @@ pub(super) fn is_stored(details: &Details, path: &Path) -> io::Result<bool> {
         && details.xattrs.iter().all(has_value))
 }
 
-/// Gives the file at `path` as much of `details` as this user and filesystem can. [`is_stored`] tells whether that was everything.
+/// Gives the file at `path` as much of `details` as this user and filesystem can. [`is_stored`] tells whether
+/// that was everything.
 pub(super) fn set(details: &Details, path: &Path) -> io::Result<()> {
     let (user, group) = details.owner;
     let has_owner = is_root() && if_supported(std::os::unix::fs::lchown(path, Some(user), Some(group)))?;
@@ -89,8 +90,8 @@ pub(super) fn set(details: &Details, path: &Path) -> io::Result<()> {
     for name in replaceable_xattrs(path)? {
         rustix::fs::lremovexattr(path, name)?;
     }
-    // Reverse order sets `user.` attributes before the ACL, which may take away the owner's permission to set them. A failure is
-    // left to the side file: ext4 reports a large attribute like a full disk.
+    // Reverse order sets `user.` attributes before the ACL, which may take away the owner's permission to set
+    // them. A failure is left to the side file: ext4 reports a large attribute like a full disk.
     for (name, value) in details.xattrs.iter().rev() {
         let _ = rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty());
     }
@@ -141,8 +142,9 @@ fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     Ok(names.filter(|name| !name.is_empty()).map(Vec::from).collect())
 }
 
-/// Returns the names of the extended attributes at `path` that come from an earlier snapshot or are inherited from its directory.
-/// Other attributes, such as the labels of this machine's security modules, are left alone.
+/// Returns the names of the extended attributes at `path` that come from an earlier snapshot or are inherited
+/// from its directory. Other attributes, such as the labels of this machine's security modules, are left
+/// alone.
 fn replaceable_xattrs(path: &Path) -> io::Result<impl Iterator<Item = Vec<u8>> + use<>> {
     const PREFIXES: &[&str] = &["user.", "trusted.", "system.posix_acl_", "security."];
     const LABELS: &[&str] = &[

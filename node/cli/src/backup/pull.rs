@@ -1,11 +1,13 @@
-//! Pulls a snapshot into a backup. One path serves a first backup, a nightly one, an interrupted one and a disk that was away:
+//! Pulls a snapshot into a backup. One path serves a first backup, a nightly one, an interrupted one and a
+//! disk that was away:
 //!
 //! 1. [`Listing`] saves the version of every entry in the snapshot.
 //! 2. [`Survey`] compares them with the earlier backup's manifest.
 //! 3. [`Fetcher`] gets what differs into the [`Staging`] directory, which outlives an interruption.
 //! 4. [`Installer`] links everything into `files`, either in place or in a new directory.
 //!
-//! Invariant: the earlier backup is untouched until all data is fetched and durable. Only [`Removal::First`] gives up this guarantee.
+//! Invariant: the earlier backup is untouched until all data is fetched and durable. Only [`Removal::First`]
+//! gives up this guarantee.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -372,7 +374,8 @@ fn warn_of(findings: &Findings) {
     }
 }
 
-/// Names the entries that could not be fetched, and stages their earlier copies. Returns their number and the first paths.
+/// Names the entries that could not be fetched, and stages their earlier copies. Returns their number and the
+/// first paths.
 fn skip_missing(fetcher: &Fetcher) -> anyhow::Result<(u64, Vec<String>)> {
     let (mut count, mut paths) = (0, Vec::new());
     for wanted in fetcher.missing()? {

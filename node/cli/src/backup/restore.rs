@@ -1,8 +1,9 @@
-//! Copies the files of a backup to a directory, as `cp -a` would, with the metadata in the side file. Data is checked against the
-//! manifest if there is one.
+//! Copies the files of a backup to a directory, as `cp -a` would, with the metadata in the side file. Data is
+//! checked against the manifest if there is one.
 //!
-//! Invariants: a file gets its name only when it is complete, so a restore can be repeated after an interruption. An existing entry
-//! that differs is replaced only on request, and never by a corrupt file. A directory with entries is never removed.
+//! Invariants: a file gets its name only when it is complete, so a restore can be repeated after an
+//! interruption. An existing entry that differs is replaced only on request, and never by a corrupt file. A
+//! directory with entries is never removed.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -183,7 +184,8 @@ pub fn restore_files(generation: &Generation, to: &Path, options: &Restore) -> a
     Ok(restorer.result)
 }
 
-/// Returns the inodes that have several names below `top`, and the size of all files. Link counts include other generations.
+/// Returns the inodes that have several names below `top`, and the size of all files. Link counts include
+/// other generations.
 fn survey(top: &Path) -> io::Result<(HashMap<u64, Option<PathBuf>>, u64)> {
     let (mut inodes, mut bytes) = (Vec::new(), 0_u64);
     let mut left = Vec::from_iter(top.symlink_metadata()?.is_dir().then(|| top.to_path_buf()));
@@ -373,8 +375,8 @@ impl Restorer<'_> {
     }
 }
 
-/// Whether the directory at `place` is in use, with permissions that differ from `details`. Those with which a restore creates
-/// directories and their parents do not count, so that it can be repeated.
+/// Whether the directory at `place` is in use, with permissions that differ from `details`. Those with which
+/// a restore creates directories and their parents do not count, so that it can be repeated.
 fn is_customized(place: &Path, found: &fs::Metadata, details: &Details) -> io::Result<bool> {
     let own = metadata::read(place, found)?;
     let is_as_created =

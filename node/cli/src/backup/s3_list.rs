@@ -1,9 +1,10 @@
-//! Maintains the list of a backup's S3 metadata. Each line has a percent-encoded path, a space, and a value that only nodes decode.
+//! Maintains the list of a backup's S3 metadata. Each line has a percent-encoded path, a space, and a value
+//! that only nodes decode.
 //!
 //! Extended attributes would be too small: a value may have 600 KiB, and ext4 stores 4 KiB per file.
 //!
-//! Invariant: an entry's line is written before the entry, and old lines stay until the end of the stream. An interrupted backup
-//! therefore has the metadata of both snapshots.
+//! Invariant: an entry's line is written before the entry, and old lines stay until the end of the stream. An
+//! interrupted backup therefore has the metadata of both snapshots.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -26,7 +27,8 @@ pub(super) struct S3List {
     dir: PathBuf,
     /// The file [`IN_FLIGHT`], and the offset at which this attempt's lines begin.
     added: Option<(File, u64)>,
-    /// The paths whose old lines are outdated, each with whether the lines below it stay. `None` if there is no old list.
+    /// The paths whose old lines are outdated, each with whether the lines below it stay. `None` if there is
+    /// no old list.
     outdated: Option<HashMap<Vec<u8>, bool>>,
 }
 
@@ -39,7 +41,8 @@ impl S3List {
         })
     }
 
-    /// Notes that the stream replaces or removes its path `path`. Only a directory that stays one keeps its contents.
+    /// Notes that the stream replaces or removes its path `path`. Only a directory that stays one keeps its
+    /// contents.
     pub(super) fn note(&mut self, path: &[u8], keeps_contents: bool, value: Option<&str>) -> io::Result<()> {
         let Some(path) = path.strip_prefix(b"files/") else {
             return Ok(());

@@ -38,7 +38,8 @@ pub struct Counts {
     pub failed: u64,
 }
 
-/// Restores the metadata below the relative path `only` of the backup in `dir`, whose copy is at `to`. Names the failures.
+/// Restores the metadata below the relative path `only` of the backup in `dir`, whose copy is at `to`. Names
+/// the failures.
 pub fn restore(node: &Node, dir: &Path, only: &Path, to: &Path) -> anyhow::Result<Counts> {
     let tally = Mutex::new(Tally::default());
     for list in s3_list::lists_in(dir) {

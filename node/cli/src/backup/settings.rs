@@ -16,8 +16,9 @@ use super::s3_restore;
 use crate::node::{Node, encoded, has_error_code};
 use crate::output::complain;
 
-/// Restores the S3 metadata and the settings of the part `only` of `generation`, whose copy is at the cluster's path `to`. Returns the
-/// number of failures, which it names. With `keeps_present`, it adds missing quotas, and changes no other setting.
+/// Restores the S3 metadata and the settings of the part `only` of `generation`, whose copy is at the
+/// cluster's path `to`. Returns the number of failures, which it names. With `keeps_present`, it adds missing
+/// quotas, and changes no other setting.
 pub fn restore_settings(
     node: &Node,
     generation: &Generation,

@@ -1,5 +1,6 @@
-//! The side file `attributes`: the metadata of entries that the destination cannot store, such as large extended attributes, or owners
-//! and devices without root. Each line is a JSON object. A later line for a path replaces an earlier one.
+//! The side file `attributes`: the metadata of entries that the destination cannot store, such as large
+//! extended attributes, or owners and devices without root. Each line is a JSON object. A later line for a
+//! path replaces an earlier one.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,12 @@
-//! The staging directory of a pull: the files that have been fetched but not installed, and a journal that describes them.
+//! The staging directory of a pull: the files that have been fetched but not installed, and a journal that
+//! describes them.
 //!
-//! Files are named by their inode numbers in the cluster, so a later run finds them whichever snapshot it pulls. They are installed by
-//! hard links, and so need no second copy. A file without a journal record, such as a partial one, is compared with the cluster by
-//! blocks.
+//! Files are named by their inode numbers in the cluster, so a later run finds them whichever snapshot it
+//! pulls. They are installed by hard links, and so need no second copy. A file without a journal record, such
+//! as a partial one, is compared with the cluster by blocks.
 //!
-//! Invariants: a later run trusts a record only if the filesystem was synced after it. A file that has another name, for example in a
-//! published generation, is never opened for writing.
+//! Invariants: a later run trusts a record only if the filesystem was synced after it. A file that has
+//! another name, for example in a published generation, is never opened for writing.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -194,7 +195,8 @@ impl Staging {
         self.set_ready(inode, record)
     }
 
-    /// Replaces the file `inode` with a copy of `source`, which may be that file. An interruption leaves no partial copy.
+    /// Replaces the file `inode` with a copy of `source`, which may be that file. An interruption leaves no
+    /// partial copy.
     pub(super) fn copy(&self, inode: u64, source: &Path) -> io::Result<()> {
         let (place, copy) = (self.place(inode), self.place(inode).with_extension("copy"));
         create_private_dirs(&place.with_file_name(""))?;

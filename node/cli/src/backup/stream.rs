@@ -1,7 +1,8 @@
 //! Receives the stream of `quorumfs snapshot send` into a backup directory.
 //!
-//! An incremental stream applies only to its base snapshot. After an interruption, `files` is a mix of both snapshots. A receiver cannot
-//! fetch what it lacks, so only a pull, or that stream again with complete files instead of deltas, can finish it.
+//! An incremental stream applies only to its base snapshot. After an interruption, `files` is a mix of both
+//! snapshots. A receiver cannot fetch what it lacks, so only a pull, or that stream again with complete files
+//! instead of deltas, can finish it.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -77,7 +78,8 @@ pub fn receive(stream: impl Read, dir: &Path, removal: Removal) -> anyhow::Resul
     Ok(locked.sync_all()?)
 }
 
-/// Checks that the stream applies to the backup, and records that it is in progress. Returns the locked backup directory.
+/// Checks that the stream applies to the backup, and records that it is in progress. Returns the locked
+/// backup directory.
 fn begin(about: &mut Description, dir: &Path) -> anyhow::Result<File> {
     let locked = lock_plain(dir)?;
     let interrupted = Description::read(&dir.join(IN_FLIGHT))?;

@@ -1,7 +1,8 @@
-//! Compares a listing with the earlier backup. It writes the plan, which has every entry of the new backup, and the list of the
-//! entries that must be fetched.
+//! Compares a listing with the earlier backup. It writes the plan, which has every entry of the new backup,
+//! and the list of the entries that must be fetched.
 //!
-//! The survey also rereads a part of the files that the new backup keeps, and distrusts those whose digests differ.
+//! The survey also rereads a part of the files that the new backup keeps, and distrusts those whose digests
+//! differ.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, Permissions};
@@ -34,7 +35,8 @@ pub(super) enum Step {
     /// A directory's path and version, with its record if the earlier backup has that version.
     Directory(Vec<u8>, Version, Option<Record>),
     Subdirectory(Vec<u8>),
-    /// An entry that the earlier backup has at the same path, with the local inode number if no other file may share it.
+    /// An entry that the earlier backup has at the same path, with the local inode number if no other file
+    /// may share it.
     Kept(Record, Option<u64>),
     /// An entry that comes from the staging directory.
     Staged(Vec<u8>, Version),
@@ -64,7 +66,8 @@ pub(super) struct Verification {
     pub(super) run: u64,
     /// The inodes that `backup verify` has found corrupt.
     pub(super) corrupt: HashSet<u64>,
-    /// After an interrupted update in place, the time in seconds from which files may be newer than the manifest.
+    /// After an interrupted update in place, the time in seconds from which files may be newer than the
+    /// manifest.
     pub(super) changed_since_s: Option<i64>,
 }
 

@@ -1,4 +1,5 @@
-//! Pulls from a node that lies. Nothing that it sends may alter a published generation, or anything outside the destination.
+//! Pulls from a node that lies. Nothing that it sends may alter a published generation, or anything outside
+//! the destination.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -23,7 +24,8 @@ const SIZE: u64 = 100_000;
 /// A name that the node sends as `..`, which [`Name`] cannot hold.
 const DOTS: &str = "@@";
 
-/// A directory's path, after a `!` if it is excluded, and its entries with their kinds, inode numbers and versions.
+/// A directory's path, after a `!` if it is excluded, and its entries with their kinds, inode numbers and
+/// versions.
 type Group = (&'static str, &'static [(&'static str, FileKind, u64, u8)]);
 
 #[derive(Clone, Copy)]

@@ -1,11 +1,13 @@
-//! Applies the members of a backup stream to a local directory. Applying a member is idempotent, unless it has a [`Base`].
+//! Applies the members of a backup stream to a local directory. Applying a member is idempotent, unless it
+//! has a [`Base`].
 //!
-//! The `tar` crate's unpacker does not handle devices, nanosecond timestamps, holes, or entries that change type, so this module
-//! has its own. It touches only `files`, the staging directory, the side file and the [`S3List`], whatever paths and links the stream contains.
+//! The `tar` crate's unpacker does not handle devices, nanosecond timestamps, holes, or entries that change
+//! type, so this module has its own. It touches only `files`, the staging directory, the side file and the
+//! [`S3List`], whatever paths and links the stream contains.
 //!
-//! Invariant: an interrupted backup still contains every file that it had before. An entry is written completely before it replaces
-//! another. Removals wait until the end of the stream, because a removed file may reappear under a new name. Only
-//! [`Removal::First`] gives up this guarantee.
+//! Invariant: an interrupted backup still contains every file that it had before. An entry is written
+//! completely before it replaces another. Removals wait until the end of the stream, because a removed file
+//! may reappear under a new name. Only [`Removal::First`] gives up this guarantee.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -51,8 +53,8 @@ pub enum Removal {
 /// A backup directory to which a stream is being applied.
 pub struct Tree {
     dir: PathBuf,
-    /// Holds the entry that is being received and those that were replaced. Located next to `files`, or inside it if `files` is a
-    /// mount point.
+    /// Holds the entry that is being received and those that were replaced. Located next to `files`, or
+    /// inside it if `files` is a mount point.
     staging: PathBuf,
     /// The original mtime of `files`, saved if the staging directory is inside it and therefore changes it.
     top_mtime: Option<SystemTime>,
@@ -62,7 +64,8 @@ pub struct Tree {
     /// The paths to remove at the end of the stream.
     removed: Vec<Vec<u8>>,
     s3_list: S3List,
-    /// The number of devices and long paths that were skipped because this user or filesystem cannot create them.
+    /// The number of devices and long paths that were skipped because this user or filesystem cannot create
+    /// them.
     skipped: u64,
     has_side_file: bool,
     first_unstored: Option<PathBuf>,
@@ -140,7 +143,8 @@ impl Tree {
     }
 
     pub fn finish(mut self) -> anyhow::Result<()> {
-        // Sync before removing. Otherwise a power failure could persist the removal of a renamed file's old name but lose its new copy.
+        // Sync before removing. Otherwise a power failure could persist the removal of a renamed file's old
+        // name but lose its new copy.
         let disk = File::open(self.dir.join("files")).or_else(|_| File::open(&self.dir))?;
         sync(&disk)?;
         self.remove_listed()?;
@@ -181,7 +185,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Saves the metadata of the entry at `path` in the side file if the entry lacks some of it, and otherwise cancels earlier lines.
+    /// Saves the metadata of the entry at `path` in the side file if the entry lacks some of it, and
+    /// otherwise cancels earlier lines.
     fn note_metadata(&mut self, path: &Path, details: &Details) -> anyhow::Result<()> {
         let is_stored = metadata::is_stored(details, path)?;
         if is_stored && !self.has_side_file {
@@ -257,8 +262,8 @@ impl Tree {
         // Remove a partial file: it is useless, and may have filled the disk.
         let is_created = created.inspect_err(|_| drop(remove(&incoming)))?;
         if found.is_some() && !was_directory {
-            // The old file may reappear under another name later in the stream, as after log rotation. Fall back to a rename on
-            // filesystems without hard links.
+            // The old file may reappear under another name later in the stream, as after log rotation. Fall
+            // back to a rename on filesystems without hard links.
             self.keep(path, |from, to| {
                 fs::hard_link(from, to).or_else(|_| fs::rename(from, to))
             })?;
@@ -279,8 +284,8 @@ impl Tree {
         Ok(self.staging.join(name))
     }
 
-    /// Saves the entry at `path` in the staging directory until the stream ends, unless an earlier attempt already saved that path.
-    /// Does nothing with `Removal::First`.
+    /// Saves the entry at `path` in the staging directory until the stream ends, unless an earlier attempt
+    /// already saved that path. Does nothing with `Removal::First`.
     fn keep(&self, path: &Path, transfer: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
         if self.removal == Removal::First {
             return Ok(());
@@ -300,7 +305,8 @@ impl Tree {
             .join(path.file_name().unwrap_or_default())
     }
 
-    /// Locates `base`, which is in the staging directory if this stream has replaced it or one of its ancestors.
+    /// Locates `base`, which is in the staging directory if this stream has replaced it or one of its
+    /// ancestors.
     fn find(&self, base: &Base) -> anyhow::Result<PathBuf> {
         let mut place = self.dir.clone();
         let mut original = self.dir.clone();
@@ -321,7 +327,8 @@ impl Tree {
         Ok(place)
     }
 
-    /// Creates a file at `path` with the data of the base at `place`. The caller applies `metadata` afterwards.
+    /// Creates a file at `path` with the data of the base at `place`. The caller applies `metadata`
+    /// afterwards.
     fn reuse(&self, place: &Path, path: &Path, metadata: &Details) -> anyhow::Result<()> {
         let found = place.metadata()?;
         // The base may be hard-linked into older generations of the backup (`cp -al`), which must not change.
@@ -367,7 +374,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Creates `member`, which is not a directory, at `path`. Returns `false` if this user is not allowed to create it.
+    /// Creates `member`, which is not a directory, at `path`. Returns `false` if this user is not allowed to
+    /// create it.
     fn create(
         &mut self,
         path: &Path,

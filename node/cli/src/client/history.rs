@@ -141,7 +141,8 @@ impl Search {
         Ok(found)
     }
 
-    /// Returns the newest version of each name that is in one of the `versions` of `directory`, but is gone now.
+    /// Returns the newest version of each name that is in one of the `versions` of `directory`, but is gone
+    /// now.
     fn deleted(
         &mut self,
         directory: &Path,

@@ -17,7 +17,8 @@ use crate::listing::print_usage;
 use crate::node::present;
 use crate::output::complain;
 
-/// Prints the usage of the local `path`, as a node would. The exit code tells whether the totals are complete.
+/// Prints the usage of the local `path`, as a node would. The exit code tells whether the totals are
+/// complete.
 pub fn show(path: &str, json: bool) -> anyhow::Result<ExitCode> {
     // As for other tools, a trailing slash follows a symbolic link.
     let followed = if path.ends_with('/') {

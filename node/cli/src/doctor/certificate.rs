@@ -15,7 +15,8 @@ use crate::file_errors::FileContext as _;
 /// The subject alternative name (a URI) that grants the node role.
 const ROLE: &str = "quorumfs:node";
 
-/// Judges the expiry, and fails if the files are unusable; `host` is the name or address by which others reach the node.
+/// Judges the expiry, and fails if the files are unusable; `host` is the name or address by which others
+/// reach the node.
 pub fn check(
     authority: &Path,
     certificate: &Path,

@@ -1,4 +1,5 @@
-//! Checks that the service's user can read its files. `doctor` usually runs as root, which can read them regardless.
+//! Checks that the service's user can read its files. `doctor` usually runs as root, which can read them
+//! regardless.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -7,7 +8,8 @@ use std::process::Command;
 
 use nix::unistd::{Group, Uid, User, getgrouplist, setgid, setgroups, setuid};
 
-/// Returns a remedy for each of `files` that the owner of the data directory cannot read. Checks nothing unless run as root.
+/// Returns a remedy for each of `files` that the owner of the data directory cannot read. Checks nothing
+/// unless run as root.
 pub fn unreadable<'a>(data: Option<&Path>, files: impl Iterator<Item = &'a Path>) -> Vec<String> {
     let user = match data.and_then(|data| data.metadata().ok()) {
         Some(directory) => User::from_uid(directory.uid().into()),

@@ -1,7 +1,7 @@
 //! Writes a download to a local file.
 //!
-//! Invariant: an existing file stays intact until the complete download is on disk, unless its directory is not writable or the
-//! path refers to an open file descriptor, such as `/dev/stdout`.
+//! Invariant: an existing file stays intact until the complete download is on disk, unless its directory is
+//! not writable or the path refers to an open file descriptor, such as `/dev/stdout`.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
@@ -12,7 +12,8 @@ use anyhow::Context as _;
 use tempfile::NamedTempFile;
 
 pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
-    // These paths refer to an open file descriptor. Write in place, because its holder would not see a replacement file.
+    // These paths refer to an open file descriptor. Write in place, because its holder would not see a
+    // replacement file.
     let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"]
         .iter()
         .any(|prefix| to.starts_with(prefix));
@@ -49,8 +50,9 @@ pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
     Ok(std::fs::remove_file(path)?)
 }
 
-/// Gives `new` the owner and permission bits of `earlier`, but not its setuid, setgid or sticky bit. Returns `false` if that fails,
-/// or if renaming `new` over `earlier` would break hard links or change extended attributes.
+/// Gives `new` the owner and permission bits of `earlier`, but not its setuid, setgid or sticky bit. Returns
+/// `false` if that fails, or if renaming `new` over `earlier` would break hard links or change extended
+/// attributes.
 fn takes_place_of(new: &File, earlier: &File) -> io::Result<bool> {
     let about = earlier.metadata()?;
     let has_xattrs = |file: &File| rustix::fs::flistxattr(file, &mut [0_u8; 0]).is_ok_and(|bytes| bytes > 0);

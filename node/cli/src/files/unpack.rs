@@ -1,8 +1,8 @@
 //! Unpacks the archive of a directory, possibly over an earlier copy.
 //!
-//! Invariant: nothing is written through a symbolic link. The earlier copy may contain a link where the archive now has a file or
-//! directory, and anyone with write access to the source could have chosen its target. When a regular file replaces another, the
-//! old file stays intact until the new one is complete.
+//! Invariant: nothing is written through a symbolic link. The earlier copy may contain a link where the
+//! archive now has a file or directory, and anyone with write access to the source could have chosen its
+//! target. When a regular file replaces another, the old file stays intact until the new one is complete.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read};
@@ -36,7 +36,8 @@ impl Directory {
     }
 }
 
-/// Unpacks the single top-level directory in `stream`. Like `cp -r`, places it inside `to` if that exists, and otherwise names it `to`.
+/// Unpacks the single top-level directory in `stream`. Like `cp -r`, places it inside `to` if that exists,
+/// and otherwise names it `to`.
 pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
     let mut directories;
     let top = if to.exists() {
@@ -65,7 +66,8 @@ fn unpack_into(stream: impl Read, dir: &Path) -> anyhow::Result<Vec<Directory>> 
         let path = member.path()?.into_owned();
         let place: PathBuf = dir.components().chain(path.components()).collect();
         let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
-        // Attributes are later applied by path relative to the first directory, so it must be the only top-level entry.
+        // Attributes are later applied by path relative to the first directory, so it must be the only
+        // top-level entry.
         let is_in_top = match directories.first() {
             Some(top) => path.starts_with(&top.path),
             None => member.header().entry_type().is_dir() && path.components().count() == 1,

@@ -1,9 +1,11 @@
 //! Finds a node for a job, and keeps up with a cluster whose nodes and CA are replaced.
 //!
-//! A rotation does not wait for a backup machine, which may be switched off. Such a machine fetches the new CA over a connection that
-//! it cannot verify, and checks a MAC whose key only it and the cluster have. Each run replaces that key.
+//! A rotation does not wait for a backup machine, which may be switched off. Such a machine fetches the new
+//! CA over a connection that it cannot verify, and checks a MAC whose key only it and the cluster have. Each
+//! run replaces that key.
 //!
-//! Invariants: the token goes only to a node that a known CA vouches for. A job that uses TLS never stops using it.
+//! Invariants: the token goes only to a node that a known CA vouches for. A job that uses TLS never stops
+//! using it.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
@@ -68,7 +70,8 @@ pub fn connect(job: &mut LocalJob) -> anyhow::Result<(Node, BackupContact)> {
     )
 }
 
-/// Sends a change of the job, and repeats it once on any node if it fails. Returns the body of the response, if any.
+/// Sends a change of the job, and repeats it once on any node if it fails. Returns the body of the response,
+/// if any.
 pub fn change(job: &mut LocalJob, node: &Node, action: &str, body: &impl Serialize) -> anyhow::Result<Value> {
     let url = format!("/backups/{}/{action}", job.access.name);
     let send = |node: &Node| {
@@ -114,7 +117,8 @@ fn learn(job: &mut LocalJob, working: String, contact: &BackupContact) {
     }
 }
 
-/// Returns the CAs that the node at `address` has, if they differ from the known ones and come from the job's cluster.
+/// Returns the CAs that the node at `address` has, if they differ from the known ones and come from the job's
+/// cluster.
 fn newer_certificates(job: &LocalJob, address: &str) -> Option<String> {
     let known = job.access.certificates.as_ref()?;
     let mut client = Client::builder()

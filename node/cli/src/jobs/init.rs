@@ -1,6 +1,7 @@
 //! `quorumfs backup init`: sets up a job on the backup machine, or changes it.
 //!
-//! Invariants: it may be interrupted and repeated. It changes nothing before the cluster has accepted the job's token.
+//! Invariants: it may be interrupted and repeated. It changes nothing before the cluster has accepted the
+//! job's token.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;

@@ -1,6 +1,8 @@
-//! The jobs of a backup machine. Each has a private directory with `job.json`, and with a mount point while a program runs.
+//! The jobs of a backup machine. Each has a private directory with `job.json`, and with a mount point while a
+//! program runs.
 //!
-//! Invariants: no credential is stored with the backup. A job's file is replaced atomically, and only under its lock.
+//! Invariants: no credential is stored with the backup. A job's file is replaced atomically, and only under
+//! its lock.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -25,7 +27,8 @@ pub struct LocalJob {
     pub access: JobInvitation,
     /// The secret whose digest the cluster has confirmed as its contact key.
     pub contact_secret: String,
-    /// The secret that replaces it with the next run. The cluster may already have it, if a response was lost.
+    /// The secret that replaces it with the next run. The cluster may already have it, if a response was
+    /// lost.
     pub next_contact_secret: String,
     /// The ID of the cluster's filesystem.
     pub filesystem: String,
@@ -108,7 +111,8 @@ impl Store {
         Ok(jobs)
     }
 
-    /// Creates the job's directory, and locks it while the result lives. Fails with [`Running`] instead of waiting.
+    /// Creates the job's directory, and locks it while the result lives. Fails with [`Running`] instead of
+    /// waiting.
     pub fn lock(&self, name: &str) -> anyhow::Result<File> {
         let path = self.directory.join(name);
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);

@@ -1,6 +1,7 @@
 //! The file that marks a directory as the destination of a job.
 //!
-//! Invariant: only `init` creates it. A mount point whose disk is absent therefore has none, and a run writes nothing there.
+//! Invariant: only `init` creates it. A mount point whose disk is absent therefore has none, and a run writes
+//! nothing there.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,8 @@
-//! `quorumfs backup restore`: copies a generation to a local path, or into a cluster through a mount of its own.
+//! `quorumfs backup restore`: copies a generation to a local path, or into a cluster through a mount of its
+//! own.
 //!
-//! Invariant: settings are restored after the files, so that no quota rejects a file and S3 metadata finds its object.
+//! Invariant: settings are restored after the files, so that no quota rejects a file and S3 metadata finds
+//! its object.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -122,7 +124,8 @@ fn into_cluster(
         complain!("cannot revoke the mount token {}: {error:#}", token.view.id);
     }
     let mut restored = copied?;
-    // The settings of the filesystem that was backed up are newer than the saved ones: a bucket may have been made private since.
+    // The settings of the filesystem that was backed up are newer than the saved ones: a bucket may have been
+    // made private since.
     let is_in_place = Path::new(generation.directory.trim_start_matches('/')).join(&options.only) == to;
     let keeps_present = is_in_place && !options.overwrite && is_source_of(node, generation)?;
     restored.failed += backup::restore_settings(
@@ -135,7 +138,8 @@ fn into_cluster(
     Ok(restored)
 }
 
-/// Whether `generation` is a backup of this cluster. Only a snapshot's listing names the filesystem, and a job's source has its base.
+/// Whether `generation` is a backup of this cluster. Only a snapshot's listing names the filesystem, and a
+/// job's source has its base.
 fn is_source_of(node: &Node, generation: &Generation) -> anyhow::Result<bool> {
     let SnapshotsView { snapshots, .. } = node.get("/snapshots")?;
     let (Some(newest), Some(_)) = (snapshots.last(), &generation.filesystem) else {
@@ -144,7 +148,8 @@ fn is_source_of(node: &Node, generation: &Generation) -> anyhow::Result<bool> {
     Ok(overview(node, &newest.snapshot.name)?.filesystem == generation.filesystem)
 }
 
-/// Creates the directories above `to`, and returns its local path. A symbolic link on the way could lead out of the mount.
+/// Creates the directories above `to`, and returns its local path. A symbolic link on the way could lead out
+/// of the mount.
 fn create_parents(point: &Path, to: &Path) -> anyhow::Result<PathBuf> {
     let mut path = point.to_path_buf();
     for name in to {

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - The cluster takes no snapshot for a destination that is absent.
-//! - Success is reported only for a backup that is durable and complete. Every failure is reported if the cluster can be reached; if
-//!   not, its alarm notices the silence.
+//! - Success is reported only for a backup that is durable and complete. Every failure is reported if the
+//!   cluster can be reached; if not, its alarm notices the silence.
 //! - Generations are pruned only after a new one was published.
 
 use std::io::Read as _;
@@ -150,7 +150,8 @@ impl Run<'_> {
         let destination = Destination::lock(&dir)?;
         let earlier = snapshots_of(&dir);
         let snapshot = self.begin(false)?;
-        // Each run would copy all earlier generations. A second cluster may have an older snapshot with the same name.
+        // Each run would copy all earlier generations. A second cluster may have an older snapshot with the
+        // same name.
         ensure!(
             earlier.contains(&snapshot) || !snapshots_of(&dir).contains(&snapshot),
             "{} is inside the filesystem that it should back up; choose another disk with `quorumfs backup init DIR --job {}`",
@@ -221,7 +222,8 @@ impl Run<'_> {
             PathBuf::from(program)
         };
         let snapshot = self.begin(true)?;
-        // An excluded directory looks empty. The node refuses this request if that is the job's entire directory.
+        // An excluded directory looks empty. The node refuses this request if that is the job's entire
+        // directory.
         for path in overview(&self.node, &snapshot)?.settings.exclusions {
             let path = printable(&percent_decode_str(&path).decode_utf8_lossy());
             complain!("./{path} is excluded from snapshots, so its contents are not backed up");

@@ -1,6 +1,7 @@
 //! Decides when a backup is due. Does no I/O.
 //!
-//! The check runs every quarter of an hour. That catches up after downtime, and retries after a failure, with one fixed timer.
+//! The check runs every quarter of an hour. That catches up after downtime, and retries after a failure, with
+//! one fixed timer.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -16,15 +17,16 @@ pub struct Schedule {
     pub interval_s: u32,
     /// The local time of day from which intervals are counted.
     pub offset_s: i32,
-    /// When the last run that has stored a backup began, in seconds since 1970. Skipped files do not matter here: more frequent runs
-    /// would displace the older generations.
+    /// When the last run that has stored a backup began, in seconds since 1970. Skipped files do not matter
+    /// here: more frequent runs would displace the older generations.
     pub stored_s: Option<i64>,
     /// When the last run ended, if it failed.
     pub failed_s: Option<i64>,
 }
 
 impl Schedule {
-    /// Whether an interval has begun since the last backup. A stored time in the future comes from a wrong clock, and is ignored.
+    /// Whether an interval has begun since the last backup. A stored time in the future comes from a wrong
+    /// clock, and is ignored.
     pub fn is_due(&self, now_s: i64, zone: &TimeZone) -> bool {
         let interval_s = i64::from(self.interval_s.max(1));
         let number = |unix_s: i64| {
@@ -43,7 +45,8 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// Returns the times at which a check every quarter of an hour starts a daily backup. `succeeds` is `None` during downtime.
+    /// Returns the times at which a check every quarter of an hour starts a daily backup. `succeeds` is
+    /// `None` during downtime.
     fn runs(succeeds: impl Fn(&str) -> Option<bool>) -> Vec<String> {
         // Summer time ends on the 25th.
         let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();

@@ -1,4 +1,5 @@
-//! Tells whether the local data directory has ever belonged to a cluster. Anything that is not known to be worthless counts as data.
+//! Tells whether the local data directory has ever belonged to a cluster. Anything that is not known to be
+//! worthless counts as data.
 
 use std::path::PathBuf;
 
@@ -10,7 +11,8 @@ use crate::file_errors::{FileContext as _, if_exists};
 use crate::settings::{DEFAULT_FILE, Settings};
 
 pub const DEFAULT: &str = "/var/lib/quorumfs";
-/// The files that a node creates before it has a cluster. The identity comes last, because a node refuses the others without it.
+/// The files that a node creates before it has a cluster. The identity comes last, because a node refuses the
+/// others without it.
 const FIRST_FILES: [&str; 8] = [
     "addresses",
     "admin-token",

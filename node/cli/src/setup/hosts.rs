@@ -1,4 +1,5 @@
-//! Finds out which host name means this machine, and where its node must listen. Sends nothing but name queries.
+//! Finds out which host name means this machine, and where its node must listen. Sends nothing but name
+//! queries.
 
 use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
 
@@ -40,7 +41,8 @@ fn source_for(target: IpAddr) -> std::io::Result<IpAddr> {
 
 /// Whether `host` is this machine.
 pub fn is_own(host: &str) -> anyhow::Result<bool> {
-    // Binding proves nothing on a machine that sets ip_nonlocal_bind. Elsewhere, it also finds secondary addresses.
+    // Binding proves nothing on a machine that sets ip_nonlocal_bind. Elsewhere, it also finds secondary
+    // addresses.
     let binds_anything =
         system::read("/proc/sys/net/ipv4/ip_nonlocal_bind").is_ok_and(|text| text.trim() == "1");
     let is_local = |ip: IpAddr| {
@@ -90,7 +92,8 @@ pub fn check_peer(own: &str, other: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the address to listen on if `own` resolves to loopback here, as Debian's /etc/hosts has it, and differently elsewhere.
+/// Returns the address to listen on if `own` resolves to loopback here, as Debian's /etc/hosts has it, and
+/// differently elsewhere.
 pub fn wildcard(own: &str, peer: Option<&str>) -> anyhow::Result<Option<&'static str>> {
     if is_loopback(own) || !resolve(own)?.iter().any(IpAddr::is_loopback) {
         return Ok(None);

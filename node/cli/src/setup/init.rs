@@ -1,7 +1,7 @@
 //! `quorumfs init`: creates the CA and a cluster of one node, and invites the other nodes.
 //!
-//! Invariants: a machine that has belonged to a cluster never bootstraps another, even if its settings and its data are gone. The
-//! cluster gets the key of a CA only if this command has created that CA for it.
+//! Invariants: a machine that has belonged to a cluster never bootstraps another, even if its settings and
+//! its data are gone. The cluster gets the key of a CA only if this command has created that CA for it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -187,7 +187,8 @@ fn hand_over_ca() -> anyhow::Result<()> {
     system::remove(&marker)
 }
 
-/// The defaults of `--grpc-port` and `--http-port`. They give way to the ports with which the cluster was created.
+/// The defaults of `--grpc-port` and `--http-port`. They give way to the ports with which the cluster was
+/// created.
 const DEFAULT_GRPC_PORT: u16 = 3030;
 const DEFAULT_HTTP_PORT: u16 = 8081;
 
@@ -217,11 +218,11 @@ fn how_to_start_over(local: &LocalNode) -> String {
     )
 }
 
-/// Sets up a machine that has belonged to a cluster but has lost its settings, as after a purge. `named` is its name, if the command
-/// has it.
+/// Sets up a machine that has belonged to a cluster but has lost its settings, as after a purge. `named` is
+/// its name, if the command has it.
 ///
-/// These settings never bootstrap a cluster, because either the data directory already has one, or they have `join`. A failure
-/// removes neither data nor keys.
+/// These settings never bootstrap a cluster, because either the data directory already has one, or they have
+/// `join`. A failure removes neither data nor keys.
 fn reinstall(
     local: &mut LocalNode,
     named: Option<String>,

@@ -1,5 +1,5 @@
-//! The texts that `join` accepts, among them the node string, which is the long form of a node's invitation: a prefix with the version,
-//! then JSON, compressed with zlib and encoded as URL-safe Base64.
+//! The texts that `join` accepts, among them the node string, which is the long form of a node's invitation:
+//! a prefix with the version, then JSON, compressed with zlib and encoded as URL-safe Base64.
 //!
 //! It contains the node's private key, so no message quotes it. zlib's checksum detects an incomplete copy.
 

@@ -1,9 +1,10 @@
 //! `quorumfs invite`: creates, lists and revokes the invitations with which other machines join.
 //!
-//! The cluster issues them if it can. Otherwise they are long, and the certificate of a node comes from a CA on this machine.
+//! The cluster issues them if it can. Otherwise they are long, and the certificate of a node comes from a CA
+//! on this machine.
 //!
-//! Invariants: this machine never gives two hosts the same slot, because the cluster or the file beside the CA records each slot before
-//! its invitation is printed. No invitation contains the CA's key.
+//! Invariants: this machine never gives two hosts the same slot, because the cluster or the file beside the
+//! CA records each slot before its invitation is printed. No invitation contains the CA's key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -166,7 +167,8 @@ fn list(invitations: Vec<InvitationView>, workers: Vec<(TokenView, String)>) {
     print(&table(1, columns, rows));
 }
 
-/// Revokes the invitation with the ID or name `which`. A name means an unused one, so that a working mount does not end by mistake.
+/// Revokes the invitation with the ID or name `which`. A name means an unused one, so that a working mount
+/// does not end by mistake.
 fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
     let mut workers = worker::invitations(node)?;
     workers.retain(|(token, name)| token.id == which || name == which);
@@ -417,7 +419,8 @@ fn accepted_credentials(
     Ok(credentials)
 }
 
-/// Returns the slot of an earlier invitation for `host` if no member has it, and otherwise reserves a new one.
+/// Returns the slot of an earlier invitation for `host` if no member has it, and otherwise reserves a new
+/// one.
 fn reserve(slots: &mut BTreeMap<String, u16>, taken: &BTreeSet<u16>, host: &str) -> Option<u16> {
     let unreserved = (1..=SLOT_MAX).filter(|slot| !slots.values().any(|reserved| reserved == slot));
     let slot = slots
@@ -430,7 +433,8 @@ fn reserve(slots: &mut BTreeMap<String, u16>, taken: &BTreeSet<u16>, host: &str)
     Some(slot)
 }
 
-/// Returns the TLS files of the node on `host`, and issues them if necessary. They stay beside the CA, for renewals.
+/// Returns the TLS files of the node on `host`, and issues them if necessary. They stay beside the CA, for
+/// renewals.
 pub fn credentials(ca: &Path, host: &str) -> anyhow::Result<Credentials> {
     let (certificate, key) = (ca.join(format!("{host}.pem")), ca.join(format!("{host}-key.pem")));
     // An interruption or a full disk may have left empty files.
@@ -456,8 +460,8 @@ pub fn credentials(ca: &Path, host: &str) -> anyhow::Result<Credentials> {
     })
 }
 
-/// Adds the peers to the generated settings. A node whose settings name only itself would bootstrap a second cluster after the loss
-/// of its disk, and would not repair itself from the others.
+/// Adds the peers to the generated settings. A node whose settings name only itself would bootstrap a second
+/// cluster after the loss of its disk, and would not repair itself from the others.
 pub fn record_peers(status: &StatusReport, invited: Vec<String>) -> anyhow::Result<()> {
     let mut file = SettingsFile::read()?;
     let was_alone = file.generated.remove("members").is_some();

@@ -1,7 +1,9 @@
-//! `quorumfs join`: reads an invitation, and makes this machine a node, mounts the filesystem or provides volumes.
+//! `quorumfs join`: reads an invitation, and makes this machine a node, mounts the filesystem or provides
+//! volumes.
 //!
-//! Invariants: an invitation never bootstraps a cluster, because the settings have `join`. It never replaces a member, because the
-//! node is configured only after the cluster has confirmed its ID and that the slot is free.
+//! Invariants: an invitation never bootstraps a cluster, because the settings have `join`. It never replaces
+//! a member, because the node is configured only after the cluster has confirmed its ID and that the slot is
+//! free.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -239,7 +241,8 @@ fn settings(
     Ok(settings)
 }
 
-/// Returns the status of a member of the invitation's cluster. With `is_current`, that member must be in touch with a majority.
+/// Returns the status of a member of the invitation's cluster. With `is_current`, that member must be in
+/// touch with a majority.
 fn cluster_status(invitation: &NodeString, is_current: bool) -> anyhow::Result<StatusReport> {
     let nodes = local_node::client_with(&invitation.http, &invitation.credentials)?;
     let mut problems = Vec::new();

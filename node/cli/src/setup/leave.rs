@@ -1,8 +1,8 @@
 //! `quorumfs leave`: undoes `join`, for a mount or for this machine's node.
 //!
-//! Invariants: a mount's token is deleted only after an ordinary unmount, which commits its changes. A node stops only after the
-//! cluster has confirmed its removal; the leader decides when its vote and its replicas can be spared. Silence is no such
-//! confirmation. What a repetition needs is removed last.
+//! Invariants: a mount's token is deleted only after an ordinary unmount, which commits its changes. A node
+//! stops only after the cluster has confirmed its removal; the leader decides when its vote and its replicas
+//! can be spared. Silence is no such confirmation. What a repetition needs is removed last.
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,8 @@ use crate::node::{Node, decode, has_error_code};
 use crate::output::{complain, say};
 use crate::settings::{CA_DIRECTORY, DEFAULT_FILE, Settings};
 
-/// Holds the incarnation of a removed node while its setup is being undone, because it cannot ask the cluster again.
+/// Holds the incarnation of a removed node while its setup is being undone, because it cannot ask the cluster
+/// again.
 const REMOVED_FILE: &str = "/etc/quorumfs/removed";
 /// How long to retry without a response from the cluster. A node learns of its own removal within this time.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -67,7 +68,8 @@ pub fn run(arguments: &Arguments, wanted: &LeaveArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the mount that the user has named. If the command could mean either the node or a mount, the user must choose.
+/// Returns the mount that the user has named. If the command could mean either the node or a mount, the user
+/// must choose.
 fn chosen_directory(wanted: &LeaveArgs) -> anyhow::Result<Option<PathBuf>> {
     let mounts = JoinedMount::all();
     // `--yes` concerns only nodes, and a repetition finishes the removal that the cluster has confirmed.
@@ -158,7 +160,8 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
     Ok(message)
 }
 
-/// Undoes the protection that the mount gave the directory below it, if that exists and its filesystem has such flags.
+/// Undoes the protection that the mount gave the directory below it, if that exists and its filesystem has
+/// such flags.
 fn make_mutable(path: &Path) -> rustix::io::Result<()> {
     if let Ok(directory) = std::fs::File::open(path)
         && let Ok(flags) = ioctl_getflags(&directory)

@@ -1,7 +1,8 @@
-//! The steps that `init` and `join` share: configure this machine's node, start it, wait for it, and undo an attempt.
+//! The steps that `init` and `join` share: configure this machine's node, start it, wait for it, and undo an
+//! attempt.
 //!
-//! Invariant: the settings are written after the files that they name, and removed before them. A machine with generated settings
-//! therefore needs only to start its node.
+//! Invariant: the settings are written after the files that they name, and removed before them. A machine
+//! with generated settings therefore needs only to start its node.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -111,7 +112,8 @@ fn write_credentials(directory: &Path, credentials: &Credentials, group: u32) ->
     })
 }
 
-/// Returns the settings of the node in `slot` at the gRPC `address`, except those that say how it finds its cluster.
+/// Returns the settings of the node in `slot` at the gRPC `address`, except those that say how it finds its
+/// cluster.
 pub fn settings(
     slot: u16,
     address: &str,
@@ -157,7 +159,8 @@ pub fn settings(
     Ok(table)
 }
 
-/// Whether the next attempt generates this setting again. Any other setting in the generated block is the administrator's.
+/// Whether the next attempt generates this setting again. Any other setting in the generated block is the
+/// administrator's.
 fn is_generated(key: &str, value: &toml::Value) -> bool {
     match key {
         "data" => value.as_str() == Some(data_directory::DEFAULT),
@@ -201,7 +204,8 @@ impl LocalNode {
         self.file.generated.get("grpc")?.as_str()
     }
 
-    /// Writes the settings, and the TLS files unless the installed ones are to stay. The administrator's own settings take precedence.
+    /// Writes the settings, and the TLS files unless the installed ones are to stay. The administrator's own
+    /// settings take precedence.
     pub fn configure(
         &mut self,
         mut settings: Table,
@@ -253,7 +257,8 @@ impl LocalNode {
         Ok(())
     }
 
-    /// Removes what an attempt has left. Fails, and leaves the node running, if it belongs to a cluster or `may_undo` objects.
+    /// Removes what an attempt has left. Fails, and leaves the node running, if it belongs to a cluster or
+    /// `may_undo` objects.
     pub fn undo(&mut self, may_undo: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
         self.data.require_unused()?;
         let was_running = self.service.is_running();

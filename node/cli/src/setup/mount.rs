@@ -1,7 +1,7 @@
 //! Sets up a mount: its token file, its line in fstab, and the mount itself.
 //!
-//! Invariants: the token is only in a file that root alone can read. No existing line of fstab is changed, and a failed attempt
-//! restores the previous token.
+//! Invariants: the token is only in a file that root alone can read. No existing line of fstab is changed,
+//! and a failed attempt restores the previous token.
 
 use std::fs;
 use std::path::Path;
@@ -27,7 +27,8 @@ const OPTIONS: &str = "_netdev,nofail,x-systemd.after=quorumfs-node.service,moun
 /// Maximum time that the command waits for the cluster. The mount itself would wait forever.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(80);
 
-/// Mounts at `directory`, now and at each boot. A new line of fstab gets the mount options `flags`. Returns its absolute path.
+/// Mounts at `directory`, now and at each boot. A new line of fstab gets the mount options `flags`. Returns
+/// its absolute path.
 pub fn set_up(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::Result<String> {
     ensure!(
         Path::new(HELPER).exists(),
@@ -107,7 +108,8 @@ pub fn set_up(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::R
     finish()
 }
 
-/// Returns the mount string for `invitation`. An installed one comes first, because mounts keep its CA up to date.
+/// Returns the mount string for `invitation`. An installed one comes first, because mounts keep its CA up to
+/// date.
 fn mount_string(invitation: &Pasted) -> anyhow::Result<MountString> {
     let installed = fs::read_dir(TOKENS)
         .into_iter()

@@ -1,7 +1,8 @@
 //! Reads an invitation from standard input.
 //!
-//! Invariant: on a terminal, no part of a paste is shown or left for the shell, which would run it and keep it in its history. A line
-//! break therefore does not end the input: only a complete invitation or a separate press of Enter does, followed by a pause.
+//! Invariant: on a terminal, no part of a paste is shown or left for the shell, which would run it and keep
+//! it in its history. A line break therefore does not end the input: only a complete invitation or a separate
+//! press of Enter does, followed by a pause.
 
 use std::io::{self, IsTerminal as _, Read as _};
 use std::os::fd::{AsFd as _, BorrowedFd};

@@ -1,7 +1,7 @@
 //! Turns a short invitation into the node string or mount string with which `join` continues.
 //!
-//! Invariant: an invitation works with only one key, so that key is in the invitation's [`Record`] before it is used, and stays there
-//! until it is installed.
+//! Invariant: an invitation works with only one key, so that key is in the invitation's [`Record`] before it
+//! is used, and stays there until it is installed.
 
 use std::path::{Path, PathBuf};
 
@@ -17,10 +17,11 @@ use super::system;
 
 const RECORDS: &str = "/etc/quorumfs/invitations";
 
-/// The private file in which this machine keeps its progress with one invitation. Its users must hold the lock.
+/// The private file in which this machine keeps its progress with one invitation. Its users must hold the
+/// lock.
 ///
-/// For a mount, it is a token file. For a node, it has the key, then the node string, and in the end that string without credentials,
-/// with which `join` can restore the settings of a member.
+/// For a mount, it is a token file. For a node, it has the key, then the node string, and in the end that
+/// string without credentials, with which `join` can restore the settings of a member.
 pub struct Record<'a> {
     invitation: &'a Invitation,
     path: PathBuf,

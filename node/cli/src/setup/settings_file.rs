@@ -1,4 +1,5 @@
-//! Maintains a marked block of settings at the top of the node's config file. The other lines are never changed.
+//! Maintains a marked block of settings at the top of the node's config file. The other lines are never
+//! changed.
 
 use anyhow::Context as _;
 use toml::Table;

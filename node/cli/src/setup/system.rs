@@ -1,5 +1,5 @@
-//! Changes this machine's files and runs its programs. A file is replaced atomically and durably, and is never readable by more users
-//! than intended.
+//! Changes this machine's files and runs its programs. A file is replaced atomically and durably, and is
+//! never readable by more users than intended.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;

@@ -1,6 +1,7 @@
 //! Sets up a worker: a machine whose volume plugin serves containers.
 //!
-//! Invariants: the invitation works until the worker's own token is stored, and not afterwards. Other settings of the plugin are kept.
+//! Invariants: the invitation works until the worker's own token is stored, and not afterwards. Other
+//! settings of the plugin are kept.
 
 use std::io::Write as _;
 use std::path::Path;

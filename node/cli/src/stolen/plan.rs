@@ -1,6 +1,7 @@
 //! Finds what a stolen machine has: its membership, its certificates and its tokens.
 //!
-//! Invariant: a credential that is known to be on the machine is in the plan, even if other machines use it too.
+//! Invariant: a credential that is known to be on the machine is in the plan, even if other machines use it
+//! too.
 
 use quorumfs_api::access::{CredentialView, MountView, TokenView};
 use quorumfs_api::identities::CertificateView;

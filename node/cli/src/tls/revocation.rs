@@ -71,7 +71,8 @@ pub fn revoke(node: &Node, file: &Path, undo: bool) -> anyhow::Result<Value> {
     Ok(state)
 }
 
-/// Finds a key by its beginning, its holder or its member. Of several with one name, only those count that the command would change.
+/// Finds a key by its beginning, its holder or its member. Of several with one name, only those count that
+/// the command would change.
 fn key_named(certificates: &[CertificateView], name: &str, undo: bool) -> anyhow::Result<String> {
     let is_key = |found: &&CertificateView| name.len() >= KEY_DIGITS_MIN && found.key.starts_with(name);
     let is_named = |found: &&CertificateView| {

@@ -1,7 +1,7 @@
 //! `quorumfs tls rotate`: guides the replacement of the CA.
 //!
-//! The command keeps no state, so it can be interrupted and repeated on any node. Its one decision is the switch: until then no client
-//! loses access, and afterwards the nodes finish by themselves.
+//! The command keeps no state, so it can be interrupted and repeated on any node. Its one decision is the
+//! switch: until then no client loses access, and afterwards the nodes finish by themselves.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};

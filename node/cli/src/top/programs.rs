@@ -1,7 +1,8 @@
 //! A client's side of `top`: the programs and paths that keep the mounts on this machine busy.
 //!
-//! It reads only a virtual attribute of each mount, so it needs neither a token nor a quorum. The mount decides who may read it.
-//! Users choose the names of programs and files, so none is printed with its control characters.
+//! It reads only a virtual attribute of each mount, so it needs neither a token nor a quorum. The mount
+//! decides who may read it. Users choose the names of programs and files, so none is printed with its control
+//! characters.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
-//! Finds the bind mounts of volumes in all mount namespaces. The kernel thus tells who uses a volume, which the engines' requests do not:
-//! `docker cp` unmounts with the ID of a running container, and a killed engine never unmounts.
+//! Finds the bind mounts of volumes in all mount namespaces. The kernel thus tells who uses a volume, which
+//! the engines' requests do not: `docker cp` unmounts with the ID of a running container, and a killed engine
+//! never unmounts.
 //!
 //! Invariant: this reads only mount tables, so it cannot hang on a mount.
 
@@ -37,8 +38,8 @@ impl Bind {
     }
 }
 
-/// Returns all mounts of QuorumFS, except those inside the directory `state`. Other namespaces have copies of these, perhaps at another
-/// path, which are no sign of use.
+/// Returns all mounts of QuorumFS, except those inside the directory `state`. Other namespaces have copies of
+/// these, perhaps at another path, which are no sign of use.
 pub fn outside(state: &Path) -> anyhow::Result<Vec<Bind>> {
     let own = mount_table::read().context("cannot read the mount table")?;
     let (state_device, state_path) =
@@ -79,10 +80,11 @@ pub fn outside(state: &Path) -> anyhow::Result<Vec<Bind>> {
     Ok(binds)
 }
 
-/// Returns the mounts and the root of the namespace of a process, which is given as its directory in /proc. Returns `None` if the
-/// process has ended, or lies outside the container in which the plugin runs.
+/// Returns the mounts and the root of the namespace of a process, which is given as its directory in /proc.
+/// Returns `None` if the process has ended, or lies outside the container in which the plugin runs.
 pub fn namespace_of(process: &Path) -> anyhow::Result<Option<(Vec<Mount>, OwnedFd)>> {
-    // The process's own table omits the mounts outside its root directory, so a thread enters the namespace instead.
+    // The process's own table omits the mounts outside its root directory, so a thread enters the namespace
+    // instead.
     let enter = || -> io::Result<_> {
         let (proc, namespace) = (File::open("/proc")?, File::open(process.join("ns/mnt"))?);
         // SAFETY: the calls take no pointers, and change only this thread, which then ends.

@@ -1,7 +1,8 @@
 //! What both kinds of volumes need from the cluster: directories, quotas and mount tokens.
 //!
-//! No secret is stored in the filesystem, where a read token would reveal it, so each machine has its own token for a volume. A token
-//! belongs to a directory and not to a name: the nodes list it under that directory's current path.
+//! No secret is stored in the filesystem, where a read token would reveal it, so each machine has its own
+//! token for a volume. A token belongs to a directory and not to a name: the nodes list it under that
+//! directory's current path.
 
 use std::time::{Duration, Instant};
 
@@ -18,11 +19,13 @@ use crate::node::{Node, decode, encoded, has_error_code};
 use crate::output::complain;
 use crate::{files, token};
 
-/// Time to wait for a quorum. It covers an election, and ends well before an engine gives up without showing the reason.
+/// Time to wait for a quorum. It covers an election, and ends well before an engine gives up without showing
+/// the reason.
 pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to wait for the session of a volume that was just unmounted to end.
 pub const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
-/// A node that hangs must not keep a volume locked. A request may have to wait for the eviction of a mount, though.
+/// A node that hangs must not keep a volume locked. A request may have to wait for the eviction of a mount,
+/// though.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The pause between attempts doubles, because each may query the name server.
 const PAUSE_MIN: Duration = Duration::from_millis(200);

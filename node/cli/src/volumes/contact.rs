@@ -1,8 +1,10 @@
 //! Keeps the plugin in contact with a cluster whose nodes and CA are replaced, also across restarts.
 //!
 //! Invariants:
-//! - What was learned is stored under a digest of the setting that it updates, so an administrator's change always takes effect.
-//! - A new CA comes only from an authenticated node, directly or through the token file of a volume. It replaces the old one.
+//! - What was learned is stored under a digest of the setting that it updates, so an administrator's change
+//!   always takes effect.
+//! - A new CA comes only from an authenticated node, directly or through the token file of a volume. It
+//!   replaces the old one.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -53,8 +55,8 @@ impl Contact {
         Cluster::connect(&self.nodes()?, timeout)
     }
 
-    /// Returns a client for all known nodes. It reads the credentials again, because they may have been renewed, or created after
-    /// this process started.
+    /// Returns a client for all known nodes. It reads the credentials again, because they may have been
+    /// renewed, or created after this process started.
     fn nodes(&self) -> anyhow::Result<Node> {
         let mut nodes = Node::of(self.arguments)?;
         if !self.is_remote() {
@@ -120,7 +122,8 @@ impl Contact {
         Ok(())
     }
 
-    /// Whether addresses and credentials were given. Those of the local node are valid only there, and it updates its own CA.
+    /// Whether addresses and credentials were given. Those of the local node are valid only there, and it
+    /// updates its own CA.
     fn is_remote(&self) -> bool {
         let Arguments { node, identity, .. } = self.arguments;
         !node.is_empty()

@@ -1,7 +1,8 @@
-//! Serves the Container Storage Interface. Every worker offers all three services, and none keeps state of the controller.
+//! Serves the Container Storage Interface. Every worker offers all three services, and none keeps state of
+//! the controller.
 //!
-//! Invariants: every call can be repeated. It runs to its end even if the caller stops waiting, and meanwhile other calls for that
-//! volume fail with ABORTED.
+//! Invariants: every call can be repeated. It runs to its end even if the caller stops waiting, and meanwhile
+//! other calls for that volume fail with ABORTED.
 
 mod attachments;
 mod checks;
@@ -32,7 +33,8 @@ use worker::Worker;
 
 /// The name of the driver, and its filesystem type.
 const NAME: &str = "quorumfs";
-/// The kubelet turns this topology key into a label, by which the controller's pods find a worker that has joined.
+/// The kubelet turns this topology key into a label, by which the controller's pods find a worker that has
+/// joined.
 const WORKER_LABEL: &str = "quorumfs/worker";
 
 type Reply<T> = Result<Response<T>, Status>;

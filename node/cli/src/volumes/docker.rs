@@ -1,9 +1,10 @@
 //! Serves Docker's volume plugin protocol, which Podman also uses.
 //!
-//! The cluster knows which volumes exist (`catalog`), and a stored copy of the names (`known`) bridges outages.
+//! The cluster knows which volumes exist (`catalog`), and a stored copy of the names (`known`) bridges
+//! outages.
 //!
-//! Invariant: a known volume is mounted and unmounted without the cluster, because an engine repeats neither a failed start at boot nor
-//! an unmount.
+//! Invariant: a known volume is mounted and unmounted without the cluster, because an engine repeats neither
+//! a failed start at boot nor an unmount.
 
 mod catalog;
 mod known;
@@ -29,7 +30,8 @@ use crate::output::complain;
 use catalog::{Catalog, Standing};
 use known::{KnownVolumes, Names};
 
-/// Time after which a remembered response is given. It allows for one dead node, and is below Podman's default timeout.
+/// Time after which a remembered response is given. It allows for one dead node, and is below Podman's
+/// default timeout.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1+json";
 /// Maximum number of names in [`Plugin::unanswered`].
@@ -81,7 +83,8 @@ impl Plugin {
         axum::Router::new().fallback(respond).with_state(self)
     }
 
-    /// Brings up to date what this machine needs during an outage. Returns whether the cluster has responded in time.
+    /// Brings up to date what this machine needs during an outage. Returns whether the cluster has responded
+    /// in time.
     pub fn refresh(self: &Arc<Self>) -> bool {
         // `query` logs the start of an outage.
         let refreshed = self.query(Duration::ZERO, |plugin, catalog| {
@@ -116,7 +119,8 @@ impl Plugin {
         Ok(())
     }
 
-    /// Obtains mount strings for the idle volumes that version 0.3 has used on this machine, which stored none.
+    /// Obtains mount strings for the idle volumes that version 0.3 has used on this machine, which stored
+    /// none.
     fn adopt_volumes(&self, catalog: &Catalog) -> anyhow::Result<()> {
         if self.has_adopted.load(Ordering::Relaxed) {
             return Ok(());
@@ -151,7 +155,8 @@ impl Plugin {
         Ok(())
     }
 
-    /// Replaces a dead mount that still has users. Podman asks for a mount only when a volume gets its first container.
+    /// Replaces a dead mount that still has users. Podman asks for a mount only when a volume gets its first
+    /// container.
     pub fn replace_if_dead(self: &Arc<Self>, name: &VolumeName) -> anyhow::Result<()> {
         let turn = self.host.turns.of(name);
         let _turn = turn.lock();
@@ -188,14 +193,16 @@ impl Plugin {
         })
     }
 
-    /// Runs `query`, waiting up to `timeout` for a quorum. A query that takes too long continues in the background.
+    /// Runs `query`, waiting up to `timeout` for a quorum. A query that takes too long continues in the
+    /// background.
     fn query<T: Send + 'static>(
         self: &Arc<Self>,
         timeout: Duration,
         query: impl FnOnce(&Plugin, &Catalog) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
         let (plugin, (sender, receiver)) = (self.clone(), mpsc::channel());
-        // An outage that is longer than an election gets one attempt, because Docker's local volumes wait for this too.
+        // An outage that is longer than an election gets one attempt, because Docker's local volumes wait for
+        // this too.
         let retry_for =
             timeout.saturating_sub(self.outage.lock().map_or(Duration::ZERO, |since| since.elapsed()));
         std::thread::Builder::new().spawn(move || {
@@ -310,7 +317,8 @@ impl Plugin {
         {
             return Ok(());
         }
-        // The stored string must remain that of the mount, which may belong to an earlier volume of this name.
+        // The stored string must remain that of the mount, which may belong to an earlier volume of this
+        // name.
         let is_mounted = self.host.mounted(name)?.is_some();
         catalog.renew_token(name, |string| {
             if is_mounted {

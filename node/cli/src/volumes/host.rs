@@ -1,13 +1,16 @@
-//! The volumes that are mounted on this machine. Each has its own `quorumfs-mount` process, which outlives the plugin.
+//! The volumes that are mounted on this machine. Each has its own `quorumfs-mount` process, which outlives
+//! the plugin.
 //!
-//! `STATE/NAME` contains the mount point and the list of users, which counts only while the volume is mounted. The mount string and the
-//! identity outlast reboots: the first lets containers start while the cluster is down, and the second keeps a restarted container
-//! fenced. The caller holds a volume's turn during each change.
+//! `STATE/NAME` contains the mount point and the list of users, which counts only while the volume is
+//! mounted. The mount string and the identity outlast reboots: the first lets containers start while the
+//! cluster is down, and the second keeps a restarted container fenced. The caller holds a volume's turn
+//! during each change.
 //!
 //! Invariants:
-//! - A volume never has two live mounts, because they would share no mapped pages or locks. So a live mount ends only when no mount
-//!   namespace has a bind mount of it.
-//! - The mount point is removed with the mount, so that a container cannot write to the empty directory beneath.
+//! - A volume never has two live mounts, because they would share no mapped pages or locks. So a live mount
+//!   ends only when no mount namespace has a bind mount of it.
+//! - The mount point is removed with the mount, so that a container cannot write to the empty directory
+//!   beneath.
 //! - Nothing here removes a directory recursively, because that could reach into a volume.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,8 +46,8 @@ const TOKENS: &str = ".tokens";
 /// Maximum time that an unmount waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The arguments of `systemd-run` that move a mount out of the plugin's service, whose processes end with it. At shutdown, the
-/// mount stops after the engines, and while it can still reach the cluster.
+/// The arguments of `systemd-run` that move a mount out of the plugin's service, whose processes end with it.
+/// At shutdown, the mount stops after the engines, and while it can still reach the cluster.
 const SCOPE: [&str; 5] = [
     "--scope",
     "--quiet",
@@ -121,7 +124,8 @@ impl Host {
         self.probes.is_dead(&mount.device, &mount.path)
     }
 
-    /// Returns the device and a user of each bind mount whose mount process has died, or whose volume has another mount now.
+    /// Returns the device and a user of each bind mount whose mount process has died, or whose volume has
+    /// another mount now.
     pub fn outdated_binds(&self) -> anyhow::Result<BTreeMap<VolumeName, BTreeSet<(String, PathBuf)>>> {
         let mut outdated = BTreeMap::<_, BTreeSet<_>>::new();
         for bind in binds::outside(&self.state)? {
@@ -170,7 +174,8 @@ impl Host {
             .or_cannot("write", &file)
     }
 
-    /// Returns the mount string of a mounted volume that was written last, and its time. Mounts keep the CA in theirs up to date.
+    /// Returns the mount string of a mounted volume that was written last, and its time. Mounts keep the CA
+    /// in theirs up to date.
     pub fn newest_mount_string(&self) -> Option<(SystemTime, MountString)> {
         let names = names_in(&self.state);
         let files = names
@@ -181,7 +186,8 @@ impl Host {
         Some((written, MountString::read(&newest).ok()?))
     }
 
-    /// Adds `user`, if any, and returns the mount. Unless the volume has a live one, it calls `start`, which uses [`Host::mount`].
+    /// Adds `user`, if any, and returns the mount. Unless the volume has a live one, it calls `start`, which
+    /// uses [`Host::mount`].
     pub fn acquire(
         &self,
         name: &VolumeName,
@@ -242,7 +248,8 @@ impl Host {
         }
     }
 
-    /// Commits all changes and unmounts, unless the kernel knows of a user. An idle mount needs no cluster for this.
+    /// Commits all changes and unmounts, unless the kernel knows of a user. An idle mount needs no cluster
+    /// for this.
     pub fn unmount(&self, name: &VolumeName) -> anyhow::Result<Unmount> {
         if let Some(mount) = self.mounted(name)? {
             let is_bound = binds::outside(&self.state)?
@@ -295,7 +302,8 @@ impl Host {
         remove(&self.durable_file(IDENTITIES, name))
     }
 
-    /// The source in the mount table, by which bind mounts are recognized after their mount has left the state directory.
+    /// The source in the mount table, by which bind mounts are recognized after their mount has left the
+    /// state directory.
     pub fn source(&self, name: &VolumeName) -> PathBuf {
         self.state.join(name.to_string())
     }
@@ -319,7 +327,8 @@ impl Host {
             self.source(name).display(),
             self.durable_file(TOKENS, name).display()
         );
-        // The program comes in another package, and may be older. The cluster then refuses to fence its mounts.
+        // The program comes in another package, and may be older. The cluster then refuses to fence its
+        // mounts.
         let help = Command::new(&self.program).arg("--help").env_clear().output();
         if String::from_utf8_lossy(&help.or_cannot("run", &self.program)?.stdout).contains("identity-file=") {
             options += &format!(",identity-file={}", self.durable_file(IDENTITIES, name).display());

@@ -1,6 +1,7 @@
 //! `quorumfs kubernetes manifest`: prints the objects that connect Kubernetes to the plugins on its workers.
 //!
-//! The pods run only the standard sidecars. The driver and its mounts are processes of the worker, so no restart of a pod breaks a volume.
+//! The pods run only the standard sidecars. The driver and its mounts are processes of the worker, so no
+//! restart of a pod breaks a volume.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Asks a mount whether it works, although it may never reply.
 //!
-//! Invariants: a caller waits at most [`TIMEOUT`]. A mount has at most one question of each kind outstanding, whose reply later callers
-//! share. Silence is never taken for a failure.
+//! Invariants: a caller waits at most [`TIMEOUT`]. A mount has at most one question of each kind outstanding,
+//! whose reply later callers share. Silence is never taken for a failure.
 
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -14,7 +14,8 @@ use nix::sys::statvfs::{Statvfs, statvfs};
 use parking_lot::{Condvar, Mutex};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// No mount has this attribute. The kernel checks no permission for its namespace, so the reply does not need the cluster.
+/// No mount has this attribute. The kernel checks no permission for its namespace, so the reply does not need
+/// the cluster.
 const ABSENT_ATTRIBUTE: &str = "system.quorumfs.absent";
 
 #[derive(Clone, derive_more::Display)]
@@ -69,7 +70,8 @@ impl Probes {
 
 type Reply<T> = Arc<(Mutex<Option<T>>, Condvar)>;
 
-/// The unanswered questions, by device number. A question keeps its filesystem alive, so that number cannot be reused.
+/// The unanswered questions, by device number. A question keeps its filesystem alive, so that number cannot
+/// be reused.
 struct Outstanding<T>(Arc<Mutex<HashMap<String, Reply<T>>>>);
 
 impl<T> Default for Outstanding<T> {

@@ -1,4 +1,5 @@
-//! A lock for each volume that is being changed, so that one which waits for the cluster does not delay the others.
+//! A lock for each volume that is being changed, so that one which waits for the cluster does not delay the
+//! others.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

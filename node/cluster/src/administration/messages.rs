@@ -1,7 +1,7 @@
 //! The administrative requests that members send to the leader, and the ways in which they fail.
 //!
-//! Both travel in the encoding of [`quorumfs_proto::codec`], so variants are only appended and never changed. A new variant may be
-//! sent only from a feature level at which all members know it.
+//! Both travel in the encoding of [`quorumfs_proto::codec`], so variants are only appended and never changed.
+//! A new variant may be sent only from a feature level at which all members know it.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -21,9 +21,11 @@ use crate::membership::changes::ChangeError;
 /// The leader's response to an [`AdminRequest`].
 pub type AdminResult = Result<AdminReply, AdminError>;
 
-/// A request that only the leader can carry out. The sender has validated it, and has checked the feature level.
+/// A request that only the leader can carry out. The sender has validated it, and has checked the feature
+/// level.
 ///
-/// Any request may arrive twice, also at different leaders. If it is not idempotent, it needs a case in [`AdminRequest::repeated`].
+/// Any request may arrive twice, also at different leaders. If it is not idempotent, it needs a case in
+/// [`AdminRequest::repeated`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum AdminRequest {
     /// Adds the node that is waiting at this gRPC address.
@@ -63,7 +65,8 @@ pub enum AdminRequest {
     },
     /// Transfers leadership, and suspends automatic transfers on the new leader.
     TransferLeadership {
-        /// The node that should lead, which may be the leader itself; `None` lets the leader choose another voter.
+        /// The node that should lead, which may be the leader itself; `None` lets the leader choose another
+        /// voter.
         to: Option<Slot>,
     },
     /// Starts an audit, which compares the metadata of all nodes.
@@ -95,7 +98,8 @@ pub enum AdminRequest {
 }
 
 impl AdminRequest {
-    /// Returns what to ask the node in the slot `leader`, given that the node in the slot `earlier` may have carried out this request.
+    /// Returns what to ask the node in the slot `leader`, given that the node in the slot `earlier` may have
+    /// carried out this request.
     pub(super) fn repeated(&self, earlier: Slot, leader: Slot) -> AdminRequest {
         let mut request = self.clone();
         match &mut request {

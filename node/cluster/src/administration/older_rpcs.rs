@@ -1,4 +1,5 @@
-//! Translates between [`AdminRequest`] and the eight RPCs that carry it below feature level `THEFT`, in both directions.
+//! Translates between [`AdminRequest`] and the eight RPCs that carry it below feature level `THEFT`, in both
+//! directions.
 //!
 //! This module exists only for rolling upgrades. It gets no new requests, and goes away with those RPCs.
 
@@ -19,7 +20,8 @@ use tonic::{Code, Status};
 
 use super::messages::{AdminError, AdminRequest, AdminResult};
 
-/// Sends `request` with the RPC that older releases have for it. The outer error means that no decision has arrived.
+/// Sends `request` with the RPC that older releases have for it. The outer error means that no decision has
+/// arrived.
 pub(super) async fn send(peer: Peer, request: &AdminRequest) -> Result<AdminResult, Status> {
     let status = match Box::pin(call(peer, request.clone())).await {
         Ok(result) => return Ok(result),
@@ -367,7 +369,8 @@ impl OlderRequest for wire::AdministerMountsRequest {
     }
 }
 
-/// Returns whether the request must go to another leader, that leader's address (empty if unknown), and the reply.
+/// Returns whether the request must go to another leader, that leader's address (empty if unknown), and the
+/// reply.
 fn referral(result: AdminResult) -> Result<(bool, String, AdminReply), Status> {
     match result {
         Ok(reply) => Ok((false, String::new(), reply)),

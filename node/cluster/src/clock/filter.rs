@@ -1,9 +1,10 @@
 //! Estimates the offset of this node's clock from NTP samples. Does no I/O.
 //!
-//! For each server, the sample with the smallest error bound is used. That is usually the one with the shortest delay, because
-//! longer delays may be asymmetric. Among the servers that agree with a majority, the one with the shortest delay wins, so one
-//! wrong server out of three is tolerated. While the servers are unreachable, the last estimate is kept until it is too old, and
-//! its uncertainty grows with the possible clock drift.
+//! For each server, the sample with the smallest error bound is used. That is usually the one with the
+//! shortest delay, because longer delays may be asymmetric. Among the servers that agree with a majority, the
+//! one with the shortest delay wins, so one wrong server out of three is tolerated. While the servers are
+//! unreachable, the last estimate is kept until it is too old, and its uncertainty grows with the possible
+//! clock drift.
 
 use std::time::{Duration, Instant};
 
@@ -45,7 +46,8 @@ impl Sample {
             .saturating_add(drift)
     }
 
-    /// Whether the two samples agree within their error bounds. If not, this node's clock was set between them.
+    /// Whether the two samples agree within their error bounds. If not, this node's clock was set between
+    /// them.
     pub fn fits(&self, newer: &Sample) -> bool {
         let apart = self.offset_us.abs_diff(newer.offset_us);
         apart
@@ -62,7 +64,8 @@ impl Sample {
     }
 }
 
-/// Returns the estimate with the shortest delay among those that agree with a majority, or among all if there is no majority.
+/// Returns the estimate with the shortest delay among those that agree with a majority, or among all if there
+/// is no majority.
 pub fn best_estimate(estimates: Vec<Sample>) -> Option<Sample> {
     let is_outlier =
         |one: &Sample| estimates.iter().filter(|other| one.agrees_with(other)).count() <= estimates.len() / 2;
@@ -96,8 +99,8 @@ impl ClockFilter {
         filter
     }
 
-    /// Records the result of a round. Returns whether it is worth reporting: the state has changed, or it was the first
-    /// round.
+    /// Records the result of a round. Returns whether it is worth reporting: the state has changed, or it was
+    /// the first round.
     pub fn record(&mut self, round: Result<Sample, String>) -> bool {
         self.rounds += 1;
         let before = self.state;
@@ -138,7 +141,8 @@ impl ClockFilter {
         }
     }
 
-    /// Returns the pause before the next round: `interval`, or up to four times that while the servers do not respond.
+    /// Returns the pause before the next round: `interval`, or up to four times that while the servers do not
+    /// respond.
     pub fn pause(&self, interval: Duration) -> Duration {
         interval * (1 << self.failed_in_row.saturating_sub(1).min(2))
     }

@@ -1,12 +1,13 @@
 //! The NTP client: resolves server names and sends one query to each address per round.
 //!
-//! The servers may be public, so the client follows RFC 4330 (section 10) and RFC 5905 (section 7.4). Rounds are 64 s apart by
-//! default. A responsive server is kept without resolving its name again. A server that denies service is never queried again, and
-//! a rate-limit response halves the query rate.
+//! The servers may be public, so the client follows RFC 4330 (section 10) and RFC 5905 (section 7.4). Rounds
+//! are 64 s apart by default. A responsive server is kept without resolving its name again. A server that
+//! denies service is never queried again, and a rate-limit response halves the query rate.
 //!
-//! `sntpc` implements the protocol. It rejects unsolicited responses, unsynchronized servers (leap indicator 3, stratum 16, excessive
-//! root distance) and kiss-of-death packets (stratum 0). This module supplies the timeouts and the clock. That clock reads the wall
-//! time once and then follows the monotonic clock, so that a jump during a query is not mistaken for an offset.
+//! `sntpc` implements the protocol. It rejects unsolicited responses, unsynchronized servers (leap indicator
+//! 3, stratum 16, excessive root distance) and kiss-of-death packets (stratum 0). This module supplies the
+//! timeouts and the clock. That clock reads the wall time once and then follows the monotonic clock, so that
+//! a jump during a query is not mistaken for an offset.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -22,7 +23,8 @@ use crate::replication::rpc::without_errno;
 
 /// Samples of one server that are kept, as in other clients.
 const SAMPLES_MAX: usize = 8;
-/// A server is dropped after this many consecutive failed queries, because its name may resolve to another address now.
+/// A server is dropped after this many consecutive failed queries, because its name may resolve to another
+/// address now.
 const UNANSWERED_MAX: u32 = 2;
 /// Maximum time for a response.
 const SAMPLE_TIMEOUT_MS: u64 = 1_500;
@@ -194,8 +196,8 @@ async fn sample(name: &str, address: SocketAddr) -> Result<Sample, NoSample> {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    // Use a new socket for each query, so that a late response to an earlier query is never read. Connecting it filters out other
-    // hosts and reports a closed port immediately.
+    // Use a new socket for each query, so that a late response to an earlier query is never read. Connecting
+    // it filters out other hosts and reports a closed port immediately.
     let socket = UdpSocket::bind(any)
         .await
         .map_err(|e| failed("cannot open a socket", e))?;
@@ -353,8 +355,8 @@ mod tests {
         assert!(ask(vec![hostile.to_string()]).await.is_ok());
     }
 
-    /// Runs `rounds` rounds against a server that denies service with `code`. Returns the rounds in which the server was queried, and
-    /// the last error.
+    /// Runs `rounds` rounds against a server that denies service with `code`. Returns the rounds in which the
+    /// server was queried, and the last error.
     async fn asked_in(code: &'static [u8; 4], rounds: u64) -> (Vec<u64>, String) {
         let (asked, mut questions) = tokio::sync::mpsc::unbounded_channel();
         let address = server(move |question| {

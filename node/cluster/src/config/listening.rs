@@ -17,7 +17,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 pub struct ListenerNames(Vec<(String, IpAddr)>);
 
 impl ListenerNames {
-    /// Returns the socket address of the setting `listen` if it is given, and otherwise of `advertised`. Each is a name and a value.
+    /// Returns the socket address of the setting `listen` if it is given, and otherwise of `advertised`. Each
+    /// is a name and a value.
     pub(super) fn resolve(
         &mut self,
         listen: (&'static str, Option<String>),
@@ -58,7 +59,8 @@ impl ListenerNames {
     }
 }
 
-/// Chooses among the addresses of a name, of which there is at least one. IPv4 is more likely to work between members.
+/// Chooses among the addresses of a name, of which there is at least one. IPv4 is more likely to work between
+/// members.
 fn preferred(addresses: &[IpAddr]) -> IpAddr {
     let best = addresses.iter().min_by_key(|ip| (ip.is_ipv6(), !is_local(**ip)));
     *best.expect("the resolver returns an address or an error")

@@ -1,7 +1,8 @@
 //! Checks the setting `--log`, and keeps filters working that name modules by their earlier paths.
 //!
-//! The table of earlier paths is frozen as of version 0.3.0. A module that moves keeps its released log target instead, by passing it
-//! as `target:` to its log calls. Every released filter then selects it without a new entry.
+//! The table of earlier paths is frozen as of version 0.3.0. A module that moves keeps its released log
+//! target instead, by passing it as `target:` to its log calls. Every released filter then selects it without
+//! a new entry.
 
 /// The log targets that were renamed up to version 0.3.0, each with its name since then.
 const MOVED: [(&str, &str); 16] = [
@@ -80,8 +81,8 @@ pub fn with_moved_modules(filter: &str) -> String {
     added + filter
 }
 
-/// Validates a log filter. `EnvFilter` treats an unknown word as a module name. That is useful next to a level, but on its own the
-/// word is probably a mistyped level, and would silence the log.
+/// Validates a log filter. `EnvFilter` treats an unknown word as a module name. That is useful next to a
+/// level, but on its own the word is probably a mistyped level, and would silence the log.
 pub(super) fn check_log_filter(filter: &str) -> Result<(), String> {
     let parts: Vec<&str> = filter.split(',').map(str::trim).collect();
     let is_level = |part: &str| part.parse::<tracing::level_filters::LevelFilter>().is_ok();

@@ -1,6 +1,7 @@
 //! The settings that give a node its place in the layout, and their encoding for other nodes.
 //!
-//! They only provide a member's first record. From then on the layout table decides, so a mistyped flag cannot move data.
+//! They only provide a member's first record. From then on the layout table decides, so a mistyped flag
+//! cannot move data.
 
 use std::str::FromStr;
 
@@ -77,7 +78,8 @@ pub struct Profile {
     pub zone: Option<String>,
     /// The weight to use in place of the capacity. A witness has 0.
     pub fixed_weight_bytes: Option<u64>,
-    /// Whether the node would bootstrap a cluster with a layout table. In the report of a member: whether it did.
+    /// Whether the node would bootstrap a cluster with a layout table. In the report of a member: whether it
+    /// did.
     pub begins_table: bool,
     /// The node's preference as leader, which also breaks ties between possible voters.
     pub leader_priority: u32,

@@ -1,6 +1,7 @@
 //! Derives the rate and the interval of the scrub from the settings and the amount of data. Does no I/O.
 //!
-//! A value that is set is used as it is. By default, the scrub runs for 2 % of the time, but covers all data every 30 days.
+//! A value that is set is used as it is. By default, the scrub runs for 2 % of the time, but covers all data
+//! every 30 days.
 
 use std::time::Duration;
 

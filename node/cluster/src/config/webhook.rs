@@ -1,4 +1,5 @@
-//! The `webhook` setting. Its URL is a credential, so no error and no `Debug` output shows more of it than the host.
+//! The `webhook` setting. Its URL is a credential, so no error and no `Debug` output shows more of it than
+//! the host.
 
 use std::fmt;
 

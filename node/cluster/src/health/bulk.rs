@@ -1,7 +1,9 @@
-//! Detects a link to the leader that passes small packets and drops large ones, such as a switch port with too small an MTU.
+//! Detects a link to the leader that passes small packets and drops large ones, such as a switch port with
+//! too small an MTU.
 //!
-//! Heartbeats cannot show that, and neither can the leader's own transfers, because the clients' data never reaches it. Each voter
-//! therefore sends it a padded probe. The probe fails only if nothing arrives on the bulk connection, so a slow or busy link passes.
+//! Heartbeats cannot show that, and neither can the leader's own transfers, because the clients' data never
+//! reaches it. Each voter therefore sends it a padded probe. The probe fails only if nothing arrives on the
+//! bulk connection, so a slow or busy link passes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,7 +18,8 @@ use crate::replication::peers::PROGRESS_TIMEOUT;
 
 /// Fills a jumbo frame.
 static PADDING: [u8; 9000] = [0; 9000];
-/// Interval between tests while the log advances, and otherwise. Frequent tests would be much of an idle cluster's traffic.
+/// Interval between tests while the log advances, and otherwise. Frequent tests would be much of an idle
+/// cluster's traffic.
 pub(super) const BUSY_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_INTERVAL: Duration = Duration::from_mins(2);
 

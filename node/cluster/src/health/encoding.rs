@@ -10,7 +10,8 @@ use super::merged::{Belief, View};
 use crate::clock::{ClockBelief, whole_ms};
 use crate::replication::rpc::without_errno;
 
-/// Maximum number of views in one message. It keeps a probe far below the message size limit, even in the largest cluster.
+/// Maximum number of views in one message. It keeps a probe far below the message size limit, even in the
+/// largest cluster.
 pub const VIEWS_MAX: usize = 16;
 /// Maximum number of beliefs in one view: one per possible slot.
 const BELIEFS_MAX: usize = 255;

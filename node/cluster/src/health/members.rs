@@ -1,9 +1,9 @@
 //! The members' status reports, and the check that the leader still has a majority.
 //!
-//! Reports are requested about every two seconds, more often while there is a problem, and on demand. A follower cannot tell that its
-//! leader has lost the other nodes, because heartbeats keep arriving. So whenever the reports do not show a leader with a majority,
-//! the leader must confirm its leadership with a quorum. A node whose disk hangs still takes part in that, so the commit index must
-//! advance too.
+//! Reports are requested about every two seconds, more often while there is a problem, and on demand. A
+//! follower cannot tell that its leader has lost the other nodes, because heartbeats keep arriving. So
+//! whenever the reports do not show a leader with a majority, the leader must confirm its leadership with a
+//! quorum. A node whose disk hangs still takes part in that, so the commit index must advance too.
 //!
 //! `node/status` interprets the results.
 
@@ -21,10 +21,11 @@ use crate::replication::rpc;
 use crate::replication::view::IndexProgress;
 use quorumfs_consensus::transport::Purpose;
 
-/// Pause between rounds of status requests while there is a leader, every member participates, and none has just begun to catch up.
+/// Pause between rounds of status requests while there is a leader, every member participates, and none has
+/// just begun to catch up.
 pub(super) const CALM_INTERVAL: Duration = Duration::from_secs(2);
-/// The same with more than three members, whose polls of each other are a large part of the idle traffic. After a longer pause, the
-/// connections would need pings.
+/// The same with more than three members, whose polls of each other are a large part of the idle traffic.
+/// After a longer pause, the connections would need pings.
 const LARGE_CALM_INTERVAL: Duration = Duration::from_millis(3_600);
 /// Pause between rounds of status requests when `CALM_INTERVAL` does not apply.
 const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,12 +33,15 @@ const TROUBLED_INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(70);
 /// Time within which a working follower applies a committed entry.
 const APPLIED_WITHIN: Duration = Duration::from_secs(1);
-/// A member whose log has not advanced for this long does not participate. The largest batch takes half as long at 2 Mbit/s.
+/// A member whose log has not advanced for this long does not participate. The largest batch takes half as
+/// long at 2 Mbit/s.
 const STUCK_AFTER: Duration = Duration::from_secs(16);
-/// After replaying the log, a node assumes that all missing chunks are in transit. It needs this long to find those that are not.
+/// After replaying the log, a node assumes that all missing chunks are in transit. It needs this long to find
+/// those that are not.
 const REPLAY_DOUBT: Duration = Duration::from_secs(3);
 
-/// Returns [`MemberReport::catches_up_since`] for the `report` of a node; `previous` is its report in the round before.
+/// Returns [`MemberReport::catches_up_since`] for the `report` of a node; `previous` is its report in the
+/// round before.
 fn catches_up_since(previous: Option<&MemberReport>, report: &MemberReport) -> Option<Instant> {
     let status = &report.said;
     let previous = previous.filter(|previous| previous.unwritable_disks() >= report.unwritable_disks());
@@ -70,7 +74,8 @@ pub enum Outage {
     CommitsStuck(String),
 }
 
-/// The latest leadership confirmation. A failure holds only until a new term or commit shows that there is a majority again.
+/// The latest leadership confirmation. A failure holds only until a new term or commit shows that there is a
+/// majority again.
 pub(super) struct Confirmation {
     began: Instant,
     failure: Option<Outage>,
@@ -89,7 +94,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most 4 s.
+    /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most
+    /// 4 s.
     pub async fn refresh(&self) {
         let (began, due, logged) = (Instant::now(), self.index_due(), self.last_logged());
         let members = self.context.consensus.members();
@@ -109,7 +115,8 @@ impl HealthMonitor {
         }
     }
 
-    /// Returns an index that every working follower has applied by now; `None` until this node has followed long enough to know one.
+    /// Returns an index that every working follower has applied by now; `None` until this node has followed
+    /// long enough to know one.
     fn index_due(&self) -> Option<u64> {
         let consensus = &self.context.consensus;
         let now = if consensus.why_not_participating().is_none() {
@@ -166,7 +173,8 @@ impl HealthMonitor {
         })
     }
 
-    /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_no_leader`] returns the result.
+    /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_no_leader`] returns
+    /// the result.
     pub async fn confirm_leader(&self) {
         let (began, term) = (Instant::now(), self.context.consensus.term());
         let failure = match self.context.consensus.why_not_participating() {

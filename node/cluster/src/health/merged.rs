@@ -1,10 +1,12 @@
 //! Merges the health views of all nodes to detect partitions and unreachable nodes. Does no I/O.
 //!
-//! A *belief* is one node's probe result for one peer, and a *view* is all of a node's beliefs at one moment. Nodes exchange and
-//! relay views with their probes, so a node also learns the views of nodes that it cannot reach. Only fresh views count.
+//! A *belief* is one node's probe result for one peer, and a *view* is all of a node's beliefs at one moment.
+//! Nodes exchange and relay views with their probes, so a node also learns the views of nodes that it cannot
+//! reach. Only fresh views count.
 //!
-//! A node that has just died or started can look like a one-way partition. A one-way partition is therefore reported only if the
-//! working direction was confirmed after the other direction failed, and has worked for a full probe round.
+//! A node that has just died or started can look like a one-way partition. A one-way partition is therefore
+//! reported only if the working direction was confirmed after the other direction failed, and has worked for
+//! a full probe round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -166,7 +168,8 @@ mod tests {
         }
     }
 
-    /// A belief: the peer's slot, its state (`+` healthy, `-` unhealthy, `?` unknown), and the state's age in seconds.
+    /// A belief: the peer's slot, its state (`+` healthy, `-` unhealthy, `?` unknown), and the state's age in
+    /// seconds.
     type Told = (u16, char, u64);
 
     /// Merges views of three nodes: observer, age in seconds, beliefs.

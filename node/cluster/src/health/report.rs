@@ -1,4 +1,5 @@
-//! Builds the response to `GET /health/status`: this node's probe results, the views of all nodes, and the detected problems.
+//! Builds the response to `GET /health/status`: this node's probe results, the views of all nodes, and the
+//! detected problems.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -14,7 +15,8 @@ use super::merged::{Belief, Merged, View};
 use crate::clock::{ClockBelief, whole_ms};
 use quorumfs_runtime::wall_clock::unix_ms_ago;
 
-/// A clock that differs from the median of all members' clocks by more than this is reported, regardless of its NTP state.
+/// A clock that differs from the median of all members' clocks by more than this is reported, regardless of
+/// its NTP state.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 
 impl HealthMonitor {
@@ -162,7 +164,8 @@ fn clock_problem(slot: u16, clock: &ClockBelief) -> Option<String> {
     }
 }
 
-/// Describes the clocks that are far from the median. With an even number of clocks, the median is the later middle value.
+/// Describes the clocks that are far from the median. With an even number of clocks, the median is the later
+/// middle value.
 fn clocks_apart(clocks: &[(NodeId, SystemTime)]) -> Vec<String> {
     let Some(median) = clocks
         .iter()

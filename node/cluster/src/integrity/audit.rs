@@ -1,14 +1,16 @@
 //! Audits detect nodes whose metadata has diverged from the majority's.
 //!
-//! Applying the same log must produce the same state on every node. A memory error, undetected disk corruption or a bug could
-//! otherwise make a node serve wrong results forever. The leader periodically logs an audit entry, at which every node takes a view
-//! of its metadata. Each node hashes that view in the background, requests the other members' digests, and compares them itself.
+//! Applying the same log must produce the same state on every node. A memory error, undetected disk
+//! corruption or a bug could otherwise make a node serve wrong results forever. The leader periodically logs
+//! an audit entry, at which every node takes a view of its metadata. Each node hashes that view in the
+//! background, requests the other members' digests, and compares them itself.
 //!
-//! A node that differs from a majority quarantines its log and metadata, keeps its chunks, and rejoins as a new incarnation from a
-//! Raft snapshot. If it is the leader, it transfers leadership first. If no majority agrees, the nodes only report that.
+//! A node that differs from a majority quarantines its log and metadata, keeps its chunks, and rejoins as a
+//! new incarnation from a Raft snapshot. If it is the leader, it transfers leadership first. If no majority
+//! agrees, the nodes only report that.
 //!
-//! Audits also run soon after a node starts, the leader changes or inconsistent rows are found; see [`schedule`]. Rebuilding the
-//! node is outside this module.
+//! Audits also run soon after a node starts, the leader changes or inconsistent rows are found; see
+//! [`schedule`]. Rebuilding the node is outside this module.
 
 mod schedule;
 
@@ -48,7 +50,8 @@ const DIGESTS_KEPT: usize = 4;
 const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time to wait for the digests of slow or unreachable voters.
 const QUERY_TIMEOUT_MS: u64 = 600_000;
-/// The corresponding time for members without a vote. Their digests are only reported, so they must not delay the next audit.
+/// The corresponding time for members without a vote. Their digests are only reported, so they must not delay
+/// the next audit.
 const LEARNER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of one query, which the peer serves from memory.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,8 +72,8 @@ pub struct Auditor {
 type NoteContradicted = dyn Fn(u64) + Send + Sync;
 
 impl Auditor {
-    /// Starts to take part in audits, and to begin one every `interval` while this node leads. `note` records durably that a
-    /// majority has contradicted this node.
+    /// Starts to take part in audits, and to begin one every `interval` while this node leads. `note` records
+    /// durably that a majority has contradicted this node.
     pub fn start(
         context: &Arc<Context>,
         interval: Duration,
@@ -193,8 +196,9 @@ impl Auditor {
         Ok(Step::Busy)
     }
 
-    /// Polls the other members for their digests until all have responded, a majority disagrees with this node, `QUERY_TIMEOUT_MS`
-    /// has passed, or a newer audit begins. If a majority disagrees, gives up leadership and triggers the rebuild.
+    /// Polls the other members for their digests until all have responded, a majority disagrees with this
+    /// node, `QUERY_TIMEOUT_MS` has passed, or a newer audit begins. If a majority disagrees, gives up
+    /// leadership and triggers the rebuild.
     async fn compare(&self, index: u64, own: Sha256) {
         let consensus = &self.context.consensus;
         let began = Instant::now();
@@ -208,7 +212,8 @@ impl Auditor {
             for (member, answer) in open.iter().zip(join_all(asked).await) {
                 answers.extend(answer.map(|digest| (member.id, digest)));
             }
-            // Ignore nodes that have left. A learner checks itself, but its digest decides nothing for other nodes.
+            // Ignore nodes that have left. A learner checks itself, but its digest decides nothing for other
+            // nodes.
             answers.retain(|node, _| members.contains(node) || *node == consensus.id());
             let outcome = outcome_of(&answers, own, &voters);
             let awaits_learners = outcome == AuditOutcome::Agreed && began.elapsed() < LEARNER_TIMEOUT;
@@ -281,7 +286,8 @@ fn conclude(index: u64, outcome: AuditOutcome, different: &[u16]) {
     }
 }
 
-/// Returns the voters with the digest that more than half of `voters` have, if any. The digest of a learner does not count.
+/// Returns the voters with the digest that more than half of `voters` have, if any. The digest of a learner
+/// does not count.
 fn majority(answers: &BTreeMap<NodeId, Sha256>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let alike = |digest| {
         BTreeSet::from_iter(

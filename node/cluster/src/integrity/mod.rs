@@ -1,4 +1,5 @@
-//! Data integrity: verifies and repairs replicas, compares metadata between nodes, and frees unreferenced chunks.
+//! Data integrity: verifies and repairs replicas, compares metadata between nodes, and frees unreferenced
+//! chunks.
 
 pub mod audit;
 pub mod repair;

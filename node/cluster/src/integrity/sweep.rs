@@ -1,16 +1,18 @@
 //! The sweeper: garbage collection of unreferenced chunks, off the commit path.
 //!
-//! A chunk that loses its last reference is permanently dead, and is reported to [`Sweeper::dead`]. Periodic passes find the other
-//! dead chunks: those that are unreferenced, and whose session has ended or has moved its low-water mark past them. The node catches
-//! up with the leader before it decides, because a session that it has not seen yet would appear to have ended. No timeout is
-//! involved, so the uncommitted chunks of an arbitrarily slow writer are safe.
+//! A chunk that loses its last reference is permanently dead, and is reported to [`Sweeper::dead`]. Periodic
+//! passes find the other dead chunks: those that are unreferenced, and whose session has ended or has moved
+//! its low-water mark past them. The node catches up with the leader before it decides, because a session
+//! that it has not seen yet would appear to have ended. No timeout is involved, so the uncommitted chunks of
+//! an arbitrarily slow writer are safe.
 //!
-//! A normal pass examines only the chunks that sessions have moved past since the previous pass ([`marks`]). A full pass runs
-//! whenever something may have been missed: after startup, a Raft snapshot installation, a queue overflow or a failed deletion. One
-//! also runs at least hourly, to catch replicas that arrived late. Passes work in pages, with pauses, on blocking threads.
+//! A normal pass examines only the chunks that sessions have moved past since the previous pass ([`marks`]).
+//! A full pass runs whenever something may have been missed: after startup, a Raft snapshot installation, a
+//! queue overflow or a failed deletion. One also runs at least hourly, to catch replicas that arrived late.
+//! Passes work in pages, with pauses, on blocking threads.
 //!
-//! Segments whose dead records still occupy space are compacted at a limited rate, and more thoroughly once the chunk store is
-//! quiet. Compaction moves every stored record, whether or not it is referenced.
+//! Segments whose dead records still occupy space are compacted at a limited rate, and more thoroughly once
+//! the chunk store is quiet. Compaction moves every stored record, whether or not it is referenced.
 
 mod marks;
 
@@ -47,7 +49,8 @@ const REWRITE_INTERVAL: Duration = Duration::from_secs(10);
 const QUIET_TURNOVER_BYTES: u64 = 1 << 20;
 /// Bytes moved in one compaction step, during which deletions wait.
 const REWRITE_SLICE_BYTES: u64 = 8 << 20;
-/// Bytes of records moved per second: a disk that is nearly full of small dead files is usable again within an hour.
+/// Bytes of records moved per second: a disk that is nearly full of small dead files is usable again within
+/// an hour.
 const REWRITE_BYTES_PER_S: u64 = 16 << 20;
 /// Chunks examined between two barriers.
 const PAGE_CHUNKS: usize = 4096;
@@ -55,7 +58,8 @@ const PAGE_CHUNKS: usize = 4096;
 const PASS_TIME_PARTS: u32 = 4;
 /// Maximum time between full passes.
 const COMPLETE_INTERVAL: Duration = Duration::from_secs(3600);
-/// Maximum number of passes between full passes. With a short sweep interval, more replicas arrive too late for their pass.
+/// Maximum number of passes between full passes. With a short sweep interval, more replicas arrive too late
+/// for their pass.
 const COMPLETE_AFTER_PASSES: u32 = 60;
 /// Maximum number of freed chunks that are checked again for late replicas. Any others wait for a full pass.
 const FREED_REMEMBERED_MAX: usize = 64 << 10;
@@ -171,7 +175,8 @@ impl Sweeper {
         self.added.notify_one();
     }
 
-    /// Frees the chunks of failed writes, and compacts the segments of recently freed chunks, now instead of later.
+    /// Frees the chunks of failed writes, and compacts the segments of recently freed chunks, now instead of
+    /// later.
     pub async fn hurry(&self) {
         if self
             .discarded_at
@@ -208,7 +213,8 @@ impl Sweeper {
         Ok(Step::Idle)
     }
 
-    /// Examines the chunks that sessions have moved past, without waiting for late replicas. The normal passes find those.
+    /// Examines the chunks that sessions have moved past, without waiting for late replicas. The normal
+    /// passes find those.
     async fn hurried_pass(&self) -> anyhow::Result<()> {
         let (marks, _) = self.marks_and_misses().await?;
         let stretches = marks::between(&self.examined.lock(), &marks);
@@ -236,7 +242,8 @@ impl Sweeper {
         Ok(Step::Idle)
     }
 
-    /// Discards this node's replica of a chunk if the chunk is dead; returns the bytes of disk that were freed.
+    /// Discards this node's replica of a chunk if the chunk is dead; returns the bytes of disk that were
+    /// freed.
     pub async fn delete(&self, id: ChunkId) -> Result<u64, DeleteError> {
         // Check this before the barrier, so that the view below includes the session that stored the chunk.
         if !self.context.content.contains(id) {
@@ -354,8 +361,8 @@ impl Sweeper {
         count
     }
 
-    /// Examines the chunks that sessions have moved past or, if a full pass is due, all local chunks. Returns the number of chunks
-    /// freed.
+    /// Examines the chunks that sessions have moved past or, if a full pass is due, all local chunks. Returns
+    /// the number of chunks freed.
     async fn pass(&self, passes: &mut Passes) -> anyhow::Result<u64> {
         let began = Instant::now();
         let (marks, misses) = self.marks_and_misses().await?;
@@ -367,7 +374,8 @@ impl Sweeper {
         if complete {
             freed += self.sweep_range(Stretch::ALL).await?;
             passes.progress.all_looked(marks);
-            // Store the counts from before the pass, so that a miss during the pass triggers another full pass.
+            // Store the counts from before the pass, so that a miss during the pass triggers another full
+            // pass.
             passes.complete = Some((began, misses));
         } else {
             for stretch in passes.progress.stretches(&marks) {
@@ -414,7 +422,8 @@ impl Sweeper {
 
     /// Frees the dead chunks in `page`; returns their number.
     async fn sweep_page(&self, page: Vec<ChunkId>) -> anyhow::Result<u64> {
-        // The chunks were listed before this barrier, so the view below includes the sessions that stored them.
+        // The chunks were listed before this barrier, so the view below includes the sessions that stored
+        // them.
         self.context.catch_up().await.map_err(anyhow::Error::msg)?;
         let began = Instant::now();
         let judged = self.context.read_metadata(move |view| {

@@ -1,18 +1,22 @@
 //! Cluster bootstrap and discovery.
 //!
-//! A node whose data directory belongs to no cluster polls the configured members until one of these cases applies:
+//! A node whose data directory belongs to no cluster polls the configured members until one of these cases
+//! applies:
 //!
-//! - All members respond and are empty. Those that should vote (`first_layout`) become the initial members of a new cluster, and the
-//!   others join it. The cluster ID is a digest of the initial members' IDs, so each computes the same ID independently.
+//! - All members respond and are empty. Those that should vote (`first_layout`) become the initial members of
+//!   a new cluster, and the others join it. The cluster ID is a digest of the initial members' IDs, so each
+//!   computes the same ID independently.
 //! - A member's cluster lists this exact incarnation as an initial member. The node adopts that cluster.
-//! - A member's cluster does not list this incarnation. The disk may have been wiped and its vote lost, so the node must not vote as
-//!   its former self. It asks the leader to add it as a new incarnation (`changes`), and reports the reason if it is refused.
+//! - A member's cluster does not list this incarnation. The disk may have been wiped and its vote lost, so
+//!   the node must not vote as its former self. It asks the leader to add it as a new incarnation
+//!   (`changes`), and reports the reason if it is refused.
 //! - A leader invites the node.
 //!
-//! A node never bootstraps a cluster if it was started with `--join`, or if its directory or a disk belonged to another incarnation.
+//! A node never bootstraps a cluster if it was started with `--join`, or if its directory or a disk belonged
+//! to another incarnation.
 //!
-//! Nodes that see different sets of empty members cannot create two working clusters, because each node durably binds its directory
-//! to one cluster before announcing it, and never serves another.
+//! Nodes that see different sets of empty members cannot create two working clusters, because each node
+//! durably binds its directory to one cluster before announcing it, and never serves another.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,8 +43,8 @@ use quorumfs_metadata::level;
 const ASK_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval at which the members are polled to check that they still belong to the same cluster.
 const STRANGER_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of `STRANGER_INTERVAL` intervals between two rounds while all members have responded as expected and nothing
-/// changes.
+/// Maximum number of `STRANGER_INTERVAL` intervals between two rounds while all members have responded as
+/// expected and nothing changes.
 const CALM_INTERVALS_MAX: u32 = 12;
 /// Timeout of a join request, for which the leader must commit a log entry.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,9 +109,9 @@ pub async fn find_membership(
     Ok(membership)
 }
 
-/// Polls the members to detect address changes, and reports if this node was removed or the configured members belong to another
-/// cluster. In those cases the node cannot talk to its peers, and the administrator needs to know why. The node keeps running,
-/// because it cannot be sure which side is misconfigured.
+/// Polls the members to detect address changes, and reports if this node was removed or the configured
+/// members belong to another cluster. In those cases the node cannot talk to its peers, and the administrator
+/// needs to know why. The node keeps running, because it cannot be sure which side is misconfigured.
 pub fn watch_members(
     context: &Arc<Context>,
     config: &Config,
@@ -161,7 +165,8 @@ async fn poll_members(
     let twin = relocations.settle(found).await;
     // Only the leader can confirm a removal, and it may have joined after this node left.
     let leaders = Vec::from_iter(heard().filter_map(|answer| answer.leader.clone()));
-    // Its peers then soon revoke its key, and tell it nothing else. One that lags may say the same to a member.
+    // Its peers then soon revoke its key, and tell it nothing else. One that lags may say the same to a
+    // member.
     let is_revoked = context.consensus.why_not_participating().is_some()
         && answers
             .iter()
@@ -178,7 +183,8 @@ async fn poll_members(
     if let Some(reason) = strange.filter(|reason| previous.as_ref() != Some(reason)) {
         error!("{reason}");
     }
-    // The initial members that do not vote join a moment after the bootstrap, so the settings that name them are right.
+    // The initial members that do not vote join a moment after the bootstrap, so the settings that name them
+    // are right.
     let is_joining = |answer: &Reply| {
         let is_member = members.iter().any(|member| member.id == answer.node.id);
         answer.cluster.is_none() && !is_member
@@ -546,7 +552,8 @@ mod tests {
         let wiped = decide(&answers, &member(1, 99), &config(), true);
         assert!(matches!(wiped, Ok(Decision::Join { reason, at, .. })
             if reason.contains("must rejoin before it votes") && at == ["127.0.0.1:3031"]));
-        // A node with data from an earlier incarnation does not bootstrap a cluster, even if all others would.
+        // A node with data from an earlier incarnation does not bootstrap a cluster, even if all others
+        // would.
         let all_empty = [empty(1), empty(2), empty(3)];
         assert!(decide(&all_empty, &member(1, 11), &config(), false).is_err());
     }

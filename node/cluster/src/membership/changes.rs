@@ -1,16 +1,18 @@
 //! Online membership changes.
 //!
-//! A node joins as a learner: it receives the log and new chunks, and fetches the existing ones. A learner is a full member;
-//! [`voting`] decides who votes, and [`departure`] removes members. Both work from the layout table. Until all members support one,
-//! the only change of voters is that a new incarnation takes over its slot.
+//! A node joins as a learner: it receives the log and new chunks, and fetches the existing ones. A learner is
+//! a full member; [`voting`] decides who votes, and [`departure`] removes members. Both work from the layout
+//! table. Until all members support one, the only change of voters is that a new incarnation takes over its
+//! slot.
 //!
 //! Invariants:
-//! - A change of voters is proposed only if enough members for the new voters hold each chunk that was referenced a moment earlier, or if the
-//!   change reduces no chunk's replica count.
-//! - Only the leader makes changes, and openraft allows one at a time. A new leader finds unfinished changes in the membership,
-//!   including a joint configuration, and completes them.
+//! - A change of voters is proposed only if enough members for the new voters hold each chunk that was
+//!   referenced a moment earlier, or if the change reduces no chunk's replica count.
+//! - Only the leader makes changes, and openraft allows one at a time. A new leader finds unfinished changes
+//!   in the membership, including a joint configuration, and completes them.
 //!
-//! [`removal`] handles requests to remove nodes. [`rejoin`] allows a node to discard its state and be rebuilt.
+//! [`removal`] handles requests to remove nodes. [`rejoin`] allows a node to discard its state and be
+//! rebuilt.
 
 mod departure;
 mod rejoin;
@@ -101,7 +103,8 @@ pub struct MembershipChanges {
     pub surveyor: Surveyor,
     /// Serializes changes, so that one change cannot rely on nodes that another removes.
     changing: tokio::sync::Mutex<()>,
-    /// The last node that was allowed to discard its state, and when. The lock is held while a request is checked.
+    /// The last node that was allowed to discard its state, and when. The lock is held while a request is
+    /// checked.
     rejoining: tokio::sync::Mutex<Option<(NodeId, Instant)>>,
     // This lock is never held across an await.
     departures: Mutex<Departures>,
@@ -134,12 +137,14 @@ impl MembershipChanges {
         changes
     }
 
-    /// Waits for any change of the membership in progress, and keeps others from starting while the result lives.
+    /// Waits for any change of the membership in progress, and keeps others from starting while the result
+    /// lives.
     pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.changing.lock().await
     }
 
-    /// Adds `member` as a learner and returns all members. Idempotent. `knows` is the highest feature level that the node supports.
+    /// Adds `member` as a learner and returns all members. Idempotent. `knows` is the highest feature level
+    /// that the node supports.
     pub async fn add_learner(
         &self,
         member: &Member,
@@ -219,7 +224,8 @@ impl MembershipChanges {
                  an empty data directory"
             )));
         }
-        // A new node at the member's own address is the same machine, with a new disk or with its old state quarantined.
+        // A new node at the member's own address is the same machine, with a new disk or with its old state
+        // quarantined.
         if found == Ok(new.id)
             || if_silent == IfSilent::Replace
             || self.context.placement.view.silence_of(known.id) >= Some(SLOT_KEPT)

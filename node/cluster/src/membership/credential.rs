@@ -1,6 +1,8 @@
-//! Stores the credential of the node's own session in the data directory, so that the next process can end the session after a crash.
+//! Stores the credential of the node's own session in the data directory, so that the next process can end
+//! the session after a crash.
 //!
-//! The file holds the session and its 32 secret bytes in the versioned encoding. It is removed when the session is closed cleanly.
+//! The file holds the session and its 32 secret bytes in the versioned encoding. It is removed when the
+//! session is closed cleanly.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,8 +20,8 @@ const SESSION_FILE: &str = "session";
 /// Interval between checks for a new session.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Ends the session of the previous process, which must have exited because this process holds the directory lock. Then keeps the
-/// current session's credential on disk for the next process.
+/// Ends the session of the previous process, which must have exited because this process holds the directory
+/// lock. Then keeps the current session's credential on disk for the next process.
 pub fn start(tasks: &Arc<Tasks>, directory: &Path, client: Client) {
     tasks
         .worker("session-credential", &(directory.join(SESSION_FILE), client))

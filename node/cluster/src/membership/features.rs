@@ -1,7 +1,8 @@
-//! Raises the cluster's feature level. The leader logs a higher level once every member reports that it supports it. The level is
-//! never lowered, and a node that does not support it cannot join.
+//! Raises the cluster's feature level. The leader logs a higher level once every member reports that it
+//! supports it. The level is never lowered, and a node that does not support it cannot join.
 //!
-//! This enables rolling upgrades: until the last node is upgraded, the log contains nothing that an older version cannot apply.
+//! This enables rolling upgrades: until the last node is upgraded, the log contains nothing that an older
+//! version cannot apply.
 //!
 //! The leader also creates the cluster key as soon as the level allows it.
 

@@ -1,7 +1,8 @@
-//! Decides which members of a new cluster vote, and remembers whether that cluster begins with a layout table.
+//! Decides which members of a new cluster vote, and remembers whether that cluster begins with a layout
+//! table.
 //!
-//! Invariant: the choice depends only on what all configured members report, so each computes the same voters. If one runs an older
-//! release, the choice is that release's.
+//! Invariant: the choice depends only on what all configured members report, so each computes the same
+//! voters. If one runs an older release, the choice is that release's.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -16,8 +17,8 @@ use super::identity::{DataDirectory, IdentityError, io};
 use crate::config::Profile;
 use quorumfs_node_storage::private_files::create_private;
 
-/// An empty file in the data directory. It tells a new cluster that has no table yet from an upgraded one, whose planner
-/// must not start unasked.
+/// An empty file in the data directory. It tells a new cluster that has no table yet from an upgraded one,
+/// whose planner must not start unasked.
 const MARKER_FILE: &str = "begins-table";
 
 /// The profile that this node reports to others.

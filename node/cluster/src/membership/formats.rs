@@ -1,7 +1,8 @@
 //! Checks that this version supports the formats in a data directory.
 //!
-//! Opening a store modifies it: the store truncates torn writes, converts old formats and starts new files. Every store therefore
-//! checks its format before any is opened, so that a directory written by a newer version is left untouched.
+//! Opening a store modifies it: the store truncates torn writes, converts old formats and starts new files.
+//! Every store therefore checks its format before any is opened, so that a directory written by a newer
+//! version is left untouched.
 
 use std::path::Path;
 
@@ -14,13 +15,15 @@ use quorumfs_content::ContentStore;
 use quorumfs_metadata::MetadataStore;
 use quorumfs_node_storage::require_known_disk_list;
 
-/// The Raft log. It must be kept or discarded together with [`METADATA_FILE`], because each holds part of the Raft state.
+/// The Raft log. It must be kept or discarded together with [`METADATA_FILE`], because each holds part of the
+/// Raft state.
 pub const LOG_DIRECTORY: &str = "wal";
 /// The database of the metadata.
 pub const METADATA_FILE: &str = "metadata.redb";
 /// The chunk store.
 pub const CONTENT_DIRECTORY: &str = "content";
-/// Records the version that last used the directory. It is used only in error messages, not to decide compatibility.
+/// Records the version that last used the directory. It is used only in error messages, not to decide
+/// compatibility.
 const PROGRAM_FILE: &str = "last-program";
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,12 +1,14 @@
 //! The node's identity, stored in its data directory.
 //!
-//! The identity consists of the slot (node ID), the incarnation and, once known, the cluster's ID and initial members. The
-//! incarnation is chosen at random when the directory is first used. A wiped directory thus becomes a new member, never an old voter
-//! that has forgotten its vote. A process locks the directory while using it, and reads the identity before it starts Raft.
+//! The identity consists of the slot (node ID), the incarnation and, once known, the cluster's ID and initial
+//! members. The incarnation is chosen at random when the directory is first used. A wiped directory thus
+//! becomes a new member, never an old voter that has forgotten its vote. A process locks the directory while
+//! using it, and reads the identity before it starts Raft.
 //!
-//! The file is TOML, and is replaced through `identity.toml.new`. The incarnation has 16 hexadecimal digits and is never 0; the
-//! cluster ID has 32. Keys that are false or empty are left out, and unknown keys and versions are rejected. A directory that has
-//! other files but no identity is rejected; `lock`, `lost+found` and `identity.toml.new` do not count as other files.
+//! The file is TOML, and is replaced through `identity.toml.new`. The incarnation has 16 hexadecimal digits
+//! and is never 0; the cluster ID has 32. Keys that are false or empty are left out, and unknown keys and
+//! versions are rejected. A directory that has other files but no identity is rejected; `lock`, `lost+found`
+//! and `identity.toml.new` do not count as other files.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -22,10 +24,11 @@ use quorumfs_node_storage::private_files::{DIRECTORY_MODE, FILE_MODE, make_priva
 
 /// The version of the directory's layout, if the node has no further disks.
 const DIRECTORY_VERSION: u32 = 2;
-/// The version once it has had one. A binary that only supports version 2 would take the chunks on that disk for lost.
+/// The version once it has had one. A binary that only supports version 2 would take the chunks on that disk
+/// for lost.
 const DIRECTORY_VERSION_MAX: u32 = 3;
-/// The oldest version that can be upgraded. Version 1 stores the metadata in a plain redb file. Version 2 uses checksummed blocks,
-/// which a binary that only supports version 1 would mistake for corruption.
+/// The oldest version that can be upgraded. Version 1 stores the metadata in a plain redb file. Version 2
+/// uses checksummed blocks, which a binary that only supports version 1 would mistake for corruption.
 const DIRECTORY_VERSION_MIN: u32 = 1;
 const IDENTITY_FILE: &str = "identity.toml";
 const LOCK_FILE: &str = "lock";
@@ -75,7 +78,8 @@ struct IdentityFile {
     version: u32,
     slot: u16,
     incarnation: String,
-    /// Whether the directory belonged to another incarnation before; such a node joins, it never creates a cluster.
+    /// Whether the directory belonged to another incarnation before; such a node joins, it never creates a
+    /// cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     reborn: bool,
     /// Whether this incarnation has ever had a log. If so, an empty log means that its Raft state was lost.
@@ -83,8 +87,8 @@ struct IdentityFile {
     took_part: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cluster: Option<String>,
-    /// The log index at which an audit found that this node's metadata differs from the majority's. If set, the metadata must not be
-    /// used.
+    /// The log index at which an audit found that this node's metadata differs from the majority's. If set,
+    /// the metadata must not be used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     contradicted_at: Option<u64>,
     /// Files of the previous incarnation that have not been quarantined yet.
@@ -135,8 +139,8 @@ struct MemberEntry {
 pub struct Membership {
     /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The initial members, including this node; empty if this node joined later. Membership changes are stored in the Raft log, not
-    /// here.
+    /// The initial members, including this node; empty if this node joined later. Membership changes are
+    /// stored in the Raft log, not here.
     pub initial_members: Vec<Member>,
 }
 
@@ -179,7 +183,8 @@ impl DataDirectory {
         if let Some(remains) = &found.leaves_behind {
             quarantine(path, remains)?;
         }
-        // Write the new version before any store is converted, so that an older binary cannot misread the directory.
+        // Write the new version before any store is converted, so that an older binary cannot misread the
+        // directory.
         if found.leaves_behind.is_some() || found.version < DIRECTORY_VERSION {
             directory.change(|identity| identity.leaves_behind = None)?;
         }
@@ -234,13 +239,15 @@ impl DataDirectory {
         &self.path
     }
 
-    /// Whether neither the directory nor one of the node's disks has ever belonged to a cluster or to an earlier incarnation.
+    /// Whether neither the directory nor one of the node's disks has ever belonged to a cluster or to an
+    /// earlier incarnation.
     pub fn is_fresh(&self) -> bool {
         let identity = self.identity.lock();
         !identity.reborn && identity.membership.is_none() && self.marked_disk.is_none()
     }
 
-    /// Records a configured disk that belongs to a cluster although this directory is new. Such a node must not bootstrap another.
+    /// Records a configured disk that belongs to a cluster although this directory is new. Such a node must
+    /// not bootstrap another.
     pub fn set_marked_disk(&mut self, disk: Option<PathBuf>) {
         self.marked_disk = disk;
     }
@@ -275,16 +282,17 @@ impl DataDirectory {
         self.identity.lock().contradicted_at
     }
 
-    /// Durably records that the metadata differs from the majority's at entry `index`, so that it is not used again before a rebuild.
+    /// Durably records that the metadata differs from the majority's at entry `index`, so that it is not used
+    /// again before a rebuild.
     pub fn note_contradicted(&self, index: u64) -> Result<(), IdentityError> {
         self.change(|identity| identity.contradicted_at = Some(index))
     }
 
-    /// Discards this incarnation by writing a new identity without a cluster. The directory must then be reopened before any further
-    /// use, which quarantines the files named in `lost`. Chunks are kept.
+    /// Discards this incarnation by writing a new identity without a cluster. The directory must then be
+    /// reopened before any further use, which quarantines the files named in `lost`. Chunks are kept.
     ///
-    /// The identity is written before the files are moved, so that a crash cannot leave the old identity able to vote without its
-    /// log.
+    /// The identity is written before the files are moved, so that a crash cannot leave the old identity able
+    /// to vote without its log.
     ///
     /// # Errors
     /// [`IdentityError::Io`]; the call can be retried.
@@ -378,7 +386,8 @@ fn read(directory: &Path, slot: u16) -> Result<Identity, IdentityError> {
     Ok(identity)
 }
 
-/// Durably quarantines the files of an earlier incarnation. Missing files are assumed to have been moved already.
+/// Durably quarantines the files of an earlier incarnation. Missing files are assumed to have been moved
+/// already.
 fn quarantine(directory: &Path, remains: &Remains) -> Result<(), IdentityError> {
     let to = directory.join(&remains.to);
     make_directory(&to).map_err(io("create", &to))?;

@@ -1,10 +1,11 @@
 //! Manual disaster recovery: restarts a cluster from one node after a majority has been permanently lost.
 //!
-//! That node's state becomes authoritative, under a new cluster ID. Every request carries its cluster ID, so returning nodes of the
-//! old cluster cannot interfere. Nodes that were waiting to be rebuilt may discard their state and join.
+//! That node's state becomes authoritative, under a new cluster ID. Every request carries its cluster ID, so
+//! returning nodes of the old cluster cannot interfere. Nodes that were waiting to be rebuilt may discard
+//! their state and join.
 //!
-//! Other survivors join only on request ([`rejoin`]), because one of them may turn out to have a newer log. They keep their chunks,
-//! because with more nodes than replicas each may have the only replica of some data.
+//! Other survivors join only on request ([`rejoin`]), because one of them may turn out to have a newer log.
+//! They keep their chunks, because with more nodes than replicas each may have the only replica of some data.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -47,8 +48,8 @@ pub enum NewerHistory {
     Discard,
 }
 
-/// Examines the stopped node that `config` describes, and returns a human-readable report. With consent, also turns the node into a
-/// single-node cluster; otherwise nothing is written. Blocks while it reads.
+/// Examines the stopped node that `config` describes, and returns a human-readable report. With consent, also
+/// turns the node into a single-node cluster; otherwise nothing is written. Blocks while it reads.
 ///
 /// # Errors
 /// Fails if a majority is alive, or if the node's log or metadata is corrupt.
@@ -131,7 +132,8 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
         "the log and the metadata have different owners: fix that with chown; nothing was changed",
     )?;
     let cluster = ClusterId(rand::random());
-    // Change the cluster ID first. Otherwise a crash could leave this node as the only voter of the old cluster.
+    // Change the cluster ID first. Otherwise a crash could leave this node as the only voter of the old
+    // cluster.
     directory.replace(cluster)?;
     remains.make_only_voter(&own).await?;
     writeln!(
@@ -144,12 +146,12 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
     Ok(report)
 }
 
-/// Prepares the stopped node that `config` describes to join a recovered cluster. Its log and metadata are quarantined, and its
-/// chunks are kept. Returns a human-readable report.
+/// Prepares the stopped node that `config` describes to join a recovered cluster. Its log and metadata are
+/// quarantined, and its chunks are kept. Returns a human-readable report.
 ///
 /// # Errors
-/// Fails without changing anything unless a running node confirms that this node's state is not needed. A data directory
-/// that belongs to no cluster needs no confirmation, and is left unchanged.
+/// Fails without changing anything unless a running node confirms that this node's state is not needed. A
+/// data directory that belongs to no cluster needs no confirmation, and is left unchanged.
 pub async fn rejoin(config: &Config, newer: NewerHistory) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch their missing data from \
      it. To retire it, use `quorumfs members remove`, which waits until they have that data.\n";
@@ -232,7 +234,8 @@ async fn look_up(address: &str) {
     }
 }
 
-/// Checks that `member` is alive with the same incarnation in the same cluster, and reports no problem with its state.
+/// Checks that `member` is alive with the same incarnation in the same cluster, and reports no problem with
+/// its state.
 async fn ask(transport: &Transport, member: &Member, cluster: ClusterId) -> Result<(), String> {
     look_up(&member.addresses.grpc).await;
     let (found, answer) = rpc::hello(

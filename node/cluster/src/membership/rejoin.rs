@@ -1,12 +1,13 @@
 //! Obtains permission for this node to discard its state and rejoin as a new incarnation.
 //!
-//! A node with a corrupt log or metadata is rebuilt from its peers. It discards nothing until a leader confirms that a majority is
-//! intact without it (`changes::rejoin`), and reports what it is waiting for. If its log is intact, the node keeps appending and
-//! voting in the meantime, but does not lead or serve calls. This also applies to corruption found at startup. A leader that cannot
-//! transfer leadership stops Raft instead.
+//! A node with a corrupt log or metadata is rebuilt from its peers. It discards nothing until a leader
+//! confirms that a majority is intact without it (`changes::rejoin`), and reports what it is waiting for. If
+//! its log is intact, the node keeps appending and voting in the meantime, but does not lead or serve calls.
+//! This also applies to corruption found at startup. A leader that cannot transfer leadership stops Raft
+//! instead.
 //!
-//! Invariant: a node that is known to have changes which the cluster lacks discards them only with an administrator's consent. The
-//! sweep would free their file data as soon as the node has joined.
+//! Invariant: a node that is known to have changes which the cluster lacks discards them only with an
+//! administrator's consent. The sweep would free their file data as soon as the node has joined.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -48,8 +49,8 @@ pub enum StateDiscarded {
     Metadata {
         /// A description of the corruption.
         reason: String,
-        /// The entry that could not be applied, unless local corruption was the cause. The leader permits the rejoin only if it has
-        /// applied this entry itself.
+        /// The entry that could not be applied, unless local corruption was the cause. The leader permits the
+        /// rejoin only if it has applied this entry itself.
         entry: Option<u64>,
     },
     /// The metadata differs from the majority's.
@@ -136,8 +137,8 @@ impl RejoinRequest<'_> {
     /// Waits until the node may discard its state. `tell` is called with the reason for waiting.
     ///
     /// # Errors
-    /// The last refusal, if no leader confirmed the permission in time after this node had stopped Raft, for example because the
-    /// majority was lost. The node must restart with its state unchanged.
+    /// The last refusal, if no leader confirmed the permission in time after this node had stopped Raft, for
+    /// example because the majority was lost. The node must restart with its state unchanged.
     pub async fn wait(&self, tell: impl Fn(String)) -> Result<(), String> {
         let trouble = self.why.trouble();
         let asking = format!("{trouble}; this node is asking its peers for permission to rebuild its state");
@@ -147,8 +148,8 @@ impl RejoinRequest<'_> {
         let mut told: Option<(String, tokio::time::Instant)> = None;
         let mut retry = Retry::every(ASK_INTERVAL);
         loop {
-            // Step down whenever this node is the leader, because a leader that serves no calls blocks the cluster. If the transfer
-            // fails, stop Raft so that the peers elect a leader without this node.
+            // Step down whenever this node is the leader, because a leader that serves no calls blocks the
+            // cluster. If the transfer fails, stop Raft so that the peers elect a leader without this node.
             if let Some(consensus) = part
                 && consensus.step_down(|_| true).await == SteppedDown::InVain
             {
@@ -214,8 +215,8 @@ impl RejoinRequest<'_> {
         Ok(())
     }
 
-    /// Sends the request to the node at `address`, and stores its `response`. Returns the address of the leader if that node does not
-    /// lead.
+    /// Sends the request to the node at `address`, and stores its `response`. Returns the address of the
+    /// leader if that node does not lead.
     async fn ask_one(
         &self,
         address: String,

@@ -1,11 +1,13 @@
 //! Tracks members whose addresses differ from the ones recorded in the cluster.
 //!
-//! Each node periodically sends `Hello` (see `bootstrap`) to the configured addresses, the recorded addresses, and any new addresses
-//! that peers have claimed. A member found at a new address is contacted there from then on, so a cluster can elect a leader even if
-//! every address has changed. The leader then records the new addresses, for mounts and the remaining nodes.
+//! Each node periodically sends `Hello` (see `bootstrap`) to the configured addresses, the recorded
+//! addresses, and any new addresses that peers have claimed. A member found at a new address is contacted
+//! there from then on, so a cluster can elect a leader even if every address has changed. The leader then
+//! records the new addresses, for mounts and the remaining nodes.
 //!
-//! A claimed address is used only after the member has responded there. A member that still responds at its recorded address has not
-//! moved: a second node with its identity must have been started from a duplicate of its data directory.
+//! A claimed address is used only after the member has responded there. A member that still responds at its
+//! recorded address has not moved: a second node with its identity must have been started from a duplicate of
+//! its data directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,12 +50,14 @@ impl Relocations {
         })
     }
 
-    /// Whether this node was removed. Only its peers can tell, because a removed node may never receive the log entry of its removal.
+    /// Whether this node was removed. Only its peers can tell, because a removed node may never receive the
+    /// log entry of its removal.
     pub fn is_removed(&self) -> bool {
         self.is_removed.load(Ordering::Relaxed)
     }
 
-    /// Returns what to do with a removed node. It cannot know whether the members can read their replicas of its chunks.
+    /// Returns what to do with a removed node. It cannot know whether the members can read their replicas of
+    /// its chunks.
     pub fn advice_after_removal(&self) -> &'static str {
         if self.context.content.may_have_replicas() {
             "stop this node, but keep its data directory and disks until the members have completed a scrub pass and report no lost \
@@ -80,8 +84,8 @@ impl Relocations {
         }
     }
 
-    /// Describes how this node's settings differ from the cluster's membership, and how to fix them. The difference is harmless as
-    /// long as one configured address is correct.
+    /// Describes how this node's settings differ from the cluster's membership, and how to fix them. The
+    /// difference is harmless as long as one configured address is correct.
     pub fn outdated_settings(&self) -> Option<String> {
         let (configured, voters) = (&self.config.members, self.context.consensus.voters());
         let mut recorded = self.context.consensus.members();
@@ -104,7 +108,8 @@ impl Relocations {
             && self.moved.lock().is_empty()
     }
 
-    /// Returns the recorded addresses of the members, and takes the addresses queued by [`Relocations::claim`] since the last call.
+    /// Returns the recorded addresses of the members, and takes the addresses queued by
+    /// [`Relocations::claim`] since the last call.
     pub fn addresses_to_ask(&self) -> BTreeSet<String> {
         let mut addresses = std::mem::take(&mut *self.claims.lock());
         let members = self.context.consensus.members();
@@ -112,8 +117,8 @@ impl Relocations {
         addresses
     }
 
-    /// Updates the addresses from the members that were `found`, and commits any changes if this node leads. Returns a warning if two
-    /// nodes have the same identity.
+    /// Updates the addresses from the members that were `found`, and commits any changes if this node leads.
+    /// Returns a warning if two nodes have the same identity.
     pub async fn settle(&self, mut found: Vec<Member>) -> Option<String> {
         found.push(self.own.clone());
         let recorded = self.context.consensus.members();

@@ -1,7 +1,7 @@
 //! What every component of a node works with: the log, the stores and the other members.
 //!
-//! The context holds no component that acts on its own. A component that needs another one takes it as an argument, so the node's
-//! assembly shows all such dependencies.
+//! The context holds no component that acts on its own. A component that needs another one takes it as an
+//! argument, so the node's assembly shows all such dependencies.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Combines the members' lists of lost chunks. Only the holders of a chunk notice that no node has it, but an administrator expects
-//! every node to list all lost files.
+//! Combines the members' lists of lost chunks. Only the holders of a chunk notice that no node has it, but an
+//! administrator expects every node to list all lost files.
 //!
-//! Invariant: a node believes other members only about chunks that it should not hold itself, because their reports are older.
+//! Invariant: a node believes other members only about chunks that it should not hold itself, because their
+//! reports are older.
 
 use std::collections::BTreeSet;
 

@@ -47,7 +47,8 @@ pub fn put_response(result: &Result<(), ContentError>) -> PutChunkResponse {
     }
 }
 
-/// Returns the response to a put with this status and, if it is not OK, the reason in `detail`. The call ID is 0.
+/// Returns the response to a put with this status and, if it is not OK, the reason in `detail`. The call ID
+/// is 0.
 pub fn put_status(status: ChunkStatus, detail: String) -> PutChunkResponse {
     PutChunkResponse {
         status: status.into(),

@@ -1,10 +1,10 @@
-//! Replication of data: which nodes hold which chunks, and how replicas get there. Chunks are pushed when they are written and
-//! fetched when they are missing.
+//! Replication of data: which nodes hold which chunks, and how replicas get there. Chunks are pushed when
+//! they are written and fetched when they are missing.
 //!
-//! [`placement`] assigns chunks to nodes. [`space`] tracks free disk space. [`peers`] accesses the chunk stores of other nodes.
-//! [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks that this node lacks. [`survey`] asks
-//! the members whether they have their groups. [`view`] records what is known of each member, from its probes ([`peer_health`])
-//! and its status [`report`].
+//! [`placement`] assigns chunks to nodes. [`space`] tracks free disk space. [`peers`] accesses the chunk
+//! stores of other nodes. [`messages`] converts chunks to and from messages. [`recovery`] fetches the chunks
+//! that this node lacks. [`survey`] asks the members whether they have their groups. [`view`] records what is
+//! known of each member, from its probes ([`peer_health`]) and its status [`report`].
 
 mod context;
 pub mod lost;

@@ -1,5 +1,6 @@
-//! Finds the paths of the files that reference given chunks, for status reports. The search scans the metadata in bounded steps, and
-//! continues where it stopped. Only one runs at a time, and its result is cached.
+//! Finds the paths of the files that reference given chunks, for status reports. The search scans the
+//! metadata in bounded steps, and continues where it stopped. Only one runs at a time, and its result is
+//! cached.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -26,7 +27,8 @@ const CACHE_TIME_FACTOR: u32 = 4;
 pub struct FileNames {
     /// Paths from the root without a leading slash; bytes that are not UTF-8 are replaced.
     pub paths: Vec<String>,
-    /// Whether the list is complete; `false` if a limit was reached, the scan failed, or no result is available yet.
+    /// Whether the list is complete; `false` if a limit was reached, the scan failed, or no result is
+    /// available yet.
     pub complete: bool,
 }
 
@@ -46,8 +48,8 @@ struct Cached {
 }
 
 impl FileNameCache {
-    /// Returns the files that reference the given chunks, after one step of the search. Until that has finished, returns the previous
-    /// result, which may be for different chunks. Blocking.
+    /// Returns the files that reference the given chunks, after one step of the search. Until that has
+    /// finished, returns the previous result, which may be for different chunks. Blocking.
     pub fn files_of(&self, metadata: &MetadataStore, chunks: BTreeSet<ChunkId>) -> FileNames {
         if chunks.is_empty() {
             *self.cached.lock() = None;

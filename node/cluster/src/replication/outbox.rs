@@ -1,10 +1,12 @@
 //! Keeps the leader from receiving chunks faster than it can send them on.
 //!
-//! If the leader read whatever its clients send, its downlink would be saturated. The acknowledgements of its own pushes would then wait
-//! in that queue, and its uplink, which limits the entire cluster, would lose a fifth of its throughput.
+//! If the leader read whatever its clients send, its downlink would be saturated. The acknowledgements of its
+//! own pushes would then wait in that queue, and its uplink, which limits the entire cluster, would lose a
+//! fifth of its throughput.
 //!
-//! So a bulk chunk takes a place in the outbox before it is processed, and keeps it until its first push has been handed to a connection.
-//! Only the uplink frees places: neither a long round trip nor a slow disk nor a slow second follower holds up the next chunk.
+//! So a bulk chunk takes a place in the outbox before it is processed, and keeps it until its first push has
+//! been handed to a connection. Only the uplink frees places: neither a long round trip nor a slow disk nor a
+//! slow second follower holds up the next chunk.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +18,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Enough chunks to keep the uplink busy while the next ones arrive.
 const PLACES: usize = 4;
-/// After this time a chunk proceeds without a place, so that the leader sees the client making progress even on a very slow uplink.
+/// After this time a chunk proceeds without a place, so that the leader sees the client making progress even
+/// on a very slow uplink.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The chunks that wait for their first push. Clones of an outbox share its state.

@@ -1,7 +1,7 @@
 //! Derives a peer's health state from probe results. Does no I/O: results and times are arguments.
 //!
-//! A peer is unhealthy after [`FAILURES_MAX`] consecutive failures, and healthy after one success. Until either happens, its state is
-//! unknown.
+//! A peer is unhealthy after [`FAILURES_MAX`] consecutive failures, and healthy after one success. Until
+//! either happens, its state is unknown.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,7 +13,8 @@ use quorumfs_api::health::HealthState;
 pub const FAILURES_MAX: u32 = 3;
 /// Number of response times to keep: 21 minutes' worth at the default probe interval.
 const WINDOW_PROBES: usize = 256;
-/// Number of recent response times from which the minimum is taken: one minute's worth at the default probe interval.
+/// Number of recent response times from which the minimum is taken: one minute's worth at the default probe
+/// interval.
 const MINIMUM_WINDOW_PROBES: usize = 12;
 /// Number of response times needed for a minimum. The first one includes the setup of the connection.
 const MINIMUM_PROBES_MIN: usize = 3;
@@ -124,8 +125,8 @@ impl ResponseTimes {
         self.latest_us.back().copied()
     }
 
-    /// Returns the shortest of the recent times, which has the least queueing delay in it; `None` until there are
-    /// `MINIMUM_PROBES_MIN` samples.
+    /// Returns the shortest of the recent times, which has the least queueing delay in it; `None` until there
+    /// are `MINIMUM_PROBES_MIN` samples.
     pub fn recent_minimum(&self) -> Option<Duration> {
         if self.count() < MINIMUM_PROBES_MIN {
             return None;

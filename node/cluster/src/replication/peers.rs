@@ -1,7 +1,8 @@
 //! The client for peers' chunk stores: pushes, fetches, and queries for which chunks a peer holds.
 //!
-//! Concurrent calls share one long-lived stream per peer and direction. A transfer fails if the peer is silent, never because it is
-//! slow. Fetches wait for a per-peer byte budget. Pushes are implemented in `pushes`. The caller chooses the peer.
+//! Concurrent calls share one long-lived stream per peer and direction. A transfer fails if the peer is
+//! silent, never because it is slow. Fetches wait for a per-peer byte budget. Pushes are implemented in
+//! `pushes`. The caller chooses the peer.
 //!
 //! Invariant: fetched data has been verified against its CRCs, and a complete chunk also against its SHA-256.
 
@@ -33,21 +34,26 @@ use super::rpc;
 const FETCH_BYTES_MAX: usize = 32 << 20;
 /// Bytes per semaphore permit. Permit counts are limited to 32 bits.
 const PERMIT_BYTES: usize = 1 << 10;
-/// Time without progress, while calls are outstanding, after which a peer is considered unreachable; far above the
-/// flush time of a slow disk.
+/// Time without progress, while calls are outstanding, after which a peer is considered unreachable; far
+/// above the flush time of a slow disk.
 pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time between the end of a stream and the next attempt, so that a peer that is down is not called in a tight loop.
+/// Time between the end of a stream and the next attempt, so that a peer that is down is not called in a
+/// tight loop.
 const RECONNECT_PAUSE_MS: u64 = 100;
 /// Maximum number of streams over which a call is sent: one retry, because the peer may just have restarted.
 const STREAMS_MAX: u32 = 2;
-/// Time for which background work yields after a bulk transfer of a client; longer than a chunk takes at 2 Mbit/s.
+/// Time for which background work yields after a bulk transfer of a client; longer than a chunk takes at
+/// 2 Mbit/s.
 const FOREGROUND_TIME: Duration = Duration::from_secs(5);
-/// Maximum number of chunk IDs in one query of held chunks: sending that many takes half a second at 2 Mbit/s.
+/// Maximum number of chunk IDs in one query of held chunks: sending that many takes half a second at
+/// 2 Mbit/s.
 pub const HELD_IDS_MAX: usize = 1 << 13;
-/// Timeout of a query of held chunks, which the peer serves from memory or from the headers of recent records.
+/// Timeout of a query of held chunks, which the peer serves from memory or from the headers of recent
+/// records.
 const HELD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of chunks in one verification: 64 MiB, which even a busy old disk reads and hashes within the time limit.
+/// Maximum number of chunks in one verification: 64 MiB, which even a busy old disk reads and hashes within
+/// the time limit.
 pub const VERIFY_IDS_MAX: usize = 64;
 /// Timeout of a verification.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -122,8 +128,8 @@ pub struct PeerChunks {
     push_progress: Activity,
     /// Chunks received from clients and still waiting for their first push.
     pub outbox: Outbox,
-    /// Measures the arrival of the chunks that clients and peers send to this node. A slow sender makes this node's link look slow
-    /// too, so the measurement is used only to extend timeouts.
+    /// Measures the arrival of the chunks that clients and peers send to this node. A slow sender makes this
+    /// node's link look slow too, so the measurement is used only to extend timeouts.
     pub inbound: LinkMeter,
     /// Bulk transfers for clients on this node, and on the peers that it fetches from.
     foreground: Activity,
@@ -152,7 +158,8 @@ impl PeerChunks {
         }
     }
 
-    /// Records that this node transfers `bytes` of a chunk for a client. Transfers below the bulk size are ignored.
+    /// Records that this node transfers `bytes` of a chunk for a client. Transfers below the bulk size are
+    /// ignored.
     pub fn note_foreground_work(&self, bytes: usize) {
         if bytes >= BULK_BYTES_MIN {
             self.foreground.advance();
@@ -169,7 +176,8 @@ impl PeerChunks {
         self.peer_foreground.is_recent(FOREGROUND_TIME)
     }
 
-    /// Returns the measurements of the links over which this node has pushed chunks, in the order of the peers.
+    /// Returns the measurements of the links over which this node has pushed chunks, in the order of the
+    /// peers.
     pub fn links(&self) -> Vec<(NodeId, LinkStatistics)> {
         let streams = self.streams.lock();
         let links = streams
@@ -184,7 +192,8 @@ impl PeerChunks {
             .map_or(Duration::MAX, |streams| streams.fetch.silence())
     }
 
-    /// Fetches the blocks of `id` that contain the bytes `offset..offset + length` from `from`, and verifies their CRCs.
+    /// Fetches the blocks of `id` that contain the bytes `offset..offset + length` from `from`, and verifies
+    /// their CRCs.
     pub async fn fetch(
         &self,
         from: &Member,
@@ -242,7 +251,8 @@ impl PeerChunks {
         }
     }
 
-    /// Fetches the complete chunk `id` from the peer `from`, and verifies it against `length` and `sha256` from the metadata.
+    /// Fetches the complete chunk `id` from the peer `from`, and verifies it against `length` and `sha256`
+    /// from the metadata.
     pub async fn fetch_whole(
         &self,
         from: &Member,
@@ -279,13 +289,14 @@ impl PeerChunks {
         Ok(held)
     }
 
-    /// Returns for each of at most [`HELD_IDS_MAX`] chunks whether `at` has it on disk, and the epoch of the placement under which
-    /// the response is valid.
+    /// Returns for each of at most [`HELD_IDS_MAX`] chunks whether `at` has it on disk, and the epoch of the
+    /// placement under which the response is valid.
     pub async fn held_under_epoch(&self, at: &Member, ids: &[ChunkId]) -> Result<(u64, Vec<bool>), String> {
         self.ask_held(at, ids, Vec::new()).await
     }
 
-    /// Returns for each of the `chunks` of a command whether `at` has it on disk, with the declared SHA-256 and length.
+    /// Returns for each of the `chunks` of a command whether `at` has it on disk, with the declared SHA-256
+    /// and length.
     pub async fn held_as_declared(&self, at: &Member, chunks: &[&NewChunk]) -> Result<Vec<bool>, String> {
         let ids = Vec::from_iter(chunks.iter().map(|chunk| chunk.id));
         let digests = Vec::from_iter(chunks.iter().map(|chunk| ChunkDigest {
@@ -318,7 +329,8 @@ impl PeerChunks {
         Ok((answer.placement_epoch, answer.held))
     }
 
-    /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. The peer repairs any corrupt replicas itself.
+    /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. The peer repairs any corrupt replicas
+    /// itself.
     pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<ReplicaCheck>, String> {
         let peer = self.transport.member(at, Purpose::Control);
         let request = VerifyChunksRequest {

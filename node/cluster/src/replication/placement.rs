@@ -1,13 +1,15 @@
 //! The assignment of chunks to nodes, as far as this node has applied the log.
 //!
-//! A [`Layout`] computes the holders of a chunk. With a layout table there is one, which includes the table's plan. Until all members
-//! support a table, there is one for each set of voters, and the node keeps what it should hold under any of them. Whether a chunk is
-//! durable is a separate question, which [`Placement::quorum`] answers.
+//! A [`Layout`] computes the holders of a chunk. With a layout table there is one, which includes the table's
+//! plan. Until all members support a table, there is one for each set of voters, and the node keeps what it
+//! should hold under any of them. Whether a chunk is durable is a separate question, which
+//! [`Placement::quorum`] answers.
 //!
-//! A replica that no layout assigns to this node is deleted ([`Placement::drop_replicas_at`]) when all holders have the chunk.
-//! Invariant: at any moment there is a layout all of whose holders have the chunk on disk. Three rules maintain it. A node's report
-//! of held chunks carries an epoch, which is the log index of its layout. After reporting, the node deletes nothing on the basis of
-//! an older epoch. Epochs only increase.
+//! A replica that no layout assigns to this node is deleted ([`Placement::drop_replicas_at`]) when all
+//! holders have the chunk. Invariant: at any moment there is a layout all of whose holders have the chunk on
+//! disk. Three rules maintain it. A node's report of held chunks carries an epoch, which is the log index of
+//! its layout. After reporting, the node deletes nothing on the basis of an older epoch. Epochs only
+//! increase.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -38,12 +40,14 @@ pub struct PlacementSnapshot {
     pub epoch: u64,
     /// Increases whenever the set of chunks that this node should hold may have changed.
     pub share_version: u64,
-    /// The layout of the table, or those of the voters: one, or two during a change of voters; none before the cluster exists.
+    /// The layout of the table, or those of the voters: one, or two during a change of voters; none before
+    /// the cluster exists.
     active: Vec<Layout>,
 }
 
 impl PlacementSnapshot {
-    /// Whether `node`, which must be this node, should hold `chunk` under an active layout. Always true if none is active.
+    /// Whether `node`, which must be this node, should hold `chunk` under an active layout. Always true if
+    /// none is active.
     pub fn should_hold(&self, chunk: ChunkId, node: NodeId) -> bool {
         self.active.is_empty() || self.active.iter().any(|layout| layout.is_holder(chunk, node))
     }
@@ -79,7 +83,8 @@ impl PlacementSnapshot {
         self.newest()?.table()
     }
 
-    /// Whether a new incarnation has taken the slot of `node`, which is a member only until that one gets its vote.
+    /// Whether a new incarnation has taken the slot of `node`, which is a member only until that one gets its
+    /// vote.
     pub fn is_replaced(&self, node: NodeId) -> bool {
         self.newest()
             .and_then(|layout| layout.node_in(node.slot))
@@ -242,7 +247,8 @@ impl Placement {
         }
     }
 
-    /// Makes [`Placement::quorum`] on this node require enough replicas for `voters` too, until they are dropped.
+    /// Makes [`Placement::quorum`] on this node require enough replicas for `voters` too, until they are
+    /// dropped.
     pub(super) fn require_also(&self, voters: &Arc<BTreeSet<NodeId>>) {
         let mut next = self.next_voters.lock();
         next.retain(|voters| voters.strong_count() > 0);
@@ -264,7 +270,8 @@ impl Placement {
         self.snapshot().should_hold(chunk, self.own)
     }
 
-    /// Returns the other members in the order in which to fetch `chunk` from them: its holders first, and silent members last.
+    /// Returns the other members in the order in which to fetch `chunk` from them: its holders first, and
+    /// silent members last.
     pub fn fetch_order(&self, chunk: ChunkId) -> Vec<Member> {
         let snapshot = self.snapshot();
         let mut others = self.consensus.members();
@@ -273,20 +280,22 @@ impl Placement {
         others.rotate_left(first);
         if !snapshot.is_everywhere() {
             let places = snapshot.holders(chunk);
-            // Planned holders may not have the chunk yet. The rank spreads the load evenly over the current ones.
+            // Planned holders may not have the chunk yet. The rank spreads the load evenly over the current
+            // ones.
             let current = snapshot
                 .newest()
                 .map_or_else(Vec::new, |layout| layout.ranked_holders(chunk));
             let rank = |id| current.iter().position(|node| *node == id).unwrap_or(usize::MAX);
             others.sort_by_key(|member| (rank(member.id), !places.contains(&member.id)));
         }
-        // A machine without power remains a holder until its groups are rebuilt, and each fetch from it would wait for a timeout.
+        // A machine without power remains a holder until its groups are rebuilt, and each fetch from it would
+        // wait for a timeout.
         others.sort_by_cached_key(|member| self.view.silence_of(member.id).is_some());
         others
     }
 
-    /// Returns the result of `read_held`, which looks up local chunks, together with the current epoch. No replica is deleted in
-    /// between.
+    /// Returns the result of `read_held`, which looks up local chunks, together with the current epoch. No
+    /// replica is deleted in between.
     pub fn with_epoch<T>(&self, read_held: impl FnOnce() -> T) -> (u64, T) {
         let _guard = self.held_lock.lock();
         (self.snapshot().epoch, read_held())
@@ -342,7 +351,8 @@ fn applied(position: &Position, replicas: Replicas, table: Option<Arc<LayoutTabl
     }
 }
 
-/// Returns one member for each slot. A slot has two only while a learner is replacing one of the `oldest` voters.
+/// Returns one member for each slot. A slot has two only while a learner is replacing one of the `oldest`
+/// voters.
 fn newest_incarnations(mut members: Vec<NodeId>, oldest: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     members.sort_by_key(|member| oldest.contains(member));
     members.into_iter().unique_by(|member| member.slot).collect()

@@ -11,7 +11,8 @@ use quorumfs_proto::NodeId;
 use quorumfs_proto::layout::MemberRecord;
 use quorumfs_wire as wire;
 
-/// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only briefly.
+/// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only
+/// briefly.
 const HEALING_AFTER: Duration = Duration::from_secs(5);
 
 /// A member, and the result of the latest request for its status.
@@ -70,7 +71,8 @@ pub struct MemberReport {
     pub begins_table: bool,
     /// Start of the current run of reports with missing chunks.
     pub lacks_since: Option<Instant>,
-    /// Whether it is behind the log and has applied nothing since the previous report. It then does not know which chunks it lacks.
+    /// Whether it is behind the log and has applied nothing since the previous report. It then does not know
+    /// which chunks it lacks.
     pub is_stalled: bool,
     /// When it returned from an outage or restart, or lost a disk. Cleared once it has caught up.
     pub catches_up_since: Option<Instant>,

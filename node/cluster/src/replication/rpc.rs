@@ -10,7 +10,8 @@ use quorumfs_proto::Member;
 use quorumfs_wire::{HelloRequest, HelloResponse};
 use tonic::{Response, Status};
 
-/// Sends one request over the `connection` that the transport returned. On failure, returns a description of the root cause.
+/// Sends one request over the `connection` that the transport returned. On failure, returns a description of
+/// the root cause.
 pub async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
     connection: Result<Peer, tonic::transport::Error>,
     timeout: Duration,
@@ -37,8 +38,8 @@ pub async fn hello(
     Ok((Member::try_from(node).map_err(|error| error.to_string())?, hello))
 }
 
-/// Tries each address in `to_ask` that is not in `asked`, until the leader agrees. For a node that does not lead, `ask` returns the
-/// address of its leader, which may be empty.
+/// Tries each address in `to_ask` that is not in `asked`, until the leader agrees. For a node that does not
+/// lead, `ask` returns the address of its leader, which may be empty.
 ///
 /// # Errors
 /// The refusals, or `no_leader` if there were none.
@@ -76,7 +77,8 @@ fn root_cause(status: &Status) -> String {
     }
 }
 
-/// Turns "Connection refused (os error 111)" into "connection refused". Works on text, because peers relay their errors as text.
+/// Turns "Connection refused (os error 111)" into "connection refused". Works on text, because peers relay
+/// their errors as text.
 pub fn without_errno(text: &str) -> String {
     let mut text = text.to_string();
     while let Some(start) = text.find(" (os error ")

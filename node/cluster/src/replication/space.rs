@@ -1,14 +1,16 @@
-//! Tracks the nodes' free disk space. The leader rejects writes with ENOSPC if too few nodes have space for the log or for the data.
+//! Tracks the nodes' free disk space. The leader rejects writes with ENOSPC if too few nodes have space for
+//! the log or for the data.
 //!
-//! Each node checks its own disks. The leader also polls its peers. If it is full itself while enough others have space, it
-//! transfers leadership, because it could not log writes that the others can store. A follower learns from the leader whether the
-//! cluster is full, and computes the free space from the reports that the health monitor fetches.
+//! Each node checks its own disks. The leader also polls its peers. If it is full itself while enough others
+//! have space, it transfers leadership, because it could not log writes that the others can store. A follower
+//! learns from the leader whether the cluster is full, and computes the free space from the reports that the
+//! health monitor fetches.
 //!
 //! Space reserved by fallocate(2) is not free: only writes to the reserved ranges may use it.
 //!
-//! A node without a recent report counts as full, so with one of three nodes down and another full, writes fail with ENOSPC. This
-//! applies only while a quorum is reachable; without one, calls wait instead (P6). During a leader's first seconds, nodes that have
-//! not reported yet count as having space.
+//! A node without a recent report counts as full, so with one of three nodes down and another full, writes
+//! fail with ENOSPC. This applies only while a quorum is reachable; without one, calls wait instead (P6).
+//! During a leader's first seconds, nodes that have not reported yet count as having space.
 
 mod demand;
 
@@ -50,12 +52,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while nothing changes. Other programs can fill the disk at any time.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// While the cluster is idle and every holder has ample space, a node is polled only when its report reaches this age. The health
-/// monitor usually fetches a new report before then.
+/// While the cluster is idle and every holder has ample space, a node is polled only when its report reaches
+/// this age. The health monitor usually fetches a new report before then.
 const IDLE_REPORT_AGE_MAX: Duration = Duration::from_millis(3_800);
 /// Time for which a report is valid, and for which a new leader waits for reports.
 const REPLY_AGE_MAX: Duration = Duration::from_secs(5);
-/// Time for which a report is valid on a follower, unless a later request fails. Large clusters exchange reports less often.
+/// Time for which a report is valid on a follower, unless a later request fails. Large clusters exchange
+/// reports less often.
 const FOLLOWER_REPORT_AGE_MAX: Duration = Duration::from_secs(30);
 /// Time after which unchanged reports are evaluated again, because they expire and the layout changes.
 const EVALUATION_AGE_MAX: Duration = Duration::from_millis(100);
@@ -74,7 +77,8 @@ pub struct SpaceMonitor {
     own: Mutex<NodeSpace>,
     /// Bytes of data that this node has accepted as leader since its start.
     accepted_bytes: AtomicU64,
-    /// The last evaluation of `own` and the peers' reports. It is locked before them, and cleared after they change.
+    /// The last evaluation of `own` and the peers' reports. It is locked before them, and cleared after they
+    /// change.
     evaluation: Mutex<Option<(Instant, Arc<SpaceView>)>>,
     /// The summary of the layout, and the placement from which it was made.
     spread: Mutex<Option<(Arc<PlacementSnapshot>, Arc<Spread>)>>,
@@ -149,8 +153,8 @@ impl SpaceMonitor {
         })
     }
 
-    /// Records a peer's request for the free space. A follower sends such a request when its own space has changed, so an idle
-    /// leader polls its peers in turn.
+    /// Records a peer's request for the free space. A follower sends such a request when its own space has
+    /// changed, so an idle leader polls its peers in turn.
     pub fn note_asked(&self) {
         if self.context.consensus.is_leader() {
             self.asked.send_modify(|count| *count += 1);
@@ -212,9 +216,11 @@ impl SpaceMonitor {
         self.decide(|reports| reports.for_log(|space| space.has_metadata_reserve)) != QuorumSpace::Full
     }
 
-    /// Whether the write-back queues of all sessions would still fit after reserving another `reserved_bytes`.
+    /// Whether the write-back queues of all sessions would still fit after reserving another
+    /// `reserved_bytes`.
     ///
-    /// Every reporting holder and witness must have the space, not just a quorum, so that the queues still fit if a node fails.
+    /// Every reporting holder and witness must have the space, not just a quorum, so that the queues still
+    /// fit if a node fails.
     pub fn has_space_for_write_back(&self, reserved_bytes: u64) -> bool {
         let (reports, queue_bytes) = (&self.view().present, self.sessions() * QUEUE_BYTES_MAX);
         let reserved_bytes = self.reserved_bytes().saturating_add(reserved_bytes);
@@ -223,7 +229,8 @@ impl SpaceMonitor {
             && reports.logs_keep_free(queue_bytes)
     }
 
-    /// Whether every node that receives chunks has enough space to store them before the leader has admitted them.
+    /// Whether every node that receives chunks has enough space to store them before the leader has admitted
+    /// them.
     pub fn is_plentiful(&self) -> bool {
         let (reports, bytes) = (
             &self.view().present,
@@ -233,7 +240,8 @@ impl SpaceMonitor {
             && (!reports.forecast.needs_witness || reports.witnesses_keep_free(bytes, self.accepted_bytes()))
     }
 
-    /// Returns `false` if a quorum is reachable but too few nodes have `bytes` free, counting reserved space as free.
+    /// Returns `false` if a quorum is reachable but too few nodes have `bytes` free, counting reserved space
+    /// as free.
     pub fn quorum_keeps_free(&self, bytes: u64) -> bool {
         self.decide(|reports| reports.keeping_free(bytes, self.accepted_bytes())) != QuorumSpace::Full
     }
@@ -341,7 +349,8 @@ impl SpaceMonitor {
         Arc::clone(spread)
     }
 
-    /// Returns the available bytes of each reporting node in ascending order, while followers of older releases may need them.
+    /// Returns the available bytes of each reporting node in ascending order, while followers of older
+    /// releases may need them.
     pub fn available_bytes_of_all(&self) -> Vec<u64> {
         if self.context.feature_level() >= quorumfs_proto::level::LAYOUT {
             return Vec::new();
@@ -416,8 +425,8 @@ impl SpaceMonitor {
         }
     }
 
-    /// Polls all peers, and returns the highest feature level that all members support; `None` if one does not respond. An earlier
-    /// report does not count, because its node may have been downgraded since.
+    /// Polls all peers, and returns the highest feature level that all members support; `None` if one does
+    /// not respond. An earlier report does not count, because its node may have been downgraded since.
     pub async fn common_feature_level(&self) -> Option<u32> {
         let began = Instant::now();
         self.ask_peers(Duration::ZERO, 2 * CHECK_INTERVAL).await;
@@ -496,7 +505,8 @@ impl SpaceMonitor {
         Ok((status, space))
     }
 
-    /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within the reserved ranges.
+    /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within
+    /// the reserved ranges.
     pub fn newly_reserved_bytes(&self, command: &Command) -> u64 {
         let occupied = |inode| Some(self.context.view().attributes(inode).ok()?.allocated_bytes);
         let reserved = command.operations.iter().map(|operation| match operation {
@@ -529,7 +539,8 @@ impl SpaceMonitor {
         })
     }
 
-    /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically full.
+    /// Whether all `written` file ranges were reserved with `fallocate`, and the disks are not physically
+    /// full.
     pub fn has_reserved(&self, written: &[(InodeNumber, Range<u64>)]) -> bool {
         let view = self.context.view();
 
@@ -540,8 +551,8 @@ impl SpaceMonitor {
             && self.quorum_space_now(0) != QuorumSpace::Full
     }
 
-    /// Returns the space of the cluster. A capacity is the free space plus the space that the cluster uses, so it excludes unrelated
-    /// files on the same disks.
+    /// Returns the space of the cluster. A capacity is the free space plus the space that the cluster uses,
+    /// so it excludes unrelated files on the same disks.
     pub fn figures(&self) -> ClusterSpace {
         let (forecast, reserved_bytes) = (self.view().present.forecast, self.reserved_bytes());
         let available_bytes = forecast.available_bytes(reserved_bytes);
@@ -579,7 +590,8 @@ impl SpaceMonitor {
         rule(&self.view(), &self.claims())
     }
 
-    /// Like [`SpaceMonitor::cluster_bytes`], but counts the space of unprotected snapshots as free if writes can have it.
+    /// Like [`SpaceMonitor::cluster_bytes`], but counts the space of unprotected snapshots as free if writes
+    /// can have it.
     pub fn usable_bytes(&self) -> (u64, u64) {
         let (capacity_bytes, free_bytes) = self.cluster_bytes();
         let reclaimable_bytes = self.judge(SpaceView::reclaimable_bytes);
@@ -604,7 +616,8 @@ impl SpaceMonitor {
     }
 }
 
-/// Whether one of a node's `disks` is lost, is read-only, or has returned after `capacity_bytes` was measured.
+/// Whether one of a node's `disks` is lost, is read-only, or has returned after `capacity_bytes` was
+/// measured.
 fn omits_disk(capacity_bytes: u64, disks: &[DiskStatus]) -> bool {
     let active = disks.iter().filter(|disk| disk.state == DiskState::Active);
     let active_bytes = active.fold(0_u64, |sum, disk| sum.saturating_add(disk.capacity_bytes));

@@ -1,8 +1,9 @@
-//! Asks the members whether they have the groups that the layout table assigns to them. The leader does this before it completes a
-//! move, changes the voters or removes a member.
+//! Asks the members whether they have the groups that the layout table assigns to them. The leader does this
+//! before it completes a move, changes the voters or removes a member.
 //!
-//! Invariant: while a [`Secured`] exists, every referenced chunk has enough replicas for its voters, not counting leaving members.
-//! A command is either admitted under that stricter rule, or applied before the log index that the members are asked about.
+//! Invariant: while a [`Secured`] exists, every referenced chunk has enough replicas for its voters, not
+//! counting leaving members. A command is either admitted under that stricter rule, or applied before the log
+//! index that the members are asked about.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,7 +59,8 @@ impl Survey {
     }
 }
 
-/// The proof that all chunks have enough replicas for a set of voters. It must be kept until Raft has these voters.
+/// The proof that all chunks have enough replicas for a set of voters. It must be kept until Raft has these
+/// voters.
 #[derive(Debug)]
 pub struct Secured {
     voters: Arc<BTreeSet<NodeId>>,
@@ -116,7 +118,8 @@ impl Surveyor {
         Ok(secured)
     }
 
-    /// Checks that no other leader has admitted commands since `secured` was made, and that no group has too few holders now.
+    /// Checks that no other leader has admitted commands since `secured` was made, and that no group has too
+    /// few holders now.
     pub fn recheck(&self, secured: &Secured) -> Result<(), String> {
         let voters = Vec::from_iter(secured.voters.iter().map(|voter| voter.slot));
         let is_allowed = self

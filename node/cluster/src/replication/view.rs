@@ -1,8 +1,8 @@
-//! The member table: what this node has observed of each member, and how old that knowledge is. Probes, polls and transfers write
-//! here; this module does no I/O.
+//! The member table: what this node has observed of each member, and how old that knowledge is. Probes, polls
+//! and transfers write here; this module does no I/O.
 //!
-//! Invariants: an observation is kept until a newer one replaces it or the member leaves, so silence never erases knowledge. A
-//! member that was never observed is unknown, which is neither silent nor full.
+//! Invariants: an observation is kept until a newer one replaces it or the member leaves, so silence never
+//! erases knowledge. A member that was never observed is unknown, which is neither silent nor full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -112,8 +112,8 @@ impl MemberView {
             .collect()
     }
 
-    /// Records the results of a round of status requests that `began` at one time. They appear together, because the leader compares
-    /// the members' applied indexes. Rounds can overlap.
+    /// Records the results of a round of status requests that `began` at one time. They appear together,
+    /// because the leader compares the members' applied indexes. Rounds can overlap.
     pub fn publish(&self, began: Instant, round: Vec<(NodeId, Result<Arc<MemberReport>, String>)>) {
         let mut all = self.0.lock();
         for (node, result) in round {
@@ -145,7 +145,8 @@ impl MemberView {
         self.0.lock().retain(|node, _| members.contains(node));
     }
 
-    /// Returns for how long all probes of `node` have failed, if the last one has. The node may be back since.
+    /// Returns for how long all probes of `node` have failed, if the last one has. The node may be back
+    /// since.
     pub fn silence_of(&self, node: NodeId) -> Option<Duration> {
         self.get(node, |known| {
             Some(known.probes.as_ref()?.failing_since?.elapsed())

@@ -1,5 +1,5 @@
-//! The bytes of the openraft types that nodes store or send. They are released formats: if an update of openraft changes one,
-//! keep the old layout in a type of our own, as `vote_request` does.
+//! The bytes of the openraft types that nodes store or send. They are released formats: if an update of
+//! openraft changes one, keep the old layout in a type of our own, as `vote_request` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,8 @@ fn membership() -> Membership<VoterId, Addresses> {
     Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, addresses)])).unwrap()
 }
 
-/// Checks that `value` is encoded as version 1 followed by `fields`, and that decoding these bytes loses nothing.
+/// Checks that `value` is encoded as version 1 followed by `fields`, and that decoding these bytes loses
+/// nothing.
 #[track_caller]
 fn check<T: Serialize + DeserializeOwned>(value: T, fields: &[&[u8]]) {
     let expected = [vec![1], fields.concat()].concat();

@@ -51,8 +51,8 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
     entries.iter().map(|entry| entry.log_id.index).collect()
 }
 
-/// Makes a log of one file with three batches, as a crash leaves it: not sealed. Also returns where in the file each
-/// batch ends.
+/// Makes a log of one file with three batches, as a crash leaves it: not sealed. Also returns where in the
+/// file each batch ends.
 async fn three_batches(folder: &Path) -> (PathBuf, Vec<u64>) {
     let log = open(
         folder,
@@ -223,8 +223,8 @@ async fn a_log_of_a_later_program_is_refused_and_left_as_it_is() {
     let (path, ends) = three_batches(folder.path()).await;
     let whole = std::fs::read(&path).unwrap();
     let record = (ends[1] + 32) as usize;
-    // Change the format version, a record kind in the last batch, or that record's encoding version. The checksums are valid, as a
-    // newer version would write them.
+    // Change the format version, a record kind in the last batch, or that record's encoding version. The
+    // checksums are valid, as a newer version would write them.
     for (at, value) in [(7, 2), (record + 8, 99), (record + 9, 2)] {
         let mut later = whole.clone();
         later[at] = value;
@@ -428,7 +428,8 @@ async fn a_full_disk_costs_the_reserve_then_waits_and_loses_nothing() {
     let filler = disk.0.path().join("filler");
     let mut full = std::fs::File::create(&filler).unwrap();
     while std::io::Write::write_all(&mut full, &[1; 4096]).is_ok() {}
-    // Append more bytes than fit in the first file, so that the reserve is used, and then more than fit in the reserve.
+    // Append more bytes than fit in the first file, so that the reserve is used, and then more than fit in
+    // the reserve.
     let mut index = 1;
     while log.status().reserve_held {
         append(&log, vec![entry(1, index, "r".repeat(8 << 10))]).await;
@@ -498,7 +499,8 @@ async fn purge_unblocks_appends_on_full_disk() {
     assert!(log.status().disk_full && log.is_out_of_reserve());
     assert!(log.index().is_placed(last - 1) && !log.index().is_placed(last));
     log.wait_flushed(last - 1).unwrap();
-    // The node accepts no more entries and applies none of the waiting ones, but still responds to leadership checks.
+    // The node accepts no more entries and applies none of the waiting ones, but still responds to leadership
+    // checks.
     let (stream, answers) = Intake::new(log.clone(), options.file_bytes).stream();
     let request = |entries| AppendEntriesRequest::<TypeConfig> {
         vote: vote(1, 0),
@@ -546,7 +548,8 @@ async fn purge_unblocks_appends_on_full_disk() {
     assert_eq!(indexes(&entries(&log).await), left);
 }
 
-/// Mounts a btrfs at `folder`, backed by a file next to it. Returns `None` if the kernel or the tools lack btrfs support.
+/// Mounts a btrfs at `folder`, backed by a file next to it. Returns `None` if the kernel or the tools lack
+/// btrfs support.
 fn btrfs(folder: &std::path::Path) -> Option<SmallDisk> {
     let image = folder.join("image");
     std::fs::File::create(&image).unwrap().set_len(160 << 20).unwrap();

@@ -135,7 +135,8 @@ async fn step_both(model: &mut Model, mut opened: Opened, step: Step) -> Opened 
             let listing = std::fs::read_dir(opened.folder.path()).unwrap();
             let mut paths: Vec<_> = listing.map(|item| item.unwrap().path()).collect();
             paths.sort();
-            // Newest first: the thread may be removing purged files, oldest first. The reserve has no entries.
+            // Newest first: the thread may be removing purged files, oldest first. The reserve has no
+            // entries.
             for path in paths.iter().rev() {
                 let name = path.file_name().unwrap();
                 if path.extension().is_some_and(|extension| extension == "wal")

@@ -1,17 +1,17 @@
 //! Asynchronous writes that are durable when they complete.
 //!
-//! The file is opened a second time with `O_DIRECT` and `O_DSYNC`, and whole blocks are written with io_submit(2). One system
-//! call both writes and flushes, and its completion wakes the task like a network message. A dedicated thread would cost four
-//! more context switches per batch.
+//! The file is opened a second time with `O_DIRECT` and `O_DSYNC`, and whole blocks are written with
+//! io_submit(2). One system call both writes and flushes, and its completion wakes the task like a network
+//! message. A dedicated thread would cost four more context switches per batch.
 //!
-//! A batch rarely starts on a block boundary, so [`DirectWriter`] keeps the last block and rewrites it, as the page cache would.
-//! The rest of the last block is zeroed, as in a preallocated file.
+//! A batch rarely starts on a block boundary, so [`DirectWriter`] keeps the last block and rewrites it, as
+//! the page cache would. The rest of the last block is zeroed, as in a preallocated file.
 //!
-//! The first write to a preallocated block also updates the file's metadata, which makes it about 50 % slower. So a small batch
-//! that reaches new blocks also zeroes the blocks after it.
+//! The first write to a preallocated block also updates the file's metadata, which makes it about 50 %
+//! slower. So a small batch that reaches new blocks also zeroes the blocks after it.
 //!
-//! Some filesystems (such as tmpfs) and sandboxes do not support this. [`DirectWriter::open`] then fails, and the caller falls
-//! back to buffered writes.
+//! Some filesystems (such as tmpfs) and sandboxes do not support this. [`DirectWriter::open`] then fails, and
+//! the caller falls back to buffered writes.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -24,8 +24,8 @@ use tokio::io::unix::AsyncFd;
 
 /// Alignment of direct writes: the largest block size that disks require.
 const BLOCK_BYTES: usize = 4096;
-/// Number of blocks that a small batch writes when it reaches new blocks. The buffer also shrinks to this size after a large
-/// batch.
+/// Number of blocks that a small batch writes when it reaches new blocks. The buffer also shrinks to this
+/// size after a large batch.
 const BLOCKS_AHEAD: usize = 64;
 /// Maximum number of blocks of a small batch. For larger ones zeros would cost more than they save.
 const SMALL_BLOCKS_MAX: usize = 4;
@@ -52,8 +52,8 @@ pub struct DirectWriter {
 }
 
 impl DirectWriter {
-    /// Opens the file at `path`, whose used bytes end at `end`, and rewrites its last block to test direct writes. Must be called
-    /// in a tokio runtime.
+    /// Opens the file at `path`, whose used bytes end at `end`, and rewrites its last block to test direct
+    /// writes. Must be called in a tokio runtime.
     ///
     /// # Errors
     /// Fails if direct writes are not possible. The file is unchanged in that case.
@@ -94,8 +94,8 @@ impl DirectWriter {
         (at + bytes as u64).next_multiple_of(BLOCK_BYTES as u64)
     }
 
-    /// Writes `bytes` at `at`, for which [`DirectWriter::continues_at`] must be true, and zeros up to the end of the last block.
-    /// They are on stable storage when this returns.
+    /// Writes `bytes` at `at`, for which [`DirectWriter::continues_at`] must be true, and zeros up to the end
+    /// of the last block. They are on stable storage when this returns.
     ///
     /// # Errors
     /// Any I/O error. The state on disk is then unknown.
@@ -121,8 +121,8 @@ impl DirectWriter {
             block.0[from + now.len()..].fill(0);
             (left, from) = (later, 0);
         }
-        // SAFETY: the blocks are not touched until the write is done, not even if this future is dropped: `Drop` of the
-        // ring waits for the kernel, and the ring is dropped before them.
+        // SAFETY: the blocks are not touched until the write is done, not even if this future is dropped:
+        // `Drop` of the ring waits for the kernel, and the ring is dropped before them.
         unsafe { self.ring.write(&self.file, &self.blocks, first) }.await?;
         self.end = at + bytes.len() as u64;
         self.written = self.written.max(first + size_of_val(&self.blocks[..]) as u64);
@@ -322,7 +322,8 @@ mod tests {
             .unwrap();
         let mut writer = writer(&path, before.len() as u64).await;
         let mut expected = before;
-        // The writes lie within a block, end at its end, begin at its start, span several blocks, or are empty.
+        // The writes lie within a block, end at its end, begin at its start, span several blocks, or are
+        // empty.
         for (number, length) in [100, 3092, 4096, 1, 9000, 0, 7383, 30].into_iter().enumerate() {
             let piece = vec![number as u8 + 1; length];
             writer.write(expected.len() as u64, &piece).await.unwrap();
@@ -368,7 +369,8 @@ mod tests {
             let write = futures::poll!(Box::pin(writer.write(0, &piece)));
             assert!(write.is_pending() || write.is_ready());
             drop(writer);
-            // The kernel is done with the buffer: the file has all of the piece, whatever uses the memory now.
+            // The kernel is done with the buffer: the file has all of the piece, whatever uses the memory
+            // now.
             assert_eq!(std::fs::read(&path).unwrap()[..piece.len()], piece);
         }
     }

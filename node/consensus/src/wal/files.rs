@@ -1,25 +1,26 @@
 //! The files of the log: `<sequence>.wal` in one directory, without gaps, and a `reserve`.
 //!
 //! Invariants:
-//! - Only the file with the highest sequence is written to; the others were flushed completely. The final length of a file is in
-//!   the [`Start`] record of the next.
+//! - Only the file with the highest sequence is written to; the others were flushed completely. The final
+//!   length of a file is in the [`Start`] record of the next.
 //! - A file is used only when its `Start` and its name are on stable storage.
-//! - Opening writes the tail of the last file again and flushes it: bytes that a crashed process left in the page cache are not
-//!   known to be on disk, and an fsync after a failed one proves nothing. It then begins a new file. On a full disk it continues
-//!   in the last one instead, so that a start needs no space.
-//! - The reserve is a preallocated file of the same size. When the disk is full it becomes the next log file, so that commands
-//!   that free space can still be committed. Later files are small, so that purging one frees enough space for the next. A part of
-//!   the disk is left to the metadata, because nothing is purged until the metadata is flushed.
+//! - Opening writes the tail of the last file again and flushes it: bytes that a crashed process left in the
+//!   page cache are not known to be on disk, and an fsync after a failed one proves nothing. It then begins a
+//!   new file. On a full disk it continues in the last one instead, so that a start needs no space.
+//! - The reserve is a preallocated file of the same size. When the disk is full it becomes the next log file,
+//!   so that commands that free space can still be committed. Later files are small, so that purging one
+//!   frees enough space for the next. A part of the disk is left to the metadata, because nothing is purged
+//!   until the metadata is flushed.
 //!
-//! A file is preallocated with `fallocate`, or is sparse if the filesystem does not support that. When the writer moves on, it
-//! truncates the old file to its used length. The reserve is created as `reserve.new`. The file that is created at startup may use
-//! the last free space of the disk.
+//! A file is preallocated with `fallocate`, or is sparse if the filesystem does not support that. When the
+//! writer moves on, it truncates the old file to its used length. The reserve is created as `reserve.new`.
+//! The file that is created at startup may use the last free space of the disk.
 //!
-//! Opening modifies nothing until the whole log has been read. It first checks each file for signs of a newer version. A last file
-//! without an intact `Start` was being created, and is removed; if it contains a later batch header, it is corrupt instead. The scan
-//! decodes only the ID of an entry, unless the entry is short enough to be a change of the feature level. The log does not open if a
-//! file is missing, if a file ends before the length in the next `Start`, or if there is a gap between the purge mark and the first
-//! entry.
+//! Opening modifies nothing until the whole log has been read. It first checks each file for signs of a newer
+//! version. A last file without an intact `Start` was being created, and is removed; if it contains a later
+//! batch header, it is corrupt instead. The scan decodes only the ID of an entry, unless the entry is short
+//! enough to be a change of the feature level. The log does not open if a file is missing, if a file ends
+//! before the length in the next `Start`, or if there is a gap between the purge mark and the first entry.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -68,7 +69,8 @@ const LEVEL_ENTRY_BYTES_MAX: usize = 64;
 
 /// Size of new files once the reserve is used up and the disk has no space for a full-size file.
 const SMALL_FILE_BYTES: u64 = 4 << 20;
-/// On a full disk, the last file is continued if it has this much room, which suffices for an election and many sessions.
+/// On a full disk, the last file is continued if it has this much room, which suffices for an election and
+/// many sessions.
 const CONTINUED_BYTES_MIN: u64 = 64 << 10;
 /// Bytes that growth of the log leaves free on the disk for the metadata …
 const LEFT_BYTES_MAX: u64 = 64 << 20;
@@ -117,9 +119,9 @@ impl OpenFile {
     }
 }
 
-/// Disables copy-on-write for new files in `directory` on btrfs. The tail of the log is overwritten repeatedly, and with
-/// copy-on-write each overwrite needs new space, so a full disk could not even record a purge. Filesystems without the flag
-/// reject it, which is ignored.
+/// Disables copy-on-write for new files in `directory` on btrfs. The tail of the log is overwritten
+/// repeatedly, and with copy-on-write each overwrite needs new space, so a full disk could not even record a
+/// purge. Filesystems without the flag reject it, which is ignored.
 fn keep_blocks_in_place(directory: &Path) {
     let Ok(folder) = File::open(directory) else { return };
     if let Ok(flags) = ioctl_getflags(&folder) {
@@ -177,13 +179,13 @@ impl WalDirectory {
             .allocate_some(&path, needed_bytes, purpose)
             .map_err(io_error("create log file", &path))?;
         if let Err(error) = within_quota(|| file.write_all_at(&batch, 0)) {
-            // Preallocation does not guarantee space on some filesystems (ZFS), so the disk may still be full; a later attempt
-            // starts again.
+            // Preallocation does not guarantee space on some filesystems (ZFS), so the disk may still be
+            // full; a later attempt starts again.
             let _ = std::fs::remove_file(&path);
             return Err(io_error("write log file", &path)(error));
         }
-        // A failed flush is not retried, whatever the cause. It must not be reported as a full disk, for which writers
-        // wait.
+        // A failed flush is not retried, whatever the cause. It must not be reported as a full disk, for
+        // which writers wait.
         let flushed = file.sync_all().map_err(io::Error::other);
         flushed.map_err(io_error("flush log file", &path))?;
         self.sync()?;
@@ -195,7 +197,8 @@ impl WalDirectory {
         })
     }
 
-    /// Creates a file at `path`, or moves the reserve there. Returns it with its size, at least `needed_bytes`.
+    /// Creates a file at `path`, or moves the reserve there. Returns it with its size, at least
+    /// `needed_bytes`.
     fn allocate_some(&self, path: &Path, needed_bytes: u64, purpose: Purpose) -> io::Result<(File, u64)> {
         let is_full = |result: &io::Result<File>| {
             let error = result.as_ref().err();
@@ -310,7 +313,8 @@ impl WalDirectory {
         Ok(memory)
     }
 
-    /// Reads all files into `memory`, and returns the file to write. Nothing is changed unless all can be read.
+    /// Reads all files into `memory`, and returns the file to write. Nothing is changed unless all can be
+    /// read.
     pub fn recover(&self, memory: &mut LogMemory) -> Result<OpenFile, WalError> {
         let Ending { tail, unfinished } = self.read(memory)?;
         if let Some(sequence) = unfinished {
@@ -454,7 +458,8 @@ fn replay(
             }
         }
         Kind::Entry => {
-            // Decode only short entries. Nearly all entries were applied long ago, and decoding them would dominate startup.
+            // Decode only short entries. Nearly all entries were applied long ago, and decoding them would
+            // dominate startup.
             if payload.len() <= LEVEL_ENTRY_BYTES_MAX
                 && let Some(level) = unknown_feature_level(&codec::decode(payload).map_err(unreadable)?)
             {
@@ -507,8 +512,9 @@ impl Tail {
         }
     }
 
-    /// Makes the last file durable, and returns it: bytes that were read may never have reached the disk. The last batch is written
-    /// again (the earlier ones were flushed before it was begun), a torn part is zeroed, and the file is flushed.
+    /// Makes the last file durable, and returns it: bytes that were read may never have reached the disk. The
+    /// last batch is written again (the earlier ones were flushed before it was begun), a torn part is
+    /// zeroed, and the file is flushed.
     fn rewrite(&self, path: &Path) -> Result<OpenFile, WalError> {
         if self.torn_bytes > 0 {
             tracing::warn!(file = %path.display(), offset = self.end, "the log ended in a torn write, which was truncated");
@@ -540,7 +546,8 @@ fn read_front(path: &Path, bytes_max: u64, bytes: &mut Vec<u8>) -> Result<(), Wa
     read.map_err(io_error("read log file", path))
 }
 
-/// Whether a file of `bytes` would take the space that is left to the metadata. If that is unknown, a failed write tells.
+/// Whether a file of `bytes` would take the space that is left to the metadata. If that is unknown, a failed
+/// write tells.
 fn lacks_space(disk: &Disk, bytes: u64) -> bool {
     disk.space().is_ok_and(|space| {
         let left_bytes = if space.is_under_quota {

@@ -9,8 +9,8 @@ const ALLOCATION_BYTES: usize = 16;
 /// Size of the two reference counts in the entry's `Arc`.
 const COUNTS_BYTES: usize = 2 * size_of::<usize>();
 
-/// Returns the approximate memory of `entry`, whose encoded size is `encoded_bytes`: names and data, which have their encoded
-/// size, and the structures around them.
+/// Returns the approximate memory of `entry`, whose encoded size is `encoded_bytes`: names and data, which
+/// have their encoded size, and the structures around them.
 pub fn resident_bytes(entry: &Entry, encoded_bytes: u32) -> u64 {
     let own = size_of::<Entry>() + COUNTS_BYTES + ALLOCATION_BYTES;
     let parts = match command_of(entry) {
@@ -20,7 +20,8 @@ pub fn resident_bytes(entry: &Entry, encoded_bytes: u32) -> u64 {
                 .iter()
                 .map(|operation| operation.extents().len())
                 .sum();
-            // A list of operations, a list of chunks, and in each of them a name, a payload or a list of extents.
+            // A list of operations, a list of chunks, and in each of them a name, a payload or a list of
+            // extents.
             command.operations.len() * (size_of::<Operation>() + ALLOCATION_BYTES)
                 + command.chunks.len() * (size_of::<NewChunk>() + ALLOCATION_BYTES)
                 + extents * size_of::<Extent>()

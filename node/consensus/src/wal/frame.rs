@@ -6,17 +6,18 @@
 //! record = payload length u32  crc u32  kind u8  payload
 //! ```
 //!
-//! All numbers are little-endian. Each CRC-32C covers the rest of its header or record and the position (file sequence and
-//! offset), so that bytes from another position are never accepted.
+//! All numbers are little-endian. Each CRC-32C covers the rest of its header or record and the position (file
+//! sequence and offset), so that bytes from another position are never accepted.
 //!
-//! A batch is written with one write and flushed before the next is begun. So an intact batch header at an offset is the
-//! **flushed watermark**: it proves that every byte before it was on stable storage. Only a batch without a later header can be
-//! torn by a crash; a mismatch before a header means that flushed data is corrupt.
+//! A batch is written with one write and flushed before the next is begun. So an intact batch header at an
+//! offset is the **flushed watermark**: it proves that every byte before it was on stable storage. Only a
+//! batch without a later header can be torn by a crash; a mismatch before a header means that flushed data is
+//! corrupt.
 
 use std::ops::Range;
 
-/// The first bytes of each batch; the last byte is the format version. Every future format must keep this prefix, because older
-/// versions rely on it to recognize a file that they must not modify.
+/// The first bytes of each batch; the last byte is the format version. Every future format must keep this
+/// prefix, because older versions rely on it to recognize a file that they must not modify.
 pub const MAGIC: [u8; 8] = *b"QFSWALB\x01";
 /// Bytes of a batch's header.
 pub const BATCH_HEADER_BYTES: usize = 32;
@@ -145,8 +146,8 @@ fn batch_body_at(bytes: &[u8], file_sequence: u64, at: usize) -> Option<u32> {
     if whole { word(header, 24) } else { None }
 }
 
-/// Checks the record in `bytes` (header and payload, nothing else) at `at` of file `file_sequence`; returns its kind
-/// and payload.
+/// Checks the record in `bytes` (header and payload, nothing else) at `at` of file `file_sequence`; returns
+/// its kind and payload.
 pub fn open_record(bytes: &[u8], file_sequence: u64, at: u64) -> Option<(Kind, &[u8])> {
     let length = word(bytes, 0)?;
     if bytes.len() != RECORD_HEADER_BYTES + length as usize {
@@ -213,8 +214,8 @@ pub fn scan(bytes: &[u8], file_sequence: u64) -> Scan {
     }
 }
 
-/// Returns the records of the batch at `at` and its end offset. If the batch is malformed, the error is the offset of the invalid
-/// header or record.
+/// Returns the records of the batch at `at` and its end offset. If the batch is malformed, the error is the
+/// offset of the invalid header or record.
 fn scan_batch(bytes: &[u8], file_sequence: u64, at: usize) -> Result<(Vec<FoundRecord>, usize), usize> {
     let body = batch_body_at(bytes, file_sequence, at).ok_or(at)?;
     let end = at + BATCH_HEADER_BYTES + body as usize;

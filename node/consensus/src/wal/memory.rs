@@ -1,10 +1,12 @@
-//! The log in memory: the vote, the marks, each entry's id and location, and the newest entries themselves. Does no I/O.
+//! The log in memory: the vote, the marks, each entry's id and location, and the newest entries themselves.
+//! Does no I/O.
 //!
 //! Invariants:
 //! - `slots` are consecutive: slot `i` is entry `first + i`.
-//! - An entry without a location on disk is in memory; only entries with a location are evicted, oldest first.
-//! - The cache has at most `cache_bytes_max` bytes of entries with a location, by in-memory size (plus the entries without
-//!   one, which the writer's bound limits).
+//! - An entry without a location on disk is in memory; only entries with a location are evicted, oldest
+//!   first.
+//! - The cache has at most `cache_bytes_max` bytes of entries with a location, by in-memory size (plus the
+//!   entries without one, which the writer's bound limits).
 //! - The index has a slot for each entry; bounds on the log count the slots: see [`FileInfo::weight_bytes`].
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,8 +17,8 @@ use std::sync::Arc;
 use super::footprint::resident_bytes;
 use crate::types::{CommittedLeader, Entry, LogId, Vote};
 
-/// The extra weight of each entry in limits on the log's length. It is about ten times the size of an index slot, so that a log
-/// of small entries reaches its limit before the index takes much memory.
+/// The extra weight of each entry in limits on the log's length. It is about ten times the size of an index
+/// slot, so that a log of small entries reaches its limit before the index takes much memory.
 const ENTRY_WEIGHT_BYTES: u64 = 512;
 /// An index with fewer slots is not shrunk.
 const SLOTS_KEPT: usize = 4096;
@@ -46,13 +48,15 @@ pub struct FileInfo {
 }
 
 impl FileInfo {
-    /// Returns the file's size plus a fixed cost per entry, so that a single limit bounds both disk and memory use.
+    /// Returns the file's size plus a fixed cost per entry, so that a single limit bounds both disk and
+    /// memory use.
     pub fn weight_bytes(&self) -> u64 {
         self.bytes + self.entries * ENTRY_WEIGHT_BYTES
     }
 }
 
-/// A slot of the index; the entry's index follows from its position. As small as possible: there may be millions.
+/// A slot of the index; the entry's index follows from its position. As small as possible: there may be
+/// millions.
 #[derive(Debug)]
 struct Slot {
     leader: CommittedLeader,
@@ -61,7 +65,8 @@ struct Slot {
     written: Written,
 }
 
-// The location is stored as separate fields instead of an `EntryLocation`, so that the enum tag fits into the padding.
+// The location is stored as separate fields instead of an `EntryLocation`, so that the enum tag fits into the
+// padding.
 #[derive(Clone, Copy, Debug)]
 enum Written {
     /// Operation `ticket` will write this many bytes.
@@ -191,7 +196,8 @@ impl LogMemory {
         (!self.slots.is_empty() && self.first > expected).then_some(expected)
     }
 
-    /// Appends an entry. Fails unless its index follows that of the last entry; a log without entries accepts any index.
+    /// Appends an entry. Fails unless its index follows that of the last entry; a log without entries accepts
+    /// any index.
     pub fn append(&mut self, appended: Appended) -> Result<(), String> {
         let (log_id, entry, written) = match appended {
             Appended::Unwritten { entry, ticket, bytes } => {
@@ -280,7 +286,8 @@ impl LogMemory {
         }
     }
 
-    /// Returns the first entry of `range` that the log has, and as many of the next ones as `bytes_max` admits.
+    /// Returns the first entry of `range` that the log has, and as many of the next ones as `bytes_max`
+    /// admits.
     pub fn read(&self, range: Range<u64>, bytes_max: u64) -> Vec<StoredEntry> {
         let held = self.range();
         let mut found = Vec::new();
@@ -319,15 +326,15 @@ impl LogMemory {
         self.files.values().map(FileInfo::weight_bytes).sum()
     }
 
-    /// Returns the total size of the files with entries after `index`, which is an upper bound on the bytes written since that
-    /// entry.
+    /// Returns the total size of the files with entries after `index`, which is an upper bound on the bytes
+    /// written since that entry.
     pub fn bytes_after(&self, index: Option<u64>) -> u64 {
         let beyond = |file: &&FileInfo| file.last_index > index;
         self.files.values().filter(beyond).map(|file| file.bytes).sum()
     }
 
-    /// Returns the highest index, at most `snapshot`, up to which whole files can be purged while keeping at least `keep_bytes`
-    /// (by weight) of the files that the snapshot covers.
+    /// Returns the highest index, at most `snapshot`, up to which whole files can be purged while keeping at
+    /// least `keep_bytes` (by weight) of the files that the snapshot covers.
     pub fn purgeable(&self, snapshot: u64, keep_bytes: u64) -> Option<u64> {
         let mut covered: Vec<(u64, u64)> = Vec::new();
         for file in self.files.values() {
@@ -347,7 +354,8 @@ impl LogMemory {
         None
     }
 
-    /// Returns the files without entries beyond the flushed purge mark `purged`, oldest first, never the newest file.
+    /// Returns the files without entries beyond the flushed purge mark `purged`, oldest first, never the
+    /// newest file.
     pub fn purged_files(&self, purged: Option<LogId>) -> Vec<u64> {
         let Some(purged) = purged else {
             return Vec::new();

@@ -1,14 +1,15 @@
 //! The write-ahead log, which makes log entries and votes durable.
 //!
-//! Every operation that was reported as flushed survives a crash, or else opening fails with [`WalError::CorruptBelowWatermark`]:
-//! a node must not vote with a log that has lost entries. Of the operations that were not yet reported, a prefix survives.
+//! Every operation that was reported as flushed survives a crash, or else opening fails with
+//! [`WalError::CorruptBelowWatermark`]: a node must not vote with a log that has lost entries. Of the
+//! operations that were not yet reported, a prefix survives.
 //!
 //! - [`frame`] encodes batches and records.
 //! - [`files`] creates and recovers the files, and manages the reserve.
 //! - [`memory`] indexes all entries and caches the newest; `footprint` estimates their memory.
 //! - `counters` keeps flush statistics.
-//! - [`writer`] does group commit: it drains the queue, writes and flushes once, and notifies the waiting operations. It uses
-//!   [`direct`] where the filesystem supports that.
+//! - [`writer`] does group commit: it drains the queue, writes and flushes once, and notifies the waiting
+//!   operations. It uses [`direct`] where the filesystem supports that.
 //!
 //! This module stores entries and votes without interpreting them.
 
@@ -26,8 +27,8 @@ use std::path::PathBuf;
 /// Why the log cannot be opened. Each message includes its cause.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// Flushed bytes are corrupt. The node may have lost votes or acknowledged entries, so it must not vote under this
-    /// incarnation again.
+    /// Flushed bytes are corrupt. The node may have lost votes or acknowledged entries, so it must not vote
+    /// under this incarnation again.
     #[error("log file {file} is corrupt at byte {offset}, within data that had been flushed")]
     CorruptBelowWatermark {
         /// Path of the log file.
@@ -74,8 +75,8 @@ pub enum WalError {
 pub enum WriterContext {
     /// On a dedicated thread.
     Thread,
-    /// As a task of the runtime that opens the log, if that is multi-threaded and direct writes work; otherwise on a thread. The
-    /// log must be closed before it is reopened.
+    /// As a task of the runtime that opens the log, if that is multi-threaded and direct writes work;
+    /// otherwise on a thread. The log must be closed before it is reopened.
     Runtime,
 }
 
@@ -103,9 +104,11 @@ impl Default for WalOptions {
             place: WriterContext::Thread,
             file_bytes: 64 << 20,
             file_entries_max: 256 << 10,
-            // Holds about a second of writes at full speed. A follower that is further behind is served from disk.
+            // Holds about a second of writes at full speed. A follower that is further behind is served from
+            // disk.
             cache_bytes_max: 32 << 20,
-            // Twice the admission limit, because a follower may receive entries that successive leaders admitted.
+            // Twice the admission limit, because a follower may receive entries that successive leaders
+            // admitted.
             unflushed_bytes_max: 128 << 20,
             #[cfg(test)]
             flush_delay_ms: std::sync::Arc::default(),

@@ -1,13 +1,14 @@
-//! The one task that writes the log; it runs on the runtime of the node or on a thread of its own ([`WriterContext`]).
+//! The one task that writes the log; it runs on the runtime of the node or on a thread of its own
+//! ([`WriterContext`]).
 //!
-//! It takes everything that is queued (up to a bound), makes one batch of it, writes and flushes it once, and then notifies all
-//! waiting operations: a thousand appends that wait together share a flush. A [`DirectWriter`] writes and flushes while other
-//! tasks continue. The writer blocks if direct writes are unavailable, and for rare steps that may wait for space, such as
-//! starting a new file.
+//! It takes everything that is queued (up to a bound), makes one batch of it, writes and flushes it once, and
+//! then notifies all waiting operations: a thousand appends that wait together share a flush. A
+//! [`DirectWriter`] writes and flushes while other tasks continue. The writer blocks if direct writes are
+//! unavailable, and for rare steps that may wait for space, such as starting a new file.
 //!
-//! A failed write or flush is not retried: every waiting operation fails, and [`FatalSignal`] is raised. A full disk is not a
-//! failure: the writer waits for space, and so do appends. A purge does not wait behind operations that wait for space, since it
-//! may free some: see [`WalWriter::purge_meanwhile`].
+//! A failed write or flush is not retried: every waiting operation fails, and [`FatalSignal`] is raised. A
+//! full disk is not a failure: the writer waits for space, and so do appends. A purge does not wait behind
+//! operations that wait for space, since it may free some: see [`WalWriter::purge_meanwhile`].
 //!
 //! [`WriterContext`]: super::WriterContext
 
@@ -171,7 +172,8 @@ impl WalWriter {
         }
     }
 
-    /// Tries to enable direct writes, and returns whether they work. Must be called in the runtime that runs [`WalWriter::run`].
+    /// Tries to enable direct writes, and returns whether they work. Must be called in the runtime that runs
+    /// [`WalWriter::run`].
     pub async fn write_directly(&mut self) -> bool {
         if DirectWriter::reach(self.open.offset, 0) > self.open.capacity_bytes {
             return false;
@@ -268,7 +270,8 @@ impl WalWriter {
         Ok(places)
     }
 
-    /// Writes and flushes `batch` at the end of the file without blocking; returns false if that is not possible.
+    /// Writes and flushes `batch` at the end of the file without blocking; returns false if that is not
+    /// possible.
     async fn flush_directly(&mut self, batch: &[u8]) -> Result<bool, WalError> {
         let offset = self.open.offset;
         if DirectWriter::reach(offset, batch.len()) > self.open.capacity_bytes {
@@ -353,7 +356,8 @@ impl WalWriter {
         (batch.finish(), places)
     }
 
-    /// Finishes the current file and starts the next. `first_entry` is the first entry of the waiting operations.
+    /// Finishes the current file and starts the next. `first_entry` is the first entry of the waiting
+    /// operations.
     fn next_file(&mut self, bytes_min: u64, first_entry: Option<u64>) -> Result<(), WalError> {
         let sequence = self.open.sequence + 1;
         let next = loop {
@@ -392,8 +396,9 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Runs a queued purge ahead of operations that are waiting for disk space, provided that it covers only entries before their
-    /// `first_entry`. The purge record goes into the space reserved at the end of the current file.
+    /// Runs a queued purge ahead of operations that are waiting for disk space, provided that it covers only
+    /// entries before their `first_entry`. The purge record goes into the space reserved at the end of the
+    /// current file.
     fn purge_meanwhile(&mut self, first_entry: Option<u64>) -> Result<(), WalError> {
         let purged = self.shared.memory.lock().purged;
         let is_written = |upto: &LogId| first_entry.is_some_and(|first| upto.index < first);
@@ -512,8 +517,9 @@ impl WalWriter {
         }
     }
 
-    /// Writes an empty batch at the end, which the next one overwrites: its header proves that the bytes before it were flushed,
-    /// so that later corruption of them is not taken for a torn write. Nothing depends on whether it is flushed.
+    /// Writes an empty batch at the end, which the next one overwrites: its header proves that the bytes
+    /// before it were flushed, so that later corruption of them is not taken for a torn write. Nothing
+    /// depends on whether it is flushed.
     async fn seal(&mut self) {
         if self.sealed {
             return;

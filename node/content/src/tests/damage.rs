@@ -38,8 +38,8 @@ fn a_tail_torn_at_any_byte_costs_only_the_torn_record() {
     let segment = &segment_files(original.path())[0];
     let bytes = std::fs::read(segment).unwrap();
     for loss in [Loss::Zeros, Loss::Garbage, Loss::CutFile] {
-        // Test every byte for zeroing, but only every seventh for the other two kinds of loss. They change how the scan continues,
-        // but not where.
+        // Test every byte for zeroing, but only every seventh for the other two kinds of loss. They change
+        // how the scan continues, but not where.
         let step = if matches!(loss, Loss::Zeros) { 1 } else { 7 };
         for cut in (last.position..=last.end()).step_by(step) {
             let mut torn = bytes[..end as usize].to_vec();

@@ -18,7 +18,8 @@ fn directory_on_disk() -> tempfile::TempDir {
 async fn whole_chunks_have_segments_of_their_own_and_are_there_after_a_kill() {
     let folder = directory_on_disk();
     let (store, _) = open(folder.path());
-    // Three full-size chunks fill a segment. Each is put twice, and its neighbours are read while the next are written.
+    // Three full-size chunks fill a segment. Each is put twice, and its neighbours are read while the next
+    // are written.
     let chunks = Vec::from_iter((0..20).map(|counter| chunk(counter, [WHOLE, 5000][counter as usize % 2])));
     for some in chunks.chunks(8) {
         try_join_all(some.iter().chain(some).map(|chunk| store.put(chunk.clone())))

@@ -1,12 +1,13 @@
 //! Writes full-size chunks to a separate segment, with direct I/O ([`DirectFile`]).
 //!
-//! A direct write blocks all other writes to its file. In the active segment it would delay inline chunks, and with them the
-//! state machine.
+//! A direct write blocks all other writes to its file. In the active segment it would delay inline chunks,
+//! and with them the state machine.
 //!
-//! This is only an optimization: [`SegmentWriter::append`] writes any chunk that is skipped here, and reports the errors.
+//! This is only an optimization: [`SegmentWriter::append`] writes any chunk that is skipped here, and reports
+//! the errors.
 //!
-//! One write carries up to four chunks. The segment is not used if the filesystem lacks direct I/O, or has too little free space for
-//! four segments.
+//! One write carries up to four chunks. The segment is not used if the filesystem lacks direct I/O, or has
+//! too little free space for four segments.
 
 use std::sync::atomic::Ordering;
 
@@ -52,8 +53,8 @@ impl SegmentWriter {
         }
     }
 
-    /// Marks the segment for full-size chunks for sealing, which frees its unused space. Returns whether there was such a
-    /// segment.
+    /// Marks the segment for full-size chunks for sealing, which frees its unused space. Returns whether
+    /// there was such a segment.
     pub(super) fn end_stream(&self, stream: &mut Stream) -> bool {
         stream.file = None;
         let tail = &mut *self.tail.lock();
@@ -79,8 +80,8 @@ impl SegmentWriter {
             .iter()
             .flat_map(|(chunk, _, head)| [&head[..], chunk.payload()]);
         {
-            // Block discard marks during the direct write: a mark would dirty a cached page, which the kernel could then not
-            // invalidate.
+            // Block discard marks during the direct write: a mark would dirty a cached page, which the kernel
+            // could then not invalidate.
             let _no_marks = open.segment.state.lock();
             file.write(from - before.len() as u64, std::iter::once(before).chain(parts))
                 .map_err(cannot("append to", &open.segment.path))?;
@@ -92,7 +93,8 @@ impl SegmentWriter {
             .expect("it ends under the lock of the stream");
         for (chunk, layout, _) in &records {
             let entry = open.add(chunk, *layout);
-            // Another thread may have appended the chunk meanwhile. The next startup then drops one of the two records.
+            // Another thread may have appended the chunk meanwhile. The next startup then drops one of the
+            // two records.
             if !self.index.contains(chunk.id()) {
                 self.index.insert(&open.segment, &entry);
             }

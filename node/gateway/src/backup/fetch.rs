@@ -1,9 +1,12 @@
-//! `POST /snapshots/{name}/fetch`: the metadata of many entries, and the parts of their data that a backup lacks.
+//! `POST /snapshots/{name}/fetch`: the metadata of many entries, and the parts of their data that a backup
+//! lacks.
 //!
-//! The backup says what it has of each file: nothing, a version in a base snapshot, or blocks with given digests. A base saves
-//! reading the unchanged ranges. Digests need no base, and so serve interrupted transfers, adopted backups and repairs.
+//! The backup says what it has of each file: nothing, a version in a base snapshot, or blocks with given
+//! digests. A base saves reading the unchanged ranges. Digests need no base, and so serve interrupted
+//! transfers, adopted backups and repairs.
 //!
-//! Invariant: an entry that cannot be read fails alone. The response fails only if the snapshot is gone or the cluster is unavailable.
+//! Invariant: an entry that cannot be read fails alone. The response fails only if the snapshot is gone or
+//! the cluster is unavailable.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -32,7 +35,8 @@ use crate::files::json_body::ReceivedBody;
 /// The limits of a request, which are twice what `quorumfs backup` needs.
 const WANTS_MAX: usize = 4096;
 const PATH_NAMES_MAX: usize = 4096;
-/// The number of entries that are prepared concurrently. Each needs several queries, which would leave the link idle.
+/// The number of entries that are prepared concurrently. Each needs several queries, which would leave the
+/// link idle.
 const PREPARED_MAX: usize = 16;
 /// A file of at most this size is read while its entry is prepared, with its holes as zeros.
 const SMALL_BYTES_MAX: u64 = 256 << 10;
@@ -82,7 +86,8 @@ pub(crate) async fn fetch_for_backup(
     Ok(respond(Arc::new(fetch).frames(wants), progress))
 }
 
-/// The encoded wants of a request. Each is decoded when its turn comes, because that takes up to 30 times its size.
+/// The encoded wants of a request. Each is decoded when its turn comes, because that takes up to 30 times its
+/// size.
 #[derive(Clone)]
 struct Wants(Bytes);
 
@@ -159,7 +164,8 @@ impl Fetch {
                     Err(error) => failure = Some(error),
                 }
                 if let Some(failure) = failure {
-                    // A query that has timed out says nothing about the entry. Errors in reading data have another type.
+                    // A query that has timed out says nothing about the entry. Errors in reading data have
+                    // another type.
                     if let Some(CallError::Unavailable(reason)) = failure.downcast_ref::<CallError>() {
                         yield framed(&Fetched::Failed(reason.clone()));
                         return;
@@ -288,7 +294,8 @@ impl Fetch {
         }
     }
 
-    /// Streams the blocks that differ from `digests`, without data if they are zeros, and `None` as a sign of progress.
+    /// Streams the blocks that differ from `digests`, without data if they are zeros, and `None` as a sign of
+    /// progress.
     fn differences(
         &self,
         file: &Attributes,

@@ -1,6 +1,8 @@
-//! Computes the ranges of a file that a backup stream must carry, omitting holes and data that the receiver already has.
+//! Computes the ranges of a file that a backup stream must carry, omitting holes and data that the receiver
+//! already has.
 //!
-//! Two versions have the same bytes where their extents reference the same part of the same chunk, because a chunk never changes.
+//! Two versions have the same bytes where their extents reference the same part of the same chunk, because a
+//! chunk never changes.
 //!
 //! Invariant: every byte of the file that is in neither list of a [`Layout`] is zero. The lists may overlap.
 
@@ -62,8 +64,8 @@ impl Layout {
         self.sent.iter().map(|range| range.end - range.start).sum()
     }
 
-    /// Adds `extent` up to the next extent boundary in either version, and returns the offset reached. `before` is the earlier
-    /// version's first extent at or after the start of `extent`.
+    /// Adds `extent` up to the next extent boundary in either version, and returns the offset reached.
+    /// `before` is the earlier version's first extent at or after the start of `extent`.
     fn add(&mut self, extent: Extent, before: Option<Extent>, size: u64) -> u64 {
         let (start, end) = (extent.file_offset, extent.file_end());
         let (end, is_same) = match before {
@@ -114,7 +116,8 @@ impl Extents<'_> {
         }
     }
 
-    /// Returns the first extent, or part of one, from `offset` on. The offset must not decrease between calls.
+    /// Returns the first extent, or part of one, from `offset` on. The offset must not decrease between
+    /// calls.
     async fn first_from(&mut self, access: &Access, offset: u64) -> anyhow::Result<Option<Extent>> {
         let size = self.file.size;
         loop {

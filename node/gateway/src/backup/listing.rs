@@ -1,7 +1,9 @@
-//! `GET /snapshots/{name}/listing`: the name and version of every entry in a snapshot, and the settings that a backup saves.
+//! `GET /snapshots/{name}/listing`: the name and version of every entry in a snapshot, and the settings that
+//! a backup saves.
 //!
-//! A listing needs no earlier snapshot and no query per file. The backup compares it with its manifest, and [fetches](super::fetch)
-//! the entries that differ. A job that covers one directory sees nothing outside it, and all paths begin there.
+//! A listing needs no earlier snapshot and no query per file. The backup compares it with its manifest, and
+//! [fetches](super::fetch) the entries that differ. A job that covers one directory sees nothing outside it,
+//! and all paths begin there.
 
 use std::sync::Arc;
 

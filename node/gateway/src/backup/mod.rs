@@ -1,5 +1,5 @@
-//! Backups: lets a backup pull a snapshot (`listing`, `fetch`), streams one to a receiver that cannot pull (`send`), and restores
-//! the S3 metadata that both carry.
+//! Backups: lets a backup pull a snapshot (`listing`, `fetch`), streams one to a receiver that cannot pull
+//! (`send`), and restores the S3 metadata that both carry.
 
 mod fetch;
 mod layout;

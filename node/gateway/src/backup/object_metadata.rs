@@ -1,7 +1,8 @@
-//! Carries what S3 has recorded about a file or directory into a backup, and back with `PUT /s3-metadata/{path}`.
+//! Carries what S3 has recorded about a file or directory into a backup, and back with
+//! `PUT /s3-metadata/{path}`.
 //!
-//! Invariant: a record with an MD5 returns only to data that has that MD5. The node reads the file, and the command that stores the
-//! record requires the version that was read.
+//! Invariant: a record with an MD5 returns only to data that has that MD5. The node reads the file, and the
+//! command that stores the record requires the version that was read.
 
 use std::sync::Arc;
 

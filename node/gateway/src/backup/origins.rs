@@ -1,7 +1,9 @@
-//! Detects renames for incremental backups, by finding the paths that moved files had in the receiver's snapshot.
+//! Detects renames for incremental backups, by finding the paths that moved files had in the receiver's
+//! snapshot.
 //!
-//! A file's inode does not record its directory. The sender therefore collects the names that have disappeared and, after comparing
-//! all directories, searches them for the moved inodes. Memory is bounded; a file whose old path is not found is sent in full.
+//! A file's inode does not record its directory. The sender therefore collects the names that have
+//! disappeared and, after comparing all directories, searches them for the moved inodes. Memory is bounded; a
+//! file whose old path is not found is sent in full.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,7 +13,8 @@ use crate::files::access::Access;
 use crate::files::entries::StreamedPages;
 use crate::files::walk::{Descendants, WalkEntry};
 
-/// Maximum number of entries in each table, about 30 MiB. Once a table of files is half full, it accepts only large files.
+/// Maximum number of entries in each table, about 30 MiB. Once a table of files is half full, it accepts only
+/// large files.
 const ENTRIES_MAX: usize = 128 << 10;
 const LARGE_BYTES: u64 = 1 << 20;
 /// A file of at most this size is sent again: a reference to it would not be much shorter.
@@ -49,7 +52,8 @@ impl Origins {
         self.files.len() + self.directories.len()
     }
 
-    /// Whether to search for an earlier path of `file`, given that `waiting` files are already queued for the search.
+    /// Whether to search for an earlier path of `file`, given that `waiting` files are already queued for the
+    /// search.
     pub(super) fn may_have_moved(&self, file: &Attributes, waiting: usize) -> bool {
         file.birth_time.seconds <= self.since.seconds.saturating_add(CLOCK_ERROR_S)
             && is_worthwhile(file, waiting)
@@ -66,7 +70,8 @@ impl Origins {
         }
     }
 
-    /// Returns the earlier versions of the files `sought`, keyed by their inode numbers in the live filesystem.
+    /// Returns the earlier versions of the files `sought`, keyed by their inode numbers in the live
+    /// filesystem.
     pub(super) async fn find(
         mut self,
         access: &Access,

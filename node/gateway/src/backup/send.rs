@@ -1,16 +1,19 @@
-//! `GET /snapshots/{name}/stream`: a full or incremental backup of a snapshot, as a tar (pax) stream. Its members are, in order:
+//! `GET /snapshots/{name}/stream`: a full or incremental backup of a snapshot, as a tar (pax) stream. Its
+//! members are, in order:
 //!
 //! 1. `snapshot.json`.
-//! 2. For each changed directory: `files/PATH`, its changed entries, and `removed/NUMBER` lists of NUL-terminated paths.
+//! 2. For each changed directory: `files/PATH`, its changed entries, and `removed/NUMBER` lists of
+//!    NUL-terminated paths.
 //! 3. Files that have several hard links or may have been renamed.
 //! 4. `end`.
 //!
-//! An entry replaces whatever is at its path, except that an existing directory keeps its contents. Sockets are skipped. An error
-//! aborts the connection. Format 1 carries all data of each file except holes. In format 2, which the receiver must request, a file
-//! may be a delta against its earlier version (its base).
+//! An entry replaces whatever is at its path, except that an existing directory keeps its contents. Sockets
+//! are skipped. An error aborts the connection. Format 1 carries all data of each file except holes. In
+//! format 2, which the receiver must request, a file may be a delta against its earlier version (its base).
 //!
-//! The receiver may have more than its snapshot shows: paths that were purged later, and the last copy of an excluded directory. A
-//! directory is therefore preceded by an empty file of the same name if it must not keep such contents.
+//! The receiver may have more than its snapshot shows: paths that were purged later, and the last copy of an
+//! excluded directory. A directory is therefore preceded by an empty file of the same name if it must not
+//! keep such contents.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -63,8 +66,8 @@ const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
 
 /// Returns a snapshot as a stream for `quorumfs snapshot receive`, or for tar.
 ///
-/// With `since` and `Accept: application/x-tar; format=2`, files are sent as deltas against their earlier versions, which tar
-/// cannot unpack.
+/// With `since` and `Accept: application/x-tar; format=2`, files are sent as deltas against their earlier
+/// versions, which tar cannot unpack.
 #[utoipa::path(
     get,
     path = "/snapshots/{name}/stream",
@@ -143,8 +146,8 @@ struct Sender {
     comparison: Comparison,
     /// For each hard-linked file, a path at which the receiver already has it.
     linked: HashMap<InodeNumber, Vec<u8>>,
-    /// Files to send at the end: hard-linked files wait until their unchanged links are known, and possibly renamed files until all
-    /// old paths are known.
+    /// Files to send at the end: hard-linked files wait until their unchanged links are known, and possibly
+    /// renamed files until all old paths are known.
     last: Vec<(Vec<u8>, Attributes)>,
     lists: u64,
     /// The state of rename detection; present only in format 2.
@@ -246,8 +249,8 @@ impl Sender {
         try_stream! {
             let mut pairs = directory.pairs();
             let Compared { place: path, wanted, other: before } = directory;
-            // Always send a directory that its owner cannot search: a non-root receiver must change its mode to reach the entries
-            // below it.
+            // Always send a directory that its owner cannot search: a non-root receiver must change its mode
+            // to reach the entries below it.
             let is_closed = wanted.mode & 0o100 == 0;
             let (mut removed, mut is_sent) = (Vec::new(), is_closed || !is_unchanged(&wanted, before.as_ref()));
             if is_sent {
@@ -272,7 +275,8 @@ impl Sender {
                     self.linked.extend(pair.wanted.filter(|wanted| wanted.links > 1).map(|wanted| (wanted.inode, below)));
                     continue;
                 }
-                // The following change updates the directory's mtime on the receiver, so send the directory to restore it.
+                // The following change updates the directory's mtime on the receiver, so send the directory
+                // to restore it.
                 if !std::mem::replace(&mut is_sent, true) {
                     yield self.header(&path, &wanted, &Body::Own).await?;
                 }
@@ -309,8 +313,8 @@ impl Sender {
         }
     }
 
-    /// Returns the earlier version of the file in `pair`, if it was at the same path and now has no other hard links. Otherwise,
-    /// records the receiver's entry at `path` as the possible source of a rename.
+    /// Returns the earlier version of the file in `pair`, if it was at the same path and now has no other
+    /// hard links. Otherwise, records the receiver's entry at `path` as the possible source of a rename.
     fn base_in_place(&mut self, path: &[u8], pair: &Pair) -> Option<WalkEntry> {
         let (origins, earlier) = (self.origins.as_mut()?, pair.other.as_ref()?);
         let stays = |wanted: &Attributes| {
@@ -392,8 +396,8 @@ impl Sender {
                 };
                 records.push((format!("SCHILY.acl.{kind}"), acl.to_string()));
             }
-            // Use libarchive's base64 form. GNU tar's form is binary, and some readers mistake a line feed in it for the end of
-            // the record.
+            // Use libarchive's base64 form. GNU tar's form is binary, and some readers mistake a line feed in
+            // it for the end of the record.
             let key = format!("LIBARCHIVE.xattr.{}", percent_encode(name.as_bytes(), IN_RECORD));
             records.push((key, BASE64_STANDARD.encode(value)));
         }

@@ -1,8 +1,8 @@
 //! Tracks when a connection's client last sent or received data, and whether it has a request in progress.
 //!
-//! Successful writes do not show that the client is reading: the kernel accepts more only after a large part of
-//! its buffer has drained. This module therefore queries the number of unacknowledged bytes (SIOCOUTQ, tcp(7)). It is independent
-//! of HTTP.
+//! Successful writes do not show that the client is reading: the kernel accepts more only after a large part
+//! of its buffer has drained. This module therefore queries the number of unacknowledged bytes (SIOCOUTQ,
+//! tcp(7)). It is independent of HTTP.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::socket_buffers::{ReceiveBuffer, SustainedWindow};
 
-/// The client to which limits apply: an IPv4 address, or the /64 network of an IPv6 address, which usually belongs to
-/// one machine.
+/// The client to which limits apply: an IPv4 address, or the /64 network of an IPv6 address, which usually
+/// belongs to one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ClientAddress(IpAddr);
 
@@ -143,18 +143,19 @@ pub struct RequestGuard(Arc<Activity>);
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        // Stored before the count is reduced, so that the connection never appears to have been idle for a long time.
+        // Stored before the count is reduced, so that the connection never appears to have been idle for a
+        // long time.
         self.0.idle_since_ms.store(self.0.now_ms(), Ordering::Relaxed);
         self.0.requests.fetch_sub(1, Ordering::Release);
     }
 }
 
-/// Returns the number of bytes that the kernel holds for the client and that are not acknowledged; 0 if the query
-/// fails.
+/// Returns the number of bytes that the kernel holds for the client and that are not acknowledged; 0 if the
+/// query fails.
 fn unacknowledged_bytes(descriptor: RawFd) -> u64 {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: TIOCOUTQ (SIOCOUTQ on a socket) writes one int, to `bytes`. The descriptor is open: `Metered` unregisters it before
-    // closing it, and does so in the same task that calls this function.
+    // SAFETY: TIOCOUTQ (SIOCOUTQ on a socket) writes one int, to `bytes`. The descriptor is open: `Metered`
+    // unregisters it before closing it, and does so in the same task that calls this function.
     let result = unsafe { libc::ioctl(descriptor, libc::TIOCOUTQ, &raw mut bytes) };
     if result == 0 {
         u64::try_from(bytes).unwrap_or(0)

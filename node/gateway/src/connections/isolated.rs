@@ -1,11 +1,13 @@
-//! Serves connections on dedicated threads, so that the liveness probe still gets a response while the node's disk hangs.
+//! Serves connections on dedicated threads, so that the liveness probe still gets a response while the node's
+//! disk hangs.
 //!
-//! The node's runtime submits log writes and stores small chunks directly on its worker threads, which is fast on a healthy disk. A
-//! hung disk blocks those threads, and a supervisor that probes the node would then kill it to no purpose.
+//! The node's runtime submits log writes and stores small chunks directly on its worker threads, which is
+//! fast on a healthy disk. A hung disk blocks those threads, and a supervisor that probes the node would then
+//! kill it to no purpose.
 //!
-//! Invariant: the probe's handler is the only one that runs on the dedicated threads. Any other handler could wait for a lock held
-//! by a blocked thread, so it runs on the node's runtime. Response bodies are produced here; they read through the node's cluster
-//! client, which never writes to disk.
+//! Invariant: the probe's handler is the only one that runs on the dedicated threads. Any other handler could
+//! wait for a lock held by a blocked thread, so it runs on the node's runtime. Response bodies are produced
+//! here; they read through the node's cluster client, which never writes to disk.
 
 use std::io;
 use std::time::Duration;
@@ -20,7 +22,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Limits, Tls, serve};
 
-/// The allocator keeps memory for each thread, so the threads that a burst of downloads has started must end soon.
+/// The allocator keeps memory for each thread, so the threads that a burst of downloads has started must end
+/// soon.
 const BLOCKING_THREAD_IDLE_MAX: Duration = Duration::from_millis(200);
 
 /// A runtime that may be dropped inside another one.
@@ -34,8 +37,9 @@ impl Drop for Detached {
     }
 }
 
-/// Like [`serve`], but requests for `probe_path` are served even while all threads of the current runtime are blocked. The
-/// exception is a single-threaded runtime: no threads are started for it, so the probe is not isolated.
+/// Like [`serve`], but requests for `probe_path` are served even while all threads of the current runtime are
+/// blocked. The exception is a single-threaded runtime: no threads are started for it, so the probe is not
+/// isolated.
 ///
 /// # Errors
 /// If the threads cannot be started.

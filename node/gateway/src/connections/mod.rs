@@ -1,8 +1,11 @@
-//! The HTTP server's connection handling, which keeps idle or stalled clients from blocking others. It is independent of the routes.
+//! The HTTP server's connection handling, which keeps idle or stalled clients from blocking others. It is
+//! independent of the routes.
 //!
-//! - Connections are limited in total and per client ([`slots`]). At the limit, a new connection evicts an idle or stalled one.
-//! - A connection with no request in progress is closed after [`ClientTimeouts::close_after`], even if some request headers have
-//!   arrived. The same timeout applies to a client that stops reading a response, but not while the node is processing a request.
+//! - Connections are limited in total and per client ([`slots`]). At the limit, a new connection evicts an
+//!   idle or stalled one.
+//! - A connection with no request in progress is closed after [`ClientTimeouts::close_after`], even if some
+//!   request headers have arrived. The same timeout applies to a client that stops reading a response, but
+//!   not while the node is processing a request.
 //! - A request fails if its body stalls for that long ([`request_body`]).
 //! - On HTTP/2, the timeout also applies to each response separately ([`progress`]).
 
@@ -54,9 +57,11 @@ use slots::{ConnectionSlot, ConnectionSlots};
 const CONNECTIONS_MAX: usize = 2048;
 /// The maximum number of concurrent requests of an HTTP/2 connection.
 const STREAMS_MAX: u32 = 32;
-/// The maximum number of bytes that the HTTP library buffers for an HTTP/1 connection in each direction, or for an HTTP/2 response.
+/// The maximum number of bytes that the HTTP library buffers for an HTTP/1 connection in each direction, or
+/// for an HTTP/2 response.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
-/// Responses up to this size are handed to an HTTP/2 connection without monitoring; its flow-control window is 64 KiB.
+/// Responses up to this size are handed to an HTTP/2 connection without monitoring; its flow-control window
+/// is 64 KiB.
 const UNMONITORED_BYTES_MAX: u64 = 16 << 10;
 /// How many times a connection's activity is checked per timeout period.
 const CHECKS_PER_TIMEOUT: u32 = 15;
@@ -71,7 +76,8 @@ const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r
 /// Connection limits and client timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The maximum total number of connections. They compete for file descriptors with the chunk store and the log.
+    /// The maximum total number of connections. They compete for file descriptors with the chunk store and
+    /// the log.
     pub connections_max: usize,
     /// The maximum number of connections from one client.
     pub per_client_max: usize,
@@ -101,8 +107,8 @@ impl Limits {
     }
 }
 
-/// Serves `router` on `listener`, over HTTPS if `tls` is given. Returns once `stop` has completed and the requests in progress have
-/// ended.
+/// Serves `router` on `listener`, over HTTPS if `tls` is given. Returns once `stop` has completed and the
+/// requests in progress have ended.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<Tls>,
@@ -145,7 +151,8 @@ pub async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Whether accept(2) failed because of the incoming connection itself, for example because the client has disconnected.
+/// Whether accept(2) failed because of the incoming connection itself, for example because the client has
+/// disconnected.
 fn is_connection_error(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(
@@ -154,7 +161,8 @@ fn is_connection_error(error: &std::io::Error) -> bool {
     )
 }
 
-/// Sends [`REFUSAL`] and closes the connection. The send does not block; if it fails, the client gets no response.
+/// Sends [`REFUSAL`] and closes the connection. The send does not block; if it fails, the client gets no
+/// response.
 fn refuse(stream: TcpStream) {
     if let Ok(mut stream) = stream.into_std() {
         let _ = stream.write_all(REFUSAL);
@@ -169,7 +177,8 @@ struct ServerState {
 }
 
 async fn serve_connection(stream: TcpStream, tls: Option<Tls>, slot: ConnectionSlot, served: ServerState) {
-    // Without TCP_NODELAY the end of a response may wait for the client's acknowledgement. A failure only costs time.
+    // Without TCP_NODELAY the end of a response may wait for the client's acknowledgement. A failure only
+    // costs time.
     let _ = stream.set_nodelay(true);
     socket_buffers::limit_unsent(&stream);
     let stream = Metered::new(stream, Arc::clone(&slot.activity), served.limits.receive_buffer);
@@ -183,7 +192,8 @@ async fn serve_connection(stream: TcpStream, tls: Option<Tls>, slot: ConnectionS
     };
     match accepted {
         Ok(Ok(Some((stream, identity)))) => serve_stream(stream, identity, slot, served).await,
-        // For example, a browser does not trust the CA. The browser tells its user why, so the debug level is enough.
+        // For example, a browser does not trust the CA. The browser tells its user why, so the debug level is
+        // enough.
         Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
         Ok(Ok(None)) | Err(_) => {}
     }
@@ -244,7 +254,8 @@ async fn serve_stream(
             break;
         }
         if is_idle || is_stopping {
-            // On HTTP/2 a request that arrives at this moment is rejected explicitly, so the client can retry it.
+            // On HTTP/2 a request that arrives at this moment is rejected explicitly, so the client can retry
+            // it.
             connection.as_mut().graceful_shutdown();
             is_shutting_down = true;
         }
@@ -284,7 +295,8 @@ fn monitored(mut response: Response, progress: Arc<ClientProgress>) -> Response 
     response.map(|body| monitored_body(body.into_data_stream(), progress))
 }
 
-/// Keeps `guard` alive until the response body is dropped. Unlike `map_frame`, `map_err` preserves the body's size hint.
+/// Keeps `guard` alive until the response body is dropped. Unlike `map_frame`, `map_err` preserves the body's
+/// size hint.
 fn with_guard(response: Response, guard: RequestGuard) -> Response {
     let owns_guard = move |error| {
         let _guard = &guard;

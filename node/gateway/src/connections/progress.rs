@@ -1,7 +1,7 @@
 //! Aborts a request whose client has stopped sending or receiving data.
 //!
-//! A separate task passes the response in small frames and notices when the next one is not read: on HTTP/2 a client can stop
-//! reading one response while its connection stays alive.
+//! A separate task passes the response in small frames and notices when the next one is not read: on HTTP/2 a
+//! client can stop reading one response while its connection stays alive.
 
 use std::io;
 use std::sync::Arc;
@@ -20,9 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, ClientAddress};
 
-/// The maximum frame size on a shared connection. A client that reads 4 KiB/s consumes a frame in about half of the timeout.
+/// The maximum frame size on a shared connection. A client that reads 4 KiB/s consumes a frame in about half
+/// of the timeout.
 const SHARED_FRAME_BYTES_MAX: usize = 64 << 10;
-/// The maximum frame size if the connection's traffic shows the progress. Each frame costs a system call and two task switches.
+/// The maximum frame size if the connection's traffic shows the progress. Each frame costs a system call and
+/// two task switches.
 const EXCLUSIVE_FRAME_BYTES_MAX: usize = 256 << 10;
 
 /// Marks a request that is not waiting for its client.
@@ -98,7 +100,8 @@ impl ClientProgress {
         self.timeouts
     }
 
-    /// Waits for `what`, which depends on the client; `None` if the client times out or the request is preempted.
+    /// Waits for `what`, which depends on the client; `None` if the client times out or the request is
+    /// preempted.
     pub async fn wait_for_client<T>(&self, what: impl Future<Output = T>) -> Option<T> {
         self.waiting_since_ms.store(self.now_ms(), Ordering::Relaxed);
         let done = tokio::select! {
@@ -144,8 +147,8 @@ impl ClientProgress {
     }
 }
 
-/// Returns a body with the bytes of `source`. If the client times out, `source` is dropped and the body ends with an
-/// error.
+/// Returns a body with the bytes of `source`. If the client times out, `source` is dropped and the body ends
+/// with an error.
 pub fn monitored_body<E>(
     source: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
     progress: Arc<ClientProgress>,
@@ -164,7 +167,8 @@ where
     }))
 }
 
-/// Passes on the frames of `source`, and then its error or `None`. A channel that closes before that means a timeout.
+/// Passes on the frames of `source`, and then its error or `None`. A channel that closes before that means a
+/// timeout.
 async fn forward(
     source: impl Stream<Item = Result<Bytes, BoxError>>,
     progress: Arc<ClientProgress>,

@@ -1,4 +1,5 @@
-//! Wraps request bodies, regardless of which handler reads them: with an inactivity timeout, and to discard what remains unread.
+//! Wraps request bodies, regardless of which handler reads them: with an inactivity timeout, and to discard
+//! what remains unread.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -11,7 +12,8 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use tokio::time::Sleep;
 
-/// The maximum time spent on an unwanted body. Progress does not extend it, because the client may be unauthenticated.
+/// The maximum time spent on an unwanted body. Progress does not extend it, because the client may be
+/// unauthenticated.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
 /// The client stopped sending the request body.
@@ -73,9 +75,9 @@ impl HttpBody for TimedBody {
 
 /// Wraps `body`, so that dropping it discards the rest in the background.
 ///
-/// Many clients read the response only after sending the entire body. If the connection were closed first, they would report a broken
-/// pipe and retry, instead of showing why the request was rejected. The response is not delayed, and a client that waits for
-/// `100 Continue` is not asked for its body.
+/// Many clients read the response only after sending the entire body. If the connection were closed first,
+/// they would report a broken pipe and retry, instead of showing why the request was rejected. The response
+/// is not delayed, and a client that waits for `100 Continue` is not asked for its body.
 pub(crate) fn lingering(body: Body, expects_continue: bool) -> Body {
     let is_arriving = !expects_continue;
     Body::new(Lingering { body, is_arriving })

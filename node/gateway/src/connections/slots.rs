@@ -1,7 +1,9 @@
-//! Limits the number of connections, in total and for each client, and selects the connection to evict for a new one.
+//! Limits the number of connections, in total and for each client, and selects the connection to evict for a
+//! new one.
 //!
-//! Idle connections are evicted before those whose client has stopped reading. A client at its own limit loses one of its own
-//! connections; at the total limit, the client with the most connections loses one. Among those, the longest unused goes first.
+//! Idle connections are evicted before those whose client has stopped reading. A client at its own limit
+//! loses one of its own connections; at the total limit, the client with the most connections loses one.
+//! Among those, the longest unused goes first.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -48,7 +50,8 @@ impl ConnectionSlots {
         })
     }
 
-    /// Returns a slot for a connection from `address`; `None` if a limit is reached and no connection can be evicted.
+    /// Returns a slot for a connection from `address`; `None` if a limit is reached and no connection can be
+    /// evicted.
     pub fn admit(self: &Arc<ConnectionSlots>, address: IpAddr) -> Option<ConnectionSlot> {
         let address = ClientAddress::from(address);
         let mut taken = self.taken.lock();

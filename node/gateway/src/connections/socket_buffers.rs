@@ -9,17 +9,21 @@ use libc::{IPPROTO_TCP, SOL_SOCKET, c_int};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// The maximum number of bytes that wait in a socket to be sent. By default, each slow download could fill 4 MiB, and a few hundred
-/// would exhaust the memory that the kernel allows for all TCP connections, including those between the nodes.
+/// The maximum number of bytes that wait in a socket to be sent. By default, each slow download could fill
+/// 4 MiB, and a few hundred would exhaust the memory that the kernel allows for all TCP connections,
+/// including those between the nodes.
 const UNSENT_BYTES_MAX: c_int = 256 << 10;
 
 /// The initial receive window, which is enough for a local network.
 const WINDOW_BYTES_MIN: c_int = 384 << 10;
-/// The window holds what the node reads in this many round trips. It therefore grows quickly while it limits the throughput.
+/// The window holds what the node reads in this many round trips. It therefore grows quickly while it limits
+/// the throughput.
 const WINDOW_ROUND_TRIPS: f64 = 3.0;
-/// The rate is measured over at least two chunks, so that it includes the time for which an upload waits for the cluster.
+/// The rate is measured over at least two chunks, so that it includes the time for which an upload waits for
+/// the cluster.
 const SAMPLE_BYTES_MIN: usize = 2 << 20;
-/// It is also measured over this many windows. Otherwise, emptying a full buffer would count as a high rate and enlarge the buffer.
+/// It is also measured over this many windows. Otherwise, emptying a full buffer would count as a high rate
+/// and enlarge the buffer.
 const SAMPLE_WINDOWS_MIN: usize = 4;
 /// The flag of `SO_BUF_LOCK` that stops the automatic growth of the receive buffer (`linux/socket.h`).
 const SOCK_RCVBUF_LOCK: c_int = 2;
@@ -29,8 +33,9 @@ const SOCK_RCVBUF_LOCK: c_int = 2;
 pub enum ReceiveBuffer {
     /// As the kernel decides, which is by the fastest burst of reads.
     Automatic,
-    /// With the sustained rate of reads. For clients that send many requests in parallel, and time out if a response does not soon
-    /// follow the last byte: an automatic buffer would accept entire bodies long before a slow cluster stores them.
+    /// With the sustained rate of reads. For clients that send many requests in parallel, and time out if a
+    /// response does not soon follow the last byte: an automatic buffer would accept entire bodies long
+    /// before a slow cluster stores them.
     Sustained,
 }
 
@@ -80,8 +85,9 @@ fn window_for(read_bytes: usize, took: Duration, round_trip: Duration) -> c_int 
 }
 
 fn grow_window(stream: &TcpStream, bytes: c_int) {
-    // SO_RCVBUF is limited by `net.core.rmem_max`, which is often only 208 KiB. Since Linux 5.14 the buffer can be unlocked instead,
-    // and then grows to hold the low-water mark, within the same limit as an automatic buffer.
+    // SO_RCVBUF is limited by `net.core.rmem_max`, which is often only 208 KiB. Since Linux 5.14 the buffer
+    // can be unlocked instead, and then grows to hold the low-water mark, within the same limit as an
+    // automatic buffer.
     if set_option(stream, SOL_SOCKET, libc::SO_BUF_LOCK, 0) {
         set_option(stream, SOL_SOCKET, libc::SO_RCVLOWAT, bytes);
         set_option(stream, SOL_SOCKET, libc::SO_RCVLOWAT, 1);

@@ -1,4 +1,5 @@
-//! Terminates TLS with the node's certificate. Client certificates are optional, and the caller decides what they authorize.
+//! Terminates TLS with the node's certificate. Client certificates are optional, and the caller decides what
+//! they authorize.
 
 use std::io;
 use std::sync::Arc;
@@ -26,14 +27,16 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Creates an acceptor. The requests of a client with a certificate have an `Arc<ClientCertificate>` as an extension.
+    /// Creates an acceptor. The requests of a client with a certificate have an `Arc<ClientCertificate>` as
+    /// an extension.
     pub fn new(certificates: Arc<Certificates>) -> Tls {
         Tls { certificates }
     }
 
     /// Performs the handshake, and returns the stream and the extensions for the client's requests.
     ///
-    /// Returns `None` if the client does not start a handshake. A client that sends anything else gets an HTTP error.
+    /// Returns `None` if the client does not start a handshake. A client that sends anything else gets an
+    /// HTTP error.
     pub(super) async fn accept(
         &self,
         mut stream: Metered,

@@ -1,11 +1,13 @@
-//! MKCOL, DELETE, MOVE and COPY. Each of the first three is a single atomic command, regardless of the size of the directory.
+//! MKCOL, DELETE, MOVE and COPY. Each of the first three is a single atomic command, regardless of the size
+//! of the directory.
 //!
-//! COPY transfers no file data: the copy shares the source's chunks, so a tree takes a few commands per hundred files. The copy is
-//! built detached from the namespace and linked in by the last command. It therefore appears atomically, and is cleaned up
-//! automatically if the node fails. Copying continues if the client disconnects; `GET /status` lists the copies in progress.
+//! COPY transfers no file data: the copy shares the source's chunks, so a tree takes a few commands per
+//! hundred files. The copy is built detached from the namespace and linked in by the last command. It
+//! therefore appears atomically, and is cleaned up automatically if the node fails. Copying continues if the
+//! client disconnects; `GET /status` lists the copies in progress.
 //!
-//! A copied tree is not a point-in-time snapshot: each directory is copied as it was when it was read. The copy fails if the tree
-//! or one of its directories is removed in the meantime.
+//! A copied tree is not a point-in-time snapshot: each directory is copied as it was when it was read. The
+//! copy fails if the tree or one of its directories is removed in the meantime.
 
 use std::sync::Arc;
 
@@ -267,7 +269,8 @@ impl Call {
     }
 }
 
-/// Rejects a destination that is the source, its ancestor or its descendant, because one would destroy the other.
+/// Rejects a destination that is the source, its ancestor or its descendant, because one would destroy the
+/// other.
 fn reject_overlap(from: &[Name], to: &[Name]) -> Result<(), ApiError> {
     if !from.starts_with(to) && !to.starts_with(from) {
         return Ok(());
@@ -338,7 +341,8 @@ impl Running {
             }
             let mut before = guard.preconditions(&call.access, &from)?;
             if from.parent.is_past() {
-                // A snapshot is immutable, and commands must not refer to its directories, so drop the condition on the source.
+                // A snapshot is immutable, and commands must not refer to its directories, so drop the
+                // condition on the source.
                 before.clear();
             } else if call.access.has_conditions {
                 before.push(from.unchanged(Version::Any));
@@ -423,14 +427,15 @@ impl Running {
         ))
     }
 
-    /// Returns the permissions of a copy. A team may write what the owner could write and the group could read, so private and
-    /// read-only entries stay so.
+    /// Returns the permissions of a copy. A team may write what the owner could write and the group could
+    /// read, so private and read-only entries stay so.
     fn mode_for(&self, source: &Attributes) -> u16 {
         let is_shared = self.is_for_team && source.mode & 0o240 == 0o240;
         source.mode & 0o777 | if is_shared { 0o020 } else { 0 }
     }
 
-    /// Returns the ACL that a copy inherits from the destination directory, unless `source` has its own among its `xattrs`.
+    /// Returns the ACL that a copy inherits from the destination directory, unless `source` has its own among
+    /// its `xattrs`.
     fn inherited_acl(&self, source: &Attributes, xattrs: &Xattrs, kind: AclKind) -> Option<Acl> {
         let default = self.default_acl.as_ref()?;
         match kind {
@@ -455,8 +460,8 @@ impl Running {
         Ok(tree)
     }
 
-    /// Copies as many entries as fit in one command into the directory `to`. Adds each subdirectory and its copy to `left`, to be
-    /// filled later.
+    /// Copies as many entries as fit in one command into the directory `to`. Adds each subdirectory and its
+    /// copy to `left`, to be filled later.
     async fn copy_batch(
         &self,
         entries: impl Iterator<Item = DirectoryEntry>,
@@ -495,7 +500,8 @@ impl Running {
     }
 }
 
-/// A copy keeps the permissions, the ACLs and the `user.` extended attributes. A file also keeps its modification time.
+/// A copy keeps the permissions, the ACLs and the `user.` extended attributes. A file also keeps its
+/// modification time.
 impl Copier for Running {
     type Error = ApiError;
 

@@ -1,7 +1,8 @@
 //! PROPFIND, and HTML directory indexes for browsers.
 //!
-//! The response is streamed while the directories are read, so memory use does not depend on its size. A read error aborts the
-//! connection, because a sync client that mistook a partial listing for a complete one would delete the unlisted files.
+//! The response is streamed while the directories are read, so memory use does not depend on its size. A read
+//! error aborts the connection, because a sync client that mistook a partial listing for a complete one would
+//! delete the unlisted files.
 
 use async_stream::try_stream;
 use axum::body::{Body, Bytes};
@@ -95,7 +96,8 @@ impl Call {
         Ok((headers, body).into_response())
     }
 
-    /// Returns a body that streams `parts`. Awaits the first part, so that an early failure still gets a proper error status.
+    /// Returns a body that streams `parts`. Awaits the first part, so that an early failure still gets a
+    /// proper error status.
     async fn start_body(
         &self,
         parts: impl Stream<Item = Result<Bytes, ApiError>> + Send + 'static,

@@ -1,7 +1,7 @@
 //! LOCK, UNLOCK, and the `If` header, in which clients submit their lock tokens.
 //!
-//! Locks are stored in the replicated metadata, so every node enforces them and they survive node failures. Unless refreshed, a
-//! lock expires after the timeout that its owner requested, which is capped at one hour.
+//! Locks are stored in the replicated metadata, so every node enforces them and they survive node failures.
+//! Unless refreshed, a lock expires after the timeout that its owner requested, which is capped at one hour.
 
 use std::collections::HashMap;
 use std::time::SystemTime;
@@ -282,8 +282,8 @@ impl Call {
     }
 
     async fn change_lock(&self, path: Vec<Name>, action: PathLockAction) -> Result<(), ApiError> {
-        // A client whose API token is restricted to a directory can discover the token of a lock on an ancestor of that directory,
-        // but must not refresh or release that lock.
+        // A client whose API token is restricted to a directory can discover the token of a lock on an
+        // ancestor of that directory, but must not refresh or release that lock.
         if path.len() < self.access.caller.home.len() {
             let message = "the lock is on a parent of the directory to which the API token is restricted";
             return Err(ErrorCode::NotPermitted.because(message));

@@ -1,11 +1,12 @@
-//! The handlers of `/dav/`, which map WebDAV methods (RFC 4918) to filesystem operations for file managers and office applications.
-//! The protocol's syntax, its headers and XML, is in [`self::syntax`].
+//! The handlers of `/dav/`, which map WebDAV methods (RFC 4918) to filesystem operations for file managers
+//! and office applications. The protocol's syntax, its headers and XML, is in [`self::syntax`].
 //!
-//! Each modifying method takes effect through a single command, so it is atomic even if a node or the client fails. Its
-//! preconditions and lock checks are part of that command; see [`crate::files::conditional::Guard`].
+//! Each modifying method takes effect through a single command, so it is atomic even if a node or the client
+//! fails. Its preconditions and lock checks are part of that command; see
+//! [`crate::files::conditional::Guard`].
 //!
-//! GET and PUT reuse the handlers of `/download/` and `/upload/`. Symbolic links are hidden, because a client would resolve them on
-//! its own machine. A new entry gets the same owner as an upload.
+//! GET and PUT reuse the handlers of `/download/` and `/upload/`. Symbolic links are hidden, because a client
+//! would resolve them on its own machine. A new entry gets the same owner as an upload.
 //!
 //! | Module | Purpose |
 //! |---|---|

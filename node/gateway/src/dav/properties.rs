@@ -1,8 +1,9 @@
-//! WebDAV properties: live ones, which are derived from the inode, and dead ones, which clients set with PROPPATCH.
+//! WebDAV properties: live ones, which are derived from the inode, and dead ones, which clients set with
+//! PROPPATCH.
 //!
-//! A dead property is stored in the extended attribute `user.webdav:{namespace}name`, whose value is the XML element that the
-//! client sent. It is therefore copied, moved and removed with its file, and is visible through a mount. Setting a modification or
-//! access time property changes the inode's timestamp.
+//! A dead property is stored in the extended attribute `user.webdav:{namespace}name`, whose value is the XML
+//! element that the client sent. It is therefore copied, moved and removed with its file, and is visible
+//! through a mount. Setting a modification or access time property changes the inode's timestamp.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -179,7 +180,8 @@ impl Propfind {
 async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(XmlName, String)>, CallError> {
     let all = access.xattrs_unless_removed(found).await?;
     let property = |(name, value): (XattrName, Bytes)| {
-        // An application can set any extended attribute through a mount, and must not be able to forge a live property.
+        // An application can set any extended attribute through a mount, and must not be able to forge a live
+        // property.
         let name = property_name(&name).filter(|name| !is_live(name))?;
         let element = stored_element(&name, std::str::from_utf8(&value).ok()?)?;
         Some((name, element))
@@ -207,7 +209,8 @@ fn xattr_name(name: &XmlName) -> Option<XattrName> {
     XattrName::new(text.into_bytes()).ok()
 }
 
-/// Returns the operation that makes a change to `inode`, or the HTTP status with which the change is rejected.
+/// Returns the operation that makes a change to `inode`, or the HTTP status with which the change is
+/// rejected.
 fn operation_for(change: &PropertyChange, inode: Target) -> Result<Operation, u16> {
     let name = &change.name;
     let is_mtime = name.is_dav("getlastmodified")

@@ -1,8 +1,9 @@
 //! Resolves WebDAV URLs to files.
 //!
-//! File names are bytes, but clients encode the same text differently: Finder writes `é` as two code points (NFD), and Linux as one
-//! (NFC). So that each can open the other's files, a name that is not found is looked up in the other normalization form. The
-//! stored form is then used for the rest of the request, including permission and lock checks.
+//! File names are bytes, but clients encode the same text differently: Finder writes `é` as two code points
+//! (NFD), and Linux as one (NFC). So that each can open the other's files, a name that is not found is looked
+//! up in the other normalization form. The stored form is then used for the rest of the request, including
+//! permission and lock checks.
 
 use axum::http::HeaderMap;
 use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
@@ -81,8 +82,8 @@ impl Call {
         Ok(resource)
     }
 
-    /// Returns a resource's directory entry and its parent's attributes. Fails with 403 for the root, and with 409 if the parent is
-    /// missing or is not a directory.
+    /// Returns a resource's directory entry and its parent's attributes. Fails with 403 for the root, and
+    /// with 409 if the parent is missing or is not a directory.
     pub(super) async fn entry(&self, resource: &Resource) -> Result<(Entry, Attributes), ApiError> {
         let Some((_, parents)) = resource.names.split_last() else {
             return Err(
@@ -123,8 +124,8 @@ pub fn is_same_name(one: &Name, other: &Name) -> bool {
     one == other || !one.as_bytes().is_ascii() && forms(one).contains(other)
 }
 
-/// Returns the path in the `Destination` header, if present. The host is ignored, because a node behind a proxy does not know its
-/// public name.
+/// Returns the path in the `Destination` header, if present. The host is ignored, because a node behind a
+/// proxy does not know its public name.
 ///
 /// # Errors
 /// 400 if the header is not UTF-8, has a query or fragment, or is not a valid path under `/dav/`.

@@ -1,8 +1,9 @@
 //! Filesystem calls with a timeout, on behalf of HTTP requests.
 //!
-//! A mount blocks while there is no leader (guarantee P6), but an HTTP client needs a response. When a request stops waiting, its
-//! call finishes in the background so that nothing is left half done. Waits without side effects are interrupted; a mutation that
-//! was already sent is either voided or awaited before the next one is sent.
+//! A mount blocks while there is no leader (guarantee P6), but an HTTP client needs a response. When a
+//! request stops waiting, its call finishes in the background so that nothing is left half done. Waits
+//! without side effects are interrupted; a mutation that was already sent is either voided or awaited before
+//! the next one is sent.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -39,7 +40,8 @@ pub(crate) const DIRECTORY_MODE: u16 = 0o777;
 /// Extended attributes with their values.
 pub(crate) type Xattrs = Vec<(XattrName, Bytes)>;
 
-/// The directory to which a request is restricted. The authorization layer attaches it as a request extension.
+/// The directory to which a request is restricted. The authorization layer attaches it as a request
+/// extension.
 #[derive(Clone, Debug)]
 pub struct PermittedDirectory(pub Vec<Name>);
 
@@ -47,7 +49,8 @@ pub struct PermittedDirectory(pub Vec<Name>);
 #[derive(Clone, Copy, Debug)]
 pub struct TokenOwner(pub Owner);
 
-/// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of files.
+/// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of
+/// files.
 #[derive(Clone, Copy, Debug)]
 pub struct Unprivileged;
 
@@ -62,10 +65,12 @@ pub(crate) struct Caller {
     pub(crate) progress: Arc<ClientProgress>,
     /// The directory to which the client's token is restricted; empty if it is unrestricted.
     ///
-    /// A directory that is moved into it brings along its `.snapshots`, which expose what it contained at its old location.
-    /// Path-based authorization cannot detect this, so [`Access`] checks every lookup that enters a snapshot.
+    /// A directory that is moved into it brings along its `.snapshots`, which expose what it contained at its
+    /// old location. Path-based authorization cannot detect this, so [`Access`] checks every lookup that
+    /// enters a snapshot.
     pub(crate) home: Arc<[Name]>,
-    /// The owner of the entries that the client creates. By default, they belong to the owner of their directory.
+    /// The owner of the entries that the client creates. By default, they belong to the owner of their
+    /// directory.
     pub(crate) owner: Option<Owner>,
 }
 
@@ -160,8 +165,8 @@ impl Access {
             .empty(purpose, Some(&self.caller.progress))
     }
 
-    /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout runs only while no chunk
-    /// upload makes progress.
+    /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout
+    /// runs only while no chunk upload makes progress.
     pub(crate) async fn call<T: 'static, Work: Pending<T>>(
         &self,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
@@ -244,7 +249,8 @@ impl Access {
     /// Returns the attributes of the inode at `path` from the root; symbolic links are not followed.
     pub(crate) async fn resolve(&self, path: &[Name]) -> Result<Attributes, CallError> {
         if !self.caller.home.is_empty() {
-            // A real directory may also be named `.snapshots`, so continue until a component actually enters a snapshot.
+            // A real directory may also be named `.snapshots`, so continue until a component actually enters
+            // a snapshot.
             for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
                 let top = self.resolve_anywhere(&path[..end]).await?.inode;
                 if !self.may_enter(top).await? {
@@ -258,7 +264,8 @@ impl Access {
         self.resolve_anywhere(path).await
     }
 
-    /// Whether the request may see the version of `directory` in `snapshot`: it must have been inside the token's directory at that time.
+    /// Whether the request may see the version of `directory` in `snapshot`: it must have been inside the
+    /// token's directory at that time.
     pub(crate) async fn may_see(
         &self,
         directory: InodeNumber,
@@ -318,7 +325,8 @@ impl Access {
         if_present(opened.await)
     }
 
-    /// Returns the owner of a new entry of `directory`. A setgid directory passes on its group, as it does on a mount.
+    /// Returns the owner of a new entry of `directory`. A setgid directory passes on its group, as it does on
+    /// a mount.
     pub(crate) fn owner_in(&self, directory: &Attributes) -> Owner {
         let Attributes { uid, gid, mode, .. } = *directory;
         match self.caller.owner {
@@ -371,7 +379,8 @@ impl Access {
             .await
     }
 
-    /// Creates a file that has no name and counts against no quota until it is linked. The command ends with `then`.
+    /// Creates a file that has no name and counts against no quota until it is linked. The command ends with
+    /// `then`.
     pub(crate) async fn create_unnamed(
         &self,
         new: NewFile,
@@ -457,7 +466,8 @@ impl Drop for OpenFile {
     }
 }
 
-/// Separates filesystem errors, which the caller handles (the inner result), from unavailability (the outer result).
+/// Separates filesystem errors, which the caller handles (the inner result), from unavailability (the outer
+/// result).
 pub(crate) fn fs_result<T>(result: Result<T, CallError>) -> Result<Result<T, FsError>, ApiError> {
     match result {
         Ok(value) => Ok(Ok(value)),

@@ -12,9 +12,9 @@
 //!    Debug builds assert this.
 //! 3. Such a reservation fits into a client's share of the room between its ceiling and the next lower one.
 //!
-//! A request that holds memory therefore needs only the holders of higher ceilings to finish, and those of the
-//! highest wait for no memory. Only the lowest ceiling is held while waiting for a client, so slow clients
-//! cannot block listings or small requests.
+//! A request that holds memory therefore needs only the holders of higher ceilings to finish, and those of
+//! the highest wait for no memory. Only the lowest ceiling is held while waiting for a client, so slow
+//! clients cannot block listings or small requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -80,7 +80,8 @@ impl Purpose {
     }
 
     /// Returns the usage at which this purpose gets no more, so that a burst of one kind neither fills the
-    /// budget nor floods the leader. The last reservation may exceed it, or small ones would starve large ones.
+    /// budget nor floods the leader. The last reservation may exceed it, or small ones would starve large
+    /// ones.
     pub(super) fn quota(self) -> usize {
         match self {
             Purpose::Transfer => self.ceiling(),

@@ -1,7 +1,7 @@
 //! Decides which transfers may hold whole chunks.
 //!
-//! Invariant: no transfer waits for a buffer, because its holders may be arbitrarily slow. A transfer without one continues in pieces
-//! that are smaller than a chunk, which costs more CPU time per byte.
+//! Invariant: no transfer waits for a buffer, because its holders may be arbitrarily slow. A transfer without
+//! one continues in pieces that are smaller than a chunk, which costs more CPU time per byte.
 
 use std::time::Duration;
 

@@ -167,8 +167,8 @@ macro_rules! s3_codes {
     ($($code:ident $status:ident,)*) => {
         /// The code of an S3 error.
         ///
-        /// Clients decide by code and status whether to retry, so each code has the status that it has at AWS.
-        /// The last five codes are our own, for conditions that only a filesystem has.
+        /// Clients decide by code and status whether to retry, so each code has the status that it has at
+        /// AWS. The last five codes are our own, for conditions that only a filesystem has.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "the protocol defines the names")]
         pub enum S3Code { $($code,)* }

@@ -1,9 +1,10 @@
-//! Entity tags, the preconditions of RFC 9110, section 13, and the conditions with which a command enforces them.
+//! Entity tags, the preconditions of RFC 9110, section 13, and the conditions with which a command enforces
+//! them.
 //!
-//! The tag of a file consists of its inode and content version: equal versions have equal bytes, so it is a strong
-//! tag. A file that replaces another has a new inode, so a tag is never reused. The `headers` crate parses and
-//! compares tags. A condition that it cannot parse is ignored, with two exceptions: an invalid `If-Range` selects the entire file,
-//! and an invalid `If-Match` fails with 412.
+//! The tag of a file consists of its inode and content version: equal versions have equal bytes, so it is a
+//! strong tag. A file that replaces another has a new inode, so a tag is never reused. The `headers` crate
+//! parses and compares tags. A condition that it cannot parse is ignored, with two exceptions: an invalid
+//! `If-Range` selects the entire file, and an invalid `If-Match` fails with 412.
 
 use std::time::SystemTime;
 
@@ -70,13 +71,14 @@ pub(crate) fn evaluate_with_tag(
     })
 }
 
-/// Returns the date of a condition in Unix seconds, because the time of a file may be outside the range of HTTP dates.
+/// Returns the date of a condition in Unix seconds, because the time of a file may be outside the range of
+/// HTTP dates.
 fn date<Condition: headers::Header + Into<SystemTime>>(headers: &HeaderMap) -> Option<i64> {
     Some(Timestamp::from(headers.typed_get::<Condition>()?.into()).seconds)
 }
 
-/// Whether the range applies under `If-Range`. Only an equal tag proves that the client has parts of the same version,
-/// because two changes can have the same date; with a date, the entire file is served.
+/// Whether the range applies under `If-Range`. Only an equal tag proves that the client has parts of the same
+/// version, because two changes can have the same date; with a date, the entire file is served.
 fn range_applies(headers: &HeaderMap, tag: &ETag) -> bool {
     match headers.typed_try_get::<IfRange>() {
         Ok(None) => true,
@@ -92,7 +94,8 @@ pub(crate) enum Version {
     Any,
 }
 
-/// Evaluates the preconditions for changing `found`, which is `None` if the path does not exist. Fails with 412 if they are not met.
+/// Evaluates the preconditions for changing `found`, which is `None` if the path does not exist. Fails with
+/// 412 if they are not met.
 fn permits_change(headers: &HeaderMap, found: Option<&Attributes>) -> Result<Version, ApiError> {
     let tag = found.map(|found| -> ETag { etag(found).parse().expect("as in `evaluate`") });
     let mut version = Version::Any;
@@ -138,8 +141,8 @@ pub(crate) fn ascii(text: String) -> HeaderValue {
     HeaderValue::try_from(text).expect("tags, dates, numbers and media types are visible ASCII")
 }
 
-/// Whether the request has `If-None-Match: *`, which stores a file only if the path does not exist. A repeated `*`
-/// counts too; the typed header would parse it as two invalid tags.
+/// Whether the request has `If-None-Match: *`, which stores a file only if the path does not exist. A
+/// repeated `*` counts too; the typed header would parse it as two invalid tags.
 pub(crate) fn wants_absent(headers: &HeaderMap) -> bool {
     headers
         .get_all(IF_NONE_MATCH)
@@ -147,10 +150,11 @@ pub(crate) fn wants_absent(headers: &HeaderMap) -> bool {
         .any(|value| value.as_bytes().trim_ascii() == b"*")
 }
 
-/// Turns a request's preconditions and WebDAV lock tokens into conditions of the command that makes the change.
+/// Turns a request's preconditions and WebDAV lock tokens into conditions of the command that makes the
+/// change.
 ///
-/// Preconditions are evaluated here, and the command then requires that the entry is unchanged, so no other writer can intervene.
-/// Locks are checked only by the command.
+/// Preconditions are evaluated here, and the command then requires that the entry is unchanged, so no other
+/// writer can intervene. Locks are checked only by the command.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Guard {
     headers: HeaderMap,
@@ -220,7 +224,8 @@ pub(crate) fn unchanged(
     })
 }
 
-/// Returns the condition that no WebDAV lock forbids `change` to `path`, for a client that cannot submit lock tokens.
+/// Returns the condition that no WebDAV lock forbids `change` to `path`, for a client that cannot submit lock
+/// tokens.
 pub(crate) fn unlocked(path: Vec<Name>, change: PathUse) -> Operation {
     Operation::Require(Condition::Unlocked {
         path,
@@ -246,10 +251,12 @@ impl Guard {
         }
     }
 
-    /// Checks the preconditions for applying `change` to `entry`, and returns the conditions to include in the command.
+    /// Checks the preconditions for applying `change` to `entry`, and returns the conditions to include in
+    /// the command.
     ///
     /// # Errors
-    /// 412 if a precondition is not met; 501 if there are preconditions and some nodes are too old to support them.
+    /// 412 if a precondition is not met; 501 if there are preconditions and some nodes are too old to support
+    /// them.
     pub(crate) fn requirements(
         &self,
         access: &Access,
@@ -267,7 +274,8 @@ impl Guard {
         Ok(required)
     }
 
-    /// Like [`Guard::requirements`], for a request that only reads `entry` and is therefore not affected by locks.
+    /// Like [`Guard::requirements`], for a request that only reads `entry` and is therefore not affected by
+    /// locks.
     pub(crate) fn preconditions(&self, access: &Access, entry: &Entry) -> Result<Vec<Operation>, ApiError> {
         let version = permits_change(&self.headers, entry.found.as_ref())?;
         if version == Version::Any && !self.is_about_version {

@@ -1,4 +1,5 @@
-//! Code shared by server-side copies and restores: copying trees, whose data is cloned by sharing its chunks, and progress reporting.
+//! Code shared by server-side copies and restores: copying trees, whose data is cloned by sharing its chunks,
+//! and progress reporting.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,7 +19,8 @@ use super::error::{ApiError, CallError};
 use super::locate::display_names;
 use super::pairs::Compared;
 
-/// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve other clients.
+/// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve
+/// other clients.
 const COPIES_MAX: usize = 16;
 /// A batch is sent once it contains this many operations.
 pub(crate) const OPERATIONS_MAX: usize = 200;
@@ -94,8 +96,8 @@ impl CopyProgress {
 /// A source directory, and the live inode that receives its entries.
 pub(crate) type Directory = Compared<InodeNumber>;
 
-/// Copies inodes in batches: [`Copier::begin_copy`] adds a copy to a command, and [`Copier::finish_copy`] does what did not fit in it.
-/// An implementation decides what a copy keeps of its source.
+/// Copies inodes in batches: [`Copier::begin_copy`] adds a copy to a command, and [`Copier::finish_copy`]
+/// does what did not fit in it. An implementation decides what a copy keeps of its source.
 pub(crate) trait Copier {
     type Error;
 
@@ -137,7 +139,8 @@ pub(crate) trait Copier {
         }
     }
 
-    /// Adds the operations that copy `source`, without its entries, and returns the index of the first. `create` places the copy.
+    /// Adds the operations that copy `source`, without its entries, and returns the index of the first.
+    /// `create` places the copy.
     async fn begin_copy(
         &self,
         operations: &mut Vec<Operation>,

@@ -1,6 +1,8 @@
-//! Reads directories page by page, in cookie order. No other module of the gateway requests pages with attributes.
+//! Reads directories page by page, in cookie order. No other module of the gateway requests pages with
+//! attributes.
 //!
-//! Invariant: a reader keeps at most one page in memory. The caller may modify entries that have already been returned.
+//! Invariant: a reader keeps at most one page in memory. The caller may modify entries that have already been
+//! returned.
 
 use std::collections::VecDeque;
 
@@ -50,8 +52,8 @@ impl Directories for Access {
     }
 }
 
-/// The source of pages for responses that are streamed. Thousands of them may wait for slow clients, so their pages are small, and only a
-/// few are read at a time.
+/// The source of pages for responses that are streamed. Thousands of them may wait for slow clients, so their
+/// pages are small, and only a few are read at a time.
 pub(crate) struct StreamedPages<'a>(pub(crate) &'a Access);
 
 impl Directories for StreamedPages<'_> {

@@ -1,6 +1,7 @@
 //! Error responses: an HTTP status and the JSON body `{code, message, hint}`.
 //!
-//! `code` is machine-readable and stable across releases. `message` describes what went wrong, and the optional `hint` suggests a remedy.
+//! `code` is machine-readable and stable across releases. `message` describes what went wrong, and the
+//! optional `hint` suggests a remedy.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -12,7 +13,8 @@ use quorumfs_proto::FsError;
 pub use super::codes::ErrorCode;
 use crate::connections::BodyTimeout;
 
-/// The `Retry-After` value of a 503, in seconds: long enough for an election and the calls that waited for it.
+/// The `Retry-After` value of a 503, in seconds: long enough for an election and the calls that waited for
+/// it.
 const RETRY_AFTER_S: u64 = 2;
 
 /// An error that is sent as an HTTP response.
@@ -154,8 +156,8 @@ impl From<FsError> for ApiError {
             FsError::CrossesQuota => ErrorCode::CrossesQuota,
             FsError::NotSupported => ErrorCode::NotSupported,
             FsError::TimedOut => return ApiError::unavailable(error.to_string()),
-            // The inode or chunk no longer exists although this node had it open: the session of the node was lost, or
-            // the file changed during each attempt.
+            // The inode or chunk no longer exists although this node had it open: the session of the node was
+            // lost, or the file changed during each attempt.
             FsError::Stale | FsError::ChunkDead => {
                 return ApiError::unavailable("the file was changed or removed during the request");
             }

@@ -1,7 +1,7 @@
 //! `Idempotency-Key`: an upload that is repeated with the same key gets the response of the first one.
 //!
-//! The cache is local to this node and lost with the process. It saves a client a second upload after a lost response;
-//! it does not replace `If-None-Match: *`. Only successful uploads are cached.
+//! The cache is local to this node and lost with the process. It saves a client a second upload after a lost
+//! response; it does not replace `If-None-Match: *`. Only successful uploads are cached.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -13,7 +13,8 @@ use super::error::{ApiError, ErrorCode};
 /// The maximum key length. A UUID takes 36 bytes, and a hexadecimal SHA-256 takes 64.
 pub(crate) const KEY_BYTES_MAX: usize = 255;
 
-/// The maximum number of cached responses, which take a few MiB with typical paths. The oldest is evicted first.
+/// The maximum number of cached responses, which take a few MiB with typical paths. The oldest is evicted
+/// first.
 const REPLIES_MAX: usize = 10_000;
 
 /// The path and size of an upload, which must match when its key is used again.

@@ -10,7 +10,8 @@ use crate::connections::BodyTimeout;
 /// The extractor for [`json_body`]. It keeps a rejection, so that the error can be reported as JSON.
 pub type ReceivedBody = Result<Bytes, BytesRejection>;
 
-/// Decodes a JSON body, whatever its `Content-Type`, because `curl -d` labels the body as form data by default.
+/// Decodes a JSON body, whatever its `Content-Type`, because `curl -d` labels the body as form data by
+/// default.
 pub fn json_body<T: DeserializeOwned>(body: ReceivedBody, example: &str) -> Result<T, ApiError> {
     let hint = || format!("expected a body such as {example}");
     let body = body.map_err(|rejected| {

@@ -1,7 +1,7 @@
 //! Resolves paths, and explains why resolution failed.
 //!
-//! Symbolic links are never followed: the meaning of a target depends on the mount point, which HTTP does not know, and an absolute
-//! target is outside the tree.
+//! Symbolic links are never followed: the meaning of a target depends on the mount point, which HTTP does not
+//! know, and an absolute target is outside the tree.
 
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
@@ -42,8 +42,8 @@ pub(crate) async fn locate_directory(access: &Access, names: &[Name]) -> Result<
     Ok(Directory::Found(nearest))
 }
 
-/// Returns the attributes of the inode at `path`. Fails with 409 if a parent component is a symbolic link, or with a 404 that names
-/// the first component that is missing or is not a directory.
+/// Returns the attributes of the inode at `path`. Fails with 409 if a parent component is a symbolic link, or
+/// with a 404 that names the first component that is missing or is not a directory.
 pub(crate) async fn find_entry(access: &Access, path: &FilePath) -> Result<Attributes, ApiError> {
     if let Some(found) = if_exists(access.resolve(path.names()).await)? {
         return Ok(found);

@@ -1,5 +1,5 @@
-//! Prepares the headers of stored files for browsers, and keeps such files from running scripts in a node's origin, where the
-//! dashboard's cookie is valid.
+//! Prepares the headers of stored files for browsers, and keeps such files from running scripts in a node's
+//! origin, where the dashboard's cookie is valid.
 //!
 //! Invariant: a response is sandboxed unless its type is known to be inert. The uploader chooses that type.
 
@@ -20,7 +20,8 @@ pub(crate) fn confine(headers: &mut HeaderMap) {
     }
 }
 
-/// Removes S3's `aws-chunked` from `Content-Encoding`. It describes a transfer, and browsers reject a response that has it.
+/// Removes S3's `aws-chunked` from `Content-Encoding`. It describes a transfer, and browsers reject a
+/// response that has it.
 pub(crate) fn drop_transfer_coding(headers: &mut HeaderMap) {
     let Some(codings) = headers
         .get(CONTENT_ENCODING)
@@ -38,7 +39,8 @@ pub(crate) fn drop_transfer_coding(headers: &mut HeaderMap) {
 }
 
 fn is_inert(media_type: &str) -> bool {
-    // Browsers use the last of several types. The commas of `codecs="a, b"` separate none, and no type can follow without a slash.
+    // Browsers use the last of several types. The commas of `codecs="a, b"` separate none, and no type can
+    // follow without a slash.
     let (essence, parameters) = media_type.split_once(';').unwrap_or((media_type, ""));
     if parameters.contains('/') {
         return false;

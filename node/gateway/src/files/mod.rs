@@ -1,8 +1,8 @@
 //! The state and the filesystem operations that all protocols share.
 //!
-//! Like a mount, the gateway uses [`quorumfs_fs::Filesystem`], here with the node's own session. Any node can therefore serve any
-//! request, and HTTP clients and mounts see the same files. This module does not depend on a protocol's handlers, on consensus or on
-//! the node's peers.
+//! Like a mount, the gateway uses [`quorumfs_fs::Filesystem`], here with the node's own session. Any node can
+//! therefore serve any request, and HTTP clients and mounts see the same files. This module does not depend
+//! on a protocol's handlers, on consensus or on the node's peers.
 
 pub(crate) mod access;
 pub(crate) mod budget;
@@ -61,13 +61,15 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
 /// Size of the chunk cache, including the readahead of all downloads.
 const CACHE_BYTES: u64 = 64 << 20;
-/// The maximum size of a small download or upload. Each connection may buffer this much without a reservation.
+/// The maximum size of a small download or upload. Each connection may buffer this much without a
+/// reservation.
 pub(crate) const SMALL_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the status of the node as a JSON object.
 pub type StatusSource = Arc<dyn Fn() -> Value + Send + Sync>;
 
-/// Returns the path and the state of each public bucket after all committed changes, if this node can read them.
+/// Returns the path and the state of each public bucket after all committed changes, if this node can read
+/// them.
 pub type PublicBucketSource =
     Arc<dyn Fn() -> BoxFuture<'static, Option<Vec<(Vec<Name>, StatusPublicBucket)>>> + Send + Sync>;
 

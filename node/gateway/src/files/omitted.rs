@@ -1,5 +1,6 @@
-//! The omissions of a snapshot, for requests that copy from it. An excluded directory looks empty there and a purged path looks
-//! deleted, so such a request must neither replace real data with them nor pass them on without saying so.
+//! The omissions of a snapshot, for requests that copy from it. An excluded directory looks empty there and a
+//! purged path looks deleted, so such a request must neither replace real data with them nor pass them on
+//! without saying so.
 
 use std::collections::{BTreeMap, BTreeSet};
 

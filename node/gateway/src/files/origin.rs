@@ -1,9 +1,9 @@
 //! Protection against cross-site request forgery (CSRF).
 //!
-//! A third-party page that an administrator visits can send requests to this node, some without a preflight (for example, a POST of
-//! text). A browser declares the origin of such a request; other clients do not, and are not affected. The rules are those of Go's
-//! `http.CrossOriginProtection`: `Sec-Fetch-Site` if present, otherwise `Origin` compared with `Host`; GET, HEAD and OPTIONS are
-//! allowed because they change nothing.
+//! A third-party page that an administrator visits can send requests to this node, some without a preflight
+//! (for example, a POST of text). A browser declares the origin of such a request; other clients do not, and
+//! are not affected. The rules are those of Go's `http.CrossOriginProtection`: `Sec-Fetch-Site` if present,
+//! otherwise `Origin` compared with `Host`; GET, HEAD and OPTIONS are allowed because they change nothing.
 
 use axum::extract::Request;
 use axum::http::header::{HOST, ORIGIN};

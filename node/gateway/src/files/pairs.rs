@@ -1,6 +1,7 @@
 //! Compares two versions of a tree, for restores, their dry runs and backups.
 //!
-//! The two versions of a directory are read in step, pairing entries by name. Only one page of each is kept in memory.
+//! The two versions of a directory are read in step, pairing entries by name. Only one page of each is kept
+//! in memory.
 
 use std::cmp::Ordering;
 
@@ -50,7 +51,8 @@ pub(crate) fn is_hard_linked(inode: &Attributes) -> bool {
     inode.kind != FileKind::Directory && inode.links > 1
 }
 
-/// Whether both are the same file, unchanged except for its hard links. Extended attributes are not compared, so it must have none.
+/// Whether both are the same file, unchanged except for its hard links. Extended attributes are not compared,
+/// so it must have none.
 fn differs_only_in_names(wanted: &Attributes, present: &Attributes) -> bool {
     let state = |of: &Attributes| {
         (
@@ -66,7 +68,8 @@ fn differs_only_in_names(wanted: &Attributes, present: &Attributes) -> bool {
     wanted.xattr_count == 0 && state(wanted) == state(present)
 }
 
-/// The entries of both versions, in cookie order. The caller may modify entries that have already been returned.
+/// The entries of both versions, in cookie order. The caller may modify entries that have already been
+/// returned.
 pub(crate) struct Pairs {
     /// The directory in the version that is being restored or sent.
     pub(crate) wanted: InodeNumber,
@@ -121,7 +124,8 @@ impl<Place> Compared<Place> {
     }
 }
 
-/// A depth-first walk of both versions. Its user decides which subdirectories to enter; they follow the last entry of their parent.
+/// A depth-first walk of both versions. Its user decides which subdirectories to enter; they follow the last
+/// entry of their parent.
 #[derive(Default)]
 pub(crate) struct Comparison {
     left: Vec<Compared<Vec<u8>>>,

@@ -1,7 +1,7 @@
 //! Paths in URLs: conversion from percent-encoded bytes to validated names, and back.
 //!
-//! A path is bytes, not UTF-8. Nothing is normalized: components that a browser would resolve (`..`, `//`) are rejected, so that a
-//! request always refers to the file that it appears to name.
+//! A path is bytes, not UTF-8. Nothing is normalized: components that a browser would resolve (`..`, `//`)
+//! are rejected, so that a request always refers to the file that it appears to name.
 
 use std::borrow::Cow;
 

@@ -1,10 +1,11 @@
 //! The `Range` header (RFC 9110, section 14): the requested bytes of a file.
 //!
-//! One range is served as 206. For several ranges, other units or an unparsable value, the response is the entire file, as
-//! the RFC allows.
+//! One range is served as 206. For several ranges, other units or an unparsable value, the response is the
+//! entire file, as the RFC allows.
 //!
-//! No crate is used: `headers` 0.4 treats a suffix longer than the file as unsatisfiable and rejects `BYTES=`, `http-range-header`
-//! also rejects leading zeros, and both reject positions beyond 64 bits; RFC 9110 allows all of these.
+//! No crate is used: `headers` 0.4 treats a suffix longer than the file as unsatisfiable and rejects
+//! `BYTES=`, `http-range-header` also rejects leading zeros, and both reject positions beyond 64 bits; RFC
+//! 9110 allows all of these.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Selected {

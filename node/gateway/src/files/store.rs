@@ -1,10 +1,12 @@
 //! Stores uploads atomically, by writing the data before linking the name.
 //!
-//! A body that is received as one chunk is stored with one command. Any other is written to an unnamed file as it arrives, and that file
-//! is linked after the last byte. In both cases the same command creates missing directories and replaces an existing file. If an
-//! upload fails or is dropped, its unnamed file is closed and thereby removed.
+//! A body that is received as one chunk is stored with one command. Any other is written to an unnamed file
+//! as it arrives, and that file is linked after the last byte. In both cases the same command creates missing
+//! directories and replaces an existing file. If an upload fails or is dropped, its unnamed file is closed
+//! and thereby removed.
 //!
-//! REST and WebDAV call [`Upload::run`]. S3 calls its steps, because it resolves the path differently and verifies digests.
+//! REST and WebDAV call [`Upload::run`]. S3 calls its steps, because it resolves the path differently and
+//! verifies digests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,7 +39,8 @@ use super::upload_body::{Piece, UploadBody};
 /// Age after which the target of an upload is resolved again, because it may have changed.
 const TARGET_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// Mode bits that are kept from a replaced file: only the permissions. Setuid and setgid must not apply to new data.
+/// Mode bits that are kept from a replaced file: only the permissions. Setuid and setgid must not apply to
+/// new data.
 const KEPT_MODE_BITS: u16 = 0o777;
 
 /// The maximum number and total size of the extended attributes that are kept from a replaced file.
@@ -130,7 +133,8 @@ impl Inspect for () {
 impl Upload {
     /// Stores `body` and returns the file.
     pub(crate) async fn run(self, body: Body) -> Result<Stored, ApiError> {
-        // Resolve before reading the body, so that a client waiting for "100 Continue" does not send it in vain.
+        // Resolve before reading the body, so that a client waiting for "100 Continue" does not send it in
+        // vain.
         let mut target = self.resolve_target().await?;
         let staged = self.receive(&target, body, &mut ()).await?;
         if !target.is_recent_for(&staged) {
@@ -183,7 +187,8 @@ impl Upload {
                 }
                 let written = self.write_in_turn(file.handle, offset, piece).await;
                 if let Err(error) = written.and_then(|()| file.check_written()) {
-                    // Without the response, the client would take a lack of space for a broken connection, and try again.
+                    // Without the response, the client would take a lack of space for a broken connection,
+                    // and try again.
                     if error.status == axum::http::StatusCode::INSUFFICIENT_STORAGE {
                         body.discard();
                     }
@@ -204,8 +209,8 @@ impl Upload {
         })
     }
 
-    /// Rejects a file that is larger than an entire quota, before its body is sent. The current usage decides nothing here,
-    /// because it includes deleted files that the leader frees on demand.
+    /// Rejects a file that is larger than an entire quota, before its body is sent. The current usage decides
+    /// nothing here, because it includes deleted files that the leader frees on demand.
     ///
     /// REST does not call this, because its clients would get a broken pipe instead of the error.
     pub(crate) async fn check_announced_size(&self, target: &Target) -> Result<(), ApiError> {
@@ -296,7 +301,8 @@ impl Upload {
         self.target(&directory, missing, existing, default_acl).await
     }
 
-    /// Returns the target for a resolved path. `directory` is its deepest existing directory, which has `default_acl`.
+    /// Returns the target for a resolved path. `directory` is its deepest existing directory, which has
+    /// `default_acl`.
     pub(crate) async fn target(
         &self,
         directory: &Attributes,
@@ -306,7 +312,8 @@ impl Upload {
     ) -> Result<Target, ApiError> {
         let resolved = Instant::now();
         let Owner { uid, gid } = self.access.owner_in(directory);
-        // Missing directories pass on the group and the permissions of `directory`, so one umask serves all of them.
+        // Missing directories pass on the group and the permissions of `directory`, so one umask serves all
+        // of them.
         let umask = self.access.umask_in(directory).await?;
         let mut new_file = NewFile {
             uid,
@@ -364,7 +371,8 @@ impl Upload {
         })
     }
 
-    /// Gives `staged` its name. Returns `None` if the target has changed concurrently, and must be resolved again.
+    /// Gives `staged` its name. Returns `None` if the target has changed concurrently, and must be resolved
+    /// again.
     pub(crate) async fn try_link(
         &self,
         staged: &Staged,
@@ -411,7 +419,8 @@ fn exists(path: &FilePath) -> ApiError {
     .hint("with If-None-Match: * an existing file is not replaced; omit the header to replace it")
 }
 
-/// Drops the attributes that describe the old data, such as file capabilities and signatures. The rest must fit into one command.
+/// Drops the attributes that describe the old data, such as file capabilities and signatures. The rest must
+/// fit into one command.
 fn kept_attributes(mut found: Xattrs) -> Xattrs {
     found.retain(|(name, _)| {
         name.as_bytes().starts_with(b"user.") || AclKind::of(name) == Some(AclKind::Access)

@@ -43,7 +43,8 @@ pub(crate) fn push_head(out: &mut Vec<u8>, mut header: Header, path: &[u8], targ
     out.extend_from_slice(header.as_bytes());
 }
 
-/// Like [`push_head`], for a file of `size` bytes of which only `ranges` follow (GNU's sparse format). The rest are holes.
+/// Like [`push_head`], for a file of `size` bytes of which only `ranges` follow (GNU's sparse format). The
+/// rest are holes.
 pub(crate) fn push_sparse_head(
     out: &mut Vec<u8>,
     mut header: Header,
@@ -81,7 +82,8 @@ pub(crate) fn push_sparse_head(
 }
 
 fn set_text(out: &mut Vec<u8>, field: &mut [u8; 100], kind: EntryType, text: &[u8]) {
-    // Fill the field even if the text is too long for it, because bsdtar treats a link with an empty target field as a regular file.
+    // Fill the field even if the text is too long for it, because bsdtar treats a link with an empty target
+    // field as a regular file.
     let fitting = text.len().min(field.len());
     field[..fitting].copy_from_slice(&text[..fitting]);
     if text.len() > field.len() {

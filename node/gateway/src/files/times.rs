@@ -1,4 +1,5 @@
-//! Timestamps in HTTP headers. Applications can set arbitrary timestamps, and those that HTTP dates cannot express are omitted.
+//! Timestamps in HTTP headers. Applications can set arbitrary timestamps, and those that HTTP dates cannot
+//! express are omitted.
 
 use quorumfs_proto::Timestamp;
 

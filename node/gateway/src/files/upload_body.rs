@@ -1,7 +1,7 @@
 //! Splits an upload's body into chunks as it arrives, buffering less than two chunks.
 //!
-//! An upload that gets none of the node's [`chunk_buffers`](super::chunk_buffers) is stored in shorter chunks. None crosses a
-//! multiple of the full size, so that later ones can be whole again.
+//! An upload that gets none of the node's [`chunk_buffers`](super::chunk_buffers) is stored in shorter
+//! chunks. None crosses a multiple of the full size, so that later ones can be whole again.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -68,13 +68,14 @@ impl UploadBody {
     /// Returns the next bytes as they have arrived, or `None` at the end.
     ///
     /// # Errors
-    /// 400 if the body is truncated or does not match `Content-Length`, 408 if it stalls, 413 if it exceeds the maximum file size.
+    /// 400 if the body is truncated or does not match `Content-Length`, 408 if it stalls, 413 if it exceeds
+    /// the maximum file size.
     pub(crate) async fn next_frame(&mut self) -> Result<Option<Bytes>, ApiError> {
         Ok(self.has_more().await?.then(|| std::mem::take(&mut self.buffered)))
     }
 
-    /// Returns the next chunk, which is short if it is the last or `budget` has no buffer for it. An empty one
-    /// marks the end.
+    /// Returns the next chunk, which is short if it is the last or `budget` has no buffer for it. An empty
+    /// one marks the end.
     pub(super) async fn next_piece(&mut self, budget: &MemoryBudget) -> Result<Piece, ApiError> {
         let began = Instant::now();
         self.has_more().await?;

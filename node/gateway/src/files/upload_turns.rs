@@ -1,8 +1,10 @@
-//! Decides which upload may store its next chunk, so that bodies are read only as fast as the cluster stores them.
+//! Decides which upload may store its next chunk, so that bodies are read only as fast as the cluster stores
+//! them.
 //!
-//! Clients time out if they cannot send for a while, and also if the response does not soon follow their last byte, although megabytes
-//! may then still be in socket buffers. Serving uploads in order would cause the first timeout, and equal shares the second. Turns
-//! therefore alternate between the upload that has waited longest and the one that is closest to its end.
+//! Clients time out if they cannot send for a while, and also if the response does not soon follow their last
+//! byte, although megabytes may then still be in socket buffers. Serving uploads in order would cause the
+//! first timeout, and equal shares the second. Turns therefore alternate between the upload that has waited
+//! longest and the one that is closest to its end.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,7 +13,8 @@ use parking_lot::Mutex;
 use quorumfs_flow::{BULK_BYTES_MIN, Window, WindowPermit};
 use tokio::sync::oneshot;
 
-/// The bytes in flight on the slowest link. They keep all hops of a replication chain busy, and drain in 5 s at 10 Mbit/s.
+/// The bytes in flight on the slowest link. They keep all hops of a replication chain busy, and drain in 5 s
+/// at 10 Mbit/s.
 const WINDOW_BYTES_MIN: usize = 6 << 20;
 
 /// The turns of all uploads of a node.
@@ -35,8 +38,8 @@ impl UploadTurns {
         })
     }
 
-    /// Waits for the turn of an upload with `remaining_bytes` to store `chunk_bytes`. The caller completes the permit when its chunk
-    /// is stored. Returns `None` if the runtime is shutting down.
+    /// Waits for the turn of an upload with `remaining_bytes` to store `chunk_bytes`. The caller completes
+    /// the permit when its chunk is stored. Returns `None` if the runtime is shutting down.
     pub(super) async fn next(
         self: Arc<Self>,
         chunk_bytes: usize,
@@ -44,8 +47,8 @@ impl UploadTurns {
     ) -> Option<WindowPermit> {
         let (sender, receiver) = oneshot::channel();
         self.queue.lock().waiting.push_back((remaining_bytes, sender));
-        // Each waiting upload requests one permit, but the recipient is chosen only when the permit is available. It may
-        // thus get a permit of another size, but their sum is right.
+        // Each waiting upload requests one permit, but the recipient is chosen only when the permit is
+        // available. It may thus get a permit of another size, but their sum is right.
         quorumfs_runtime::spawn(async move {
             let permit = self.window.admit(chunk_bytes.max(BULK_BYTES_MIN)).await;
             if let Some(chosen) = self.queue.lock().choose() {

@@ -1,15 +1,18 @@
 //! Walks a tree in the byte order of its paths, starting after any path, with bounded memory.
 //!
-//! The cluster lists a directory in the order of its cookies, not of its names. So a directory is read completely, and
-//! the smallest entries after the last returned one are kept, up to a bound; when they are used up and there are more,
-//! the directory is read again. A directory of 100,000 entries is read a few times for a page of 10,000.
+//! The cluster lists a directory in the order of its cookies, not of its names. So a directory is read
+//! completely, and the smallest entries after the last returned one are kept, up to a bound; when they are
+//! used up and there are more, the directory is read again. A directory of 100,000 entries is read a few
+//! times for a page of 10,000.
 //!
-//! Complete paths are compared bytewise: `a.txt` precedes `a/x`, because `.` is less than `/`. So a directory has
-//! two positions among its siblings: its entry at `name`, and its contents at `name/`.
+//! Complete paths are compared bytewise: `a.txt` precedes `a/x`, because `.` is less than `/`. So a directory
+//! has two positions among its siblings: its entry at `name`, and its contents at `name/`.
 //!
-//! Entries that are created or removed during the walk may be listed or not; every other entry is listed exactly once.
+//! Entries that are created or removed during the walk may be listed or not; every other entry is listed
+//! exactly once.
 //!
-//! Where the order does not matter, [`Descendants`] reads each directory only once, but keeps the path of every pending directory.
+//! Where the order does not matter, [`Descendants`] reads each directory only once, but keeps the path of
+//! every pending directory.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -25,7 +28,8 @@ use super::path::child_path;
 /// The maximum number of buffered entries per directory (about 5 MiB).
 const LEVEL_ITEMS_MAX: usize = 16 << 10;
 
-/// The maximum number of buffered entries in total. Beyond it, the outer directories' entries are dropped and read again later.
+/// The maximum number of buffered entries in total. Beyond it, the outer directories' entries are dropped and
+/// read again later.
 const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
 
 /// The number of entries that a walk needs to make reasonable progress (about 160 KiB).
@@ -61,7 +65,8 @@ pub(crate) enum Step {
     End,
 }
 
-/// A filter on an entry's path and type. It runs before entries are buffered, so that a search reads a large directory only once.
+/// A filter on an entry's path and type. It runs before entries are buffered, so that a search reads a large
+/// directory only once.
 pub(crate) type Wanted<'a> = &'a (dyn Fn(&[u8], FileKind) -> bool + Sync);
 
 /// A walk in progress.
@@ -85,7 +90,8 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Returns whether the walk may buffer this many `items`. Never waits, because other walks may be arbitrarily slow.
+    /// Returns whether the walk may buffer this many `items`. Never waits, because other walks may be
+    /// arbitrarily slow.
     fn extends_to(&self, items: usize) -> bool {
         let covers = |extra: &Reservation| extra.try_grow_to((items - self.own_items) * ENTRY_BYTES);
         items <= self.own_items || (items <= ITEMS_MAX && self.extra.as_ref().is_some_and(covers))
@@ -99,7 +105,8 @@ struct Level {
     /// Only names with this prefix are listed.
     partial: Vec<u8>,
     from: Bound,
-    /// The next items. The key of an entry is its name, and that of a directory's contents has a trailing `/`.
+    /// The next items. The key of an entry is its name, and that of a directory's contents has a trailing
+    /// `/`.
     pending: BTreeMap<Vec<u8>, Attributes>,
     /// Whether there are no items after `pending`.
     complete: bool,
@@ -123,9 +130,10 @@ impl Bound {
 }
 
 impl<'a, D: Directories> Walk<'a, D> {
-    /// Starts a walk of the directory `inode` at `path` (with a trailing `/`, or empty). Of that directory's own entries, only
-    /// names that begin with `partial` are included. Only paths that sort after `after` are listed; an empty `after` excludes
-    /// nothing. Once `deadline` has passed, the walk pauses before it enters the next subdirectory.
+    /// Starts a walk of the directory `inode` at `path` (with a trailing `/`, or empty). Of that directory's
+    /// own entries, only names that begin with `partial` are included. Only paths that sort after `after` are
+    /// listed; an empty `after` excludes nothing. Once `deadline` has passed, the walk pauses before it
+    /// enters the next subdirectory.
     pub(crate) fn new(
         directories: &'a D,
         wanted: Wanted<'a>,
@@ -155,7 +163,8 @@ impl<'a, D: Directories> Walk<'a, D> {
         walk
     }
 
-    /// Grows `extra` for the entries beyond `own_items`. While it cannot grow, large directories are read more often.
+    /// Grows `extra` for the entries beyond `own_items`. While it cannot grow, large directories are read
+    /// more often.
     pub(crate) fn within(mut self, own_items: usize, extra: Reservation) -> Walk<'a, D> {
         self.allowance = Allowance {
             own_items,
@@ -202,7 +211,8 @@ impl<'a, D: Directories> Walk<'a, D> {
             if !path.ends_with(b"/") {
                 return Ok(Step::Entry(WalkEntry { path, attributes }));
             }
-            // Pause only beyond the start path; otherwise the next walk would start at the same path and make no progress.
+            // Pause only beyond the start path; otherwise the next walk would start at the same path and make
+            // no progress.
             let progress = path > self.after;
             if progress && Instant::now() >= self.deadline {
                 return Ok(Step::Paused { at: path });
@@ -238,7 +248,8 @@ impl Level {
             if !self.from.includes(&key) {
                 return;
             }
-            // Once an item has been dropped, keeping a greater one would skip it, so the buffer must not grow any more.
+            // Once an item has been dropped, keeping a greater one would skip it, so the buffer must not grow
+            // any more.
             let items = self.pending.len() + 1;
             if !self.complete || items > LEVEL_ITEMS_MAX || !allowance.extends_to(items) {
                 self.complete = false;
@@ -586,7 +597,8 @@ mod tests {
 
     #[test]
     fn outer_levels_are_forgotten_and_read_again() {
-        // Five levels. At each level, more siblings follow the directory being entered than the walk keeps for all levels together.
+        // Five levels. At each level, more siblings follow the directory being entered than the walk keeps
+        // for all levels together.
         let mut paths = BTreeSet::new();
         let mut prefix = Vec::new();
         for _ in 0..6 {

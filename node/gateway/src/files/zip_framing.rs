@@ -1,8 +1,11 @@
-//! Produces the bytes that surround the files of an uncompressed ZIP archive. The caller sends the files' data without copying it.
+//! Produces the bytes that surround the files of an uncompressed ZIP archive. The caller sends the files'
+//! data without copying it.
 //!
 //! Invariants:
-//! - Only [`ZipFraming::finish`] returns the index (the central directory), without which readers reject an archive.
-//! - The index stays in memory until then. Its size is limited for each archive, and by the node's memory budget.
+//! - Only [`ZipFraming::finish`] returns the index (the central directory), without which readers reject an
+//!   archive.
+//! - The index stays in memory until then. Its size is limited for each archive, and by the node's memory
+//!   budget.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -21,9 +24,11 @@ use super::budget::Reservation;
 
 /// The maximum memory of one archive's index: about 170,000 entries with paths of 80 bytes.
 const INDEX_BYTES_MAX: usize = 128 << 20;
-/// An upper bound on the memory of an entry, without its path: its record and its encoding, in vectors that may be half empty.
+/// An upper bound on the memory of an entry, without its path: its record and its encoding, in vectors that
+/// may be half empty.
 const ENTRY_BYTES: usize = 512;
-/// The extra field that has the modification time in UTC. The standard field has no time zone, and a precision of 2 s.
+/// The extra field that has the modification time in UTC. The standard field has no time zone, and a
+/// precision of 2 s.
 const EXTENDED_TIMESTAMP: u16 = 0x5455;
 
 /// An archive that is being written.
@@ -36,7 +41,8 @@ pub(crate) struct ZipFraming {
     ambiguous: HashSet<String>,
 }
 
-/// Keeps what is written during [`Output::capture`]. It discards the rest: file data, and the index that a dropped writer emits.
+/// Keeps what is written during [`Output::capture`]. It discards the rest: file data, and the index that a
+/// dropped writer emits.
 #[derive(Clone, Default)]
 struct Output(Arc<Mutex<Option<Vec<u8>>>>);
 

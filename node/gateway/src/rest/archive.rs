@@ -1,7 +1,8 @@
 //! `GET /archive/{path}`: streams a directory as a tar or ZIP archive, with bounded memory.
 //!
-//! Each file is consistent in itself, but the archive is not a point-in-time snapshot. An error aborts the connection, so that a
-//! client cannot mistake a truncated archive for a complete one. FIFOs, sockets and devices are skipped.
+//! Each file is consistent in itself, but the archive is not a point-in-time snapshot. An error aborts the
+//! connection, so that a client cannot mistake a truncated archive for a complete one. FIFOs, sockets and
+//! devices are skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +32,8 @@ use crate::files::tar_head::{ZEROS, header_of, padding, push_head};
 use crate::files::walk::{Depth, OWN_ITEMS_MIN, Step, Walk, WalkEntry, Wanted};
 use crate::files::zip_framing::ZipFraming;
 
-/// Effectively unlimited: `Walk` requires a deadline, but an archive takes as long as its client needs to read it.
+/// Effectively unlimited: `Walk` requires a deadline, but an archive takes as long as its client needs to
+/// read it.
 const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
 
 /// The parameters of a request.
@@ -51,9 +53,10 @@ enum Format {
 
 /// Returns a directory, or some of its entries, as a tar or ZIP archive.
 ///
-/// Paths in the archive begin with the name of the directory (`files` for the root). If a file is written in place while it is
-/// read, the connection is aborted. The same happens if a ZIP archive exceeds the node's memory for indexes, which suffices for at
-/// least 100,000 entries with paths of 250 bytes. ZIP archives are not compressed.
+/// Paths in the archive begin with the name of the directory (`files` for the root). If a file is written in
+/// place while it is read, the connection is aborted. The same happens if a ZIP archive exceeds the node's
+/// memory for indexes, which suffices for at least 100,000 entries with paths of 250 bytes. ZIP archives are
+/// not compressed.
 #[utoipa::path(
     get,
     path = "/archive/{*path}",
@@ -96,7 +99,8 @@ pub(crate) async fn archive_of(
     for below in &chosen {
         let whole = FilePath::from_names([&names, below.names()].concat()).expect("a path has a name");
         let attributes = find_entry(&access, &whole).await?;
-        // A ZIP archive cannot have a path twice. The walk of a directory reaches everything in it except its snapshots.
+        // A ZIP archive cannot have a path twice. The walk of a directory reaches everything in it except its
+        // snapshots.
         let mut parents = (1..below.names().len()).map(|depth| below.names().split_at(depth));
         if parents.any(|(parent, rest)| all.contains(parent) && !rest.iter().any(Name::is_of_snapshots)) {
             continue;
@@ -210,8 +214,8 @@ fn member(
     }
 }
 
-/// Opens the file `inode`, listed at `path` in the archive of `directory`. If it has been replaced, as when an editor saves, opens
-/// the new file.
+/// Opens the file `inode`, listed at `path` in the archive of `directory`. If it has been replaced, as when
+/// an editor saves, opens the new file.
 async fn open(
     access: &Access,
     directory: &[Name],

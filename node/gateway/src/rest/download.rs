@@ -1,4 +1,5 @@
-//! `GET` and `HEAD` of `/download/{path}` and `/upload/{path}`: decodes the request, selects the byte range and streams it.
+//! `GET` and `HEAD` of `/download/{path}` and `/upload/{path}`: decodes the request, selects the byte range
+//! and streams it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,8 +49,8 @@ pub(crate) enum Description {
 
 /// Downloads a file, or a byte range of it.
 ///
-/// All bytes belong to the version in the `ETag`; if that version cannot be read to the end, the connection is aborted.
-/// `/download/{path}` and `/upload/{path}` return the same response.
+/// All bytes belong to the version in the `ETag`; if that version cannot be read to the end, the connection
+/// is aborted. `/download/{path}` and `/upload/{path}` return the same response.
 #[utoipa::path(
     method(get, head),
     path = "/download/{*path}",
@@ -144,8 +145,8 @@ async fn attempt(
     Ok(Some(response))
 }
 
-/// Returns a response with the `selected` bytes of `file` and the headers that describe the range. Without a file, it has no
-/// body. Returns `None` if the file no longer has the version in `attributes`.
+/// Returns a response with the `selected` bytes of `file` and the headers that describe the range. Without a
+/// file, it has no body. Returns `None` if the file no longer has the version in `attributes`.
 pub(crate) async fn respond(
     access: &Access,
     file: Option<OpenFile>,
@@ -212,7 +213,8 @@ fn describe(headers: &mut HeaderMap, path: &FilePath, object: Option<&Object>) {
 }
 
 fn validators(headers: &mut HeaderMap, attributes: &Attributes) {
-    // Force revalidation. Otherwise a browser may show a cached file for days, even after it was replaced or the user logged out.
+    // Force revalidation. Otherwise a browser may show a cached file for days, even after it was replaced or
+    // the user logged out.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
     headers.insert(ETAG, ascii(conditional::etag(attributes)));
     if let Some(date) = times::http_date(attributes.mtime) {

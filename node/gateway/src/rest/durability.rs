@@ -1,5 +1,5 @@
-//! `/durability`: the default durability mode of mounts, and the cluster's write-back settings. Later settings
-//! appear only in `/settings`.
+//! `/durability`: the default durability mode of mounts, and the cluster's write-back settings. Later
+//! settings appear only in `/settings`.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -20,8 +20,8 @@ const _: () = assert!(EVICTION_S_MIN == 3 && EVICTION_S_MAX == 60);
 const EXAMPLE: &str =
     r#"{"durability": "fsync", "eviction_s": 15, "defer_appends": true, "defer_rewrites": true}"#;
 
-/// Returns only the operations that are needed, so that a cluster without the newer settings still accepts a change of the
-/// durability mode.
+/// Returns only the operations that are needed, so that a cluster without the newer settings still accepts a
+/// change of the durability mode.
 fn operations_of(change: DurabilityChange) -> Result<Vec<Operation>, ApiError> {
     let mut operations = Vec::from_iter(change.durability.map(Operation::SetDurability));
     if change.eviction_s.is_some() || change.defer_appends.is_some() {
@@ -92,8 +92,8 @@ pub(super) async fn older_settings(
 
 /// Changes the given settings atomically.
 ///
-/// Running mounts keep their durability mode, but adopt the other settings. Writes through the REST API are always durable when
-/// acknowledged.
+/// Running mounts keep their durability mode, but adopt the other settings. Writes through the REST API are
+/// always durable when acknowledged.
 #[utoipa::path(
     put,
     path = "/durability",

@@ -1,7 +1,7 @@
 //! `GET /files`: paginated file listings.
 //!
-//! A sorted directory is read once for each page, and only the entries up to the end of the page are kept: the last page of 100,000
-//! entries costs as much time as the first, and up to about 30 MiB of memory.
+//! A sorted directory is read once for each page, and only the entries up to the end of the page are kept:
+//! the last page of 100,000 entries costs as much time as the first, and up to about 30 MiB of memory.
 
 mod natural;
 
@@ -305,7 +305,8 @@ const LIMIT_DEFAULT: usize = 1000;
 const LIMIT_MAX: usize = 10_000;
 const PATTERN_BYTES_MAX: usize = 1_024;
 
-/// A glob pattern for names or paths. Patterns are untrusted input, so matching must not backtrack on wildcards.
+/// A glob pattern for names or paths. Patterns are untrusted input, so matching must not backtrack on
+/// wildcards.
 #[derive(Clone, Debug)]
 struct Pattern {
     text: String,
@@ -320,7 +321,8 @@ impl Pattern {
             .backslash_escape(true)
             .case_insensitive(ignores_case)
             .build()?;
-        // `compile_matcher` panics if the pattern is too complex, whereas building a set returns an error, so try that first.
+        // `compile_matcher` panics if the pattern is too complex, whereas building a set returns an error, so
+        // try that first.
         GlobSetBuilder::new().add(glob.clone()).build()?;
         Ok(Pattern {
             text: text.to_string(),
@@ -328,7 +330,8 @@ impl Pattern {
         })
     }
 
-    /// Matches a pattern without a slash against the file name, like `find -name`, and any other against the relative path `below`.
+    /// Matches a pattern without a slash against the file name, like `find -name`, and any other against the
+    /// relative path `below`.
     fn matches(&self, below: &[u8]) -> bool {
         let name = below.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
         let subject = if self.text.contains('/') { below } else { name };
@@ -480,7 +483,8 @@ impl ListParameters {
         PAGE_BYTES + (self.buffered_entries() + 3 * self.limit) * ENTRY_BYTES
     }
 
-    /// Whether an entry passes the filters. `below` is its path relative to the directory in which the listing begins.
+    /// Whether an entry passes the filters. `below` is its path relative to the directory in which the
+    /// listing begins.
     fn includes(&self, below: &[u8], kind: FileKind) -> bool {
         below.starts_with(&self.prefix.partial)
             && self.includes_kind(kind)

@@ -1,4 +1,5 @@
-//! `/quota/{path}`: reads, sets and removes directory quotas. `/scopes/{path}` removes the other kind of boundary.
+//! `/quota/{path}`: reads, sets and removes directory quotas. `/scopes/{path}` removes the other kind of
+//! boundary.
 
 use axum::Json;
 use axum::http::{StatusCode, Uri};
@@ -108,7 +109,8 @@ pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<StatusCode, ApiEr
 
 /// Forgets that a directory has had mount tokens.
 ///
-/// Renames and hard links may then cross its boundary, unless it has a quota. Later tokens do not see the existing snapshots.
+/// Renames and hard links may then cross its boundary, unless it has a quota. Later tokens do not see the
+/// existing snapshots.
 #[utoipa::path(
     delete,
     path = "/scopes/{*path}",

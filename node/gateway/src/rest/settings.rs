@@ -1,4 +1,5 @@
-//! `/settings`: reads and changes the settings of the cluster, whichever [`quorumfs_proto::settings`] defines.
+//! `/settings`: reads and changes the settings of the cluster, whichever [`quorumfs_proto::settings`]
+//! defines.
 
 use axum::Json;
 use axum::http::StatusCode;

@@ -1,7 +1,7 @@
 //! The format of share links, and the downloads that they permit. The daemon signs and verifies them.
 //!
-//! A link is `GRANT/PATH` for a file, and `GRANT/PATH.tar` for a directory. `GRANT` is the URL-safe Base64 of the kind (one byte), the
-//! issuer and the expiry time (eight bytes each, big-endian), and the signature.
+//! A link is `GRANT/PATH` for a file, and `GRANT/PATH.tar` for a directory. `GRANT` is the URL-safe Base64 of
+//! the kind (one byte), the issuer and the expiry time (eight bytes each, big-endian), and the signature.
 //!
 //! Invariant: a link reaches only its own path, and only while that has the same kind. Its query is ignored.
 
@@ -66,7 +66,8 @@ impl Share {
         .concat()
     }
 
-    /// Returns the bytes that the signature covers. The path is decoded, because mail programs and proxies change its encoding.
+    /// Returns the bytes that the signature covers. The path is decoded, because mail programs and proxies
+    /// change its encoding.
     pub fn signed_bytes(&self) -> Vec<u8> {
         [self.head(), joined(&self.path)].concat()
     }
@@ -107,8 +108,9 @@ pub fn invalid_link() -> ApiError {
         .hint("check that all of it was copied, or ask its sender for a new one")
 }
 
-/// Whether an entry of an archive is outside the unfinished S3 uploads. S3 hides those, so their owner would not know that a link
-/// to the bucket includes them. `tar` creates their parent by itself if it also has other files.
+/// Whether an entry of an archive is outside the unfinished S3 uploads. S3 hides those, so their owner would
+/// not know that a link to the bucket includes them. `tar` creates their parent by itself if it also has
+/// other files.
 fn is_shared(path: &[u8], kind: FileKind) -> bool {
     let is_parent = path.rsplit(|byte| *byte == b'/').next() == Some(UPLOADS_DIRECTORY.as_bytes());
     !(is_in_unfinished_upload(path) || (is_parent && kind == FileKind::Directory))
@@ -118,7 +120,8 @@ impl Gateway {
     /// Returns the type of `path`, as seen by a token that is restricted to `home`.
     ///
     /// # Errors
-    /// 400 for the root and for `.snapshots`, 404 if the path does not exist, and 409 if it is neither a file nor a directory.
+    /// 400 for the root and for `.snapshots`, 404 if the path does not exist, and 409 if it is neither a file
+    /// nor a directory.
     pub async fn share_kind(&self, path: &[Name], home: Vec<Name>) -> Result<ShareKind, ApiError> {
         let path = FilePath::from_names(path.to_vec()).ok_or(PathError::Empty)?;
         let access = Caller::internal(&self.0, home).access().await?;
@@ -172,7 +175,8 @@ impl Gateway {
             _ => error,
         })?;
         let headers = [
-            // The URL is a secret, which neither the sites that a document refers to nor search engines may pass on.
+            // The URL is a secret, which neither the sites that a document refers to nor search engines may
+            // pass on.
             ("referrer-policy", "no-referrer"),
             ("x-robots-tag", "noindex"),
             // A proxy's cache would serve an archive after its link has ended.

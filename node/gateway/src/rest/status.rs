@@ -11,7 +11,8 @@ use crate::files::{ClientHandle, names_of};
 
 /// Returns the status of this node.
 ///
-/// The status includes the node's identity, the leader, and cluster health. It is available even without a quorum.
+/// The status includes the node's identity, the leader, and cluster health. It is available even without a
+/// quorum.
 #[utoipa::path(
     get,
     path = "/status",

@@ -63,7 +63,8 @@ pub(crate) async fn upload(caller: Caller, request: Request) -> Result<Response,
     Ok((replayed, created(&path, &stored)).into_response())
 }
 
-/// Stores the body of `request` at `path`. Also returns whether the result was replayed from the idempotency cache.
+/// Stores the body of `request` at `path`. Also returns whether the result was replayed from the idempotency
+/// cache.
 pub(crate) async fn store(
     caller: Caller,
     request: Request,

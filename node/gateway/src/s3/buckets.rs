@@ -22,7 +22,8 @@ use crate::files::entries::Entries;
 use crate::files::error::CallError;
 use crate::files::locate::{display_names, kind_name};
 
-/// The region that buckets report, which is the default of most clients. Requests may be signed for any region.
+/// The region that buckets report, which is the default of most clients. Requests may be signed for any
+/// region.
 const REGION: &str = "us-east-1";
 /// Maximum number of buckets in a response, as in S3.
 const PAGE_BUCKETS_MAX: usize = 10_000;
@@ -111,7 +112,8 @@ pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> 
         .map(|name| Ownership::named(name.as_bytes()))
         .transpose()?;
     let (access, path) = (&request.access, &request.bucket_path);
-    // The token's directory is created too if it is missing, as by a REST upload. The token's holder has no other way to do that.
+    // The token's directory is created too if it is missing, as by a REST upload. The token's holder has no
+    // other way to do that.
     for _ in 0..ATTEMPTS_MAX + access.caller.home.len() {
         let resolved = Resolved::of(access, path, 0).await?;
         if resolved.lookup.blocked_by.is_some() {
@@ -120,7 +122,8 @@ pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> 
                 "the token is restricted to '{home}', which is not a directory; use another token"
             )));
         }
-        // Clients such as rclone create the bucket before they upload, so an existing one need not have a valid name.
+        // Clients such as rclone create the bucket before they upload, so an existing one need not have a
+        // valid name.
         match resolved.lookup.found.as_ref().map(|found| found.attributes.kind) {
             Some(FileKind::Directory) => {
                 return Err(Code::BucketAlreadyOwnedByYou.because("the bucket exists already"));

@@ -1,5 +1,5 @@
-//! The preconditions of S3 requests. They are those of HTTP, except that an ETag need not be quoted, and that the dates of
-//! reads may have any form of RFC 2822.
+//! The preconditions of S3 requests. They are those of HTTP, except that an ETag need not be quoted, and that
+//! the dates of reads may have any form of RFC 2822.
 //!
 //! A write that passes here must also require, in its command, that the key is still as it was seen.
 
@@ -35,7 +35,8 @@ fn tags(list: &[u8]) -> Vec<String> {
         .collect()
 }
 
-/// Rewrites a date in the form that HTTP requires. Another form, such as a day with one digit, would make its condition be ignored.
+/// Rewrites a date in the form that HTTP requires. Another form, such as a day with one digit, would make its
+/// condition be ignored.
 fn standard_date(value: &HeaderValue) -> Option<HeaderValue> {
     let date = jiff::fmt::rfc2822::parse(value.to_str().ok()?).ok()?;
     let seconds = date.timestamp().as_second();
@@ -84,7 +85,8 @@ pub(super) fn failed(object: &Object) -> S3Error {
 /// The name under which the record of an unfinished upload has its condition, among the headers.
 const STORED_NAME: &str = "condition";
 
-/// The state that a key must have for a write or a delete. Unfinished uploads store it, so do not change its fields.
+/// The state that a key must have for a write or a delete. Unfinished uploads store it, so do not change its
+/// fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WriteCondition {
     /// The ETags of `If-Match`.
@@ -108,7 +110,8 @@ impl WriteCondition {
         })
     }
 
-    /// Adds the condition to the record of a new multipart upload. Some clients state it only there, and expect it to hold at the end.
+    /// Adds the condition to the record of a new multipart upload. Some clients state it only there, and
+    /// expect it to hold at the end.
     pub(super) fn store(&self, record: &mut ObjectRecord) {
         if *self != WriteCondition::default() {
             record.headers.push((STORED_NAME.into(), codec::encode(self)));

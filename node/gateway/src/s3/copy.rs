@@ -1,7 +1,8 @@
 //! CopyObject, and the source of a copied part. A copy shares the extents of its source, so no data moves.
 //!
-//! A copy has exactly the version of the source that met the preconditions. The source stays open, so replacing or deleting it
-//! has no effect. Content versions only grow, so one check after the last command detects any write in place.
+//! A copy has exactly the version of the source that met the preconditions. The source stays open, so
+//! replacing or deleting it has no effect. Content versions only grow, so one check after the last command
+//! detects any write in place.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,7 +29,8 @@ use crate::files::copying::share_range;
 use crate::files::error::ApiError;
 use crate::files::store::Parents;
 
-/// The maximum amount of data that one request reads to compute digests. It is the largest source that S3 copies.
+/// The maximum amount of data that one request reads to compute digests. It is the largest source that S3
+/// copies.
 const HASHED_BYTES_MAX: u64 = 5 << 30;
 
 impl Found {
@@ -91,7 +93,8 @@ impl Found {
         Ok(digests_of(Content::new(access, file, seen, memory), range, &expected).await?)
     }
 
-    /// Returns the record and the parts of a copy. The data is read only if the source lacks a checksum with `algorithm`.
+    /// Returns the record and the parts of a copy. The data is read only if the source lacks a checksum with
+    /// `algorithm`.
     async fn describe_copy(
         &self,
         access: &Access,

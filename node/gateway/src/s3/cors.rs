@@ -1,6 +1,7 @@
 //! CORS: stores the rules of a bucket, answers preflights, and finds the headers for other responses.
 //!
-//! Invariant: CORS grants no access. It only tells a browser which pages may send a request and read its response.
+//! Invariant: CORS grants no access. It only tells a browser which pages may send a request and read its
+//! response.
 
 use axum::http::header::{ORIGIN, VARY};
 use axum::http::{HeaderMap, Method, StatusCode};
@@ -70,8 +71,9 @@ pub(super) async fn permit(
         .and_then(|rules| rules.permit(request)))
 }
 
-/// A preflight has no credentials, except in a presigned URL, so it cannot tell apart the buckets that several tokens have under one
-/// name. Any of them may then permit it. The request itself gets the headers of its own bucket.
+/// A preflight has no credentials, except in a presigned URL, so it cannot tell apart the buckets that
+/// several tokens have under one name. Any of them may then permit it. The request itself gets the headers of
+/// its own bucket.
 pub(super) async fn preflight(caller: Caller, options: &S3Options, head: &Head) -> Result<Response, S3Error> {
     let header = |name| text(&head.headers, name);
     let (Some(origin), Some(method)) = (header(ORIGIN.as_str()), header("access-control-request-method"))

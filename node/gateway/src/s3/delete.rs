@@ -1,7 +1,7 @@
 //! DeleteObject and DeleteObjects.
 //!
-//! Deleting a key that has no object succeeds, and leaves alone whatever else has that path. A delete never removes
-//! another object, or a directory that has one of the [`folders::SETTINGS`].
+//! Deleting a key that has no object succeeds, and leaves alone whatever else has that path. A delete never
+//! removes another object, or a directory that has one of the [`folders::SETTINGS`].
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -24,7 +24,8 @@ use crate::files::conditional::Version;
 
 /// The maximum number of keys in one request, as in S3.
 const BATCH_KEYS_MAX: usize = 1000;
-/// The number of keys of a batch that are deleted concurrently. It leaves half of the session's lanes to other requests.
+/// The number of keys of a batch that are deleted concurrently. It leaves half of the session's lanes to
+/// other requests.
 const BATCH_CONCURRENCY: usize = 32;
 
 pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
@@ -70,7 +71,8 @@ async fn remove_items(request: &S3Request, document: &Element) -> Result<Xml, S3
                     .optional("VersionId", version)
                     .close();
             }
-            // Without a quorum, each of the other keys would wait for its own timeout. Clients repeat the whole request.
+            // Without a quorum, each of the other keys would wait for its own timeout. Clients repeat the
+            // whole request.
             Err(error) if error.code.status() == StatusCode::SERVICE_UNAVAILABLE => return Err(error),
             Err(error) => {
                 xml.open("Error").echo("Key", key).optional("VersionId", version);
@@ -107,8 +109,8 @@ async fn remove_item(request: &S3Request, item: &Element) -> Result<(), S3Error>
     remove(&request.access, &at, &condition).await
 }
 
-/// Removes a folder that holds nothing but empty directories, as after a recursive delete of a tree from a mount. Listings show it as
-/// a common prefix, but it has no keys with which a client could delete it.
+/// Removes a folder that holds nothing but empty directories, as after a recursive delete of a tree from a
+/// mount. Listings show it as a common prefix, but it has no keys with which a client could delete it.
 async fn remove_prefix(access: &Access, at: &Object, resolved: &Resolved<'_>) -> Result<(), S3Error> {
     let entry = resolved.entry();
     if !at.key.is_folder() || entry.found.as_ref().map(|found| found.kind) != Some(FileKind::Directory) {
@@ -124,7 +126,8 @@ async fn remove_prefix(access: &Access, at: &Object, resolved: &Resolved<'_>) ->
     Ok(())
 }
 
-/// Prunes the empty directories at the end of `path`. A failure does not fail the delete, because S3 hides such directories.
+/// Prunes the empty directories at the end of `path`. A failure does not fail the delete, because S3 hides
+/// such directories.
 async fn try_to_prune(access: &Access, path: &[Name], bucket_depth: usize) {
     if let Err(error) = Box::pin(folders::prune(access, path, bucket_depth)).await {
         tracing::debug!(error = %error.message, "an empty implicit directory was not pruned");

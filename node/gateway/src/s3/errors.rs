@@ -1,6 +1,7 @@
 //! Translates the errors of the code that S3 shares with REST.
 //!
-//! Invariant: an [`S3Error`] that passes through that code as an [`ApiError`] keeps its code, message and headers.
+//! Invariant: an [`S3Error`] that passes through that code as an [`ApiError`] keeps its code, message and
+//! headers.
 
 use axum::http::StatusCode;
 use quorumfs_proto::FsError;

@@ -1,8 +1,9 @@
-//! Directories as S3 sees them: creates folder markers (keys that end in a slash), prunes implicit directories, and removes
-//! buckets and folders that contain no objects.
+//! Directories as S3 sees them: creates folder markers (keys that end in a slash), prunes implicit
+//! directories, and removes buckets and folders that contain no objects.
 //!
-//! A directory is pruned only by `RemoveDirectory`, in a command that requires it to be implicit. Pruning therefore cannot take a
-//! concurrent upload or a new marker with it. A directory that is left behind is hidden from S3.
+//! A directory is pruned only by `RemoveDirectory`, in a command that requires it to be implicit. Pruning
+//! therefore cannot take a concurrent upload or a new marker with it. A directory that is left behind is
+//! hidden from S3.
 
 use quorumfs_proto::command::{Condition, NewKind, Target};
 use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
@@ -25,7 +26,8 @@ use crate::files::error::CallError;
 const CLEARING_STEPS_MAX: usize = 1024;
 /// The maximum number of directories that one command prunes. Each takes three operations.
 const PRUNED_PER_COMMAND_MAX: usize = 64;
-/// The number of directories that one command removes. Each takes up to three operations, and the top needs a few more.
+/// The number of directories that one command removes. Each takes up to three operations, and the top needs a
+/// few more.
 const REMOVED_PER_COMMAND: usize = COMMAND_OPERATIONS_MAX / 4;
 /// The settings that keep S3 from removing a directory, for messages.
 pub(super) const SETTINGS: &str = "a quota, a mount token, a snapshot exclusion or public access";
@@ -84,7 +86,8 @@ fn marking(change: ObjectChange) -> Operation {
     Operation::SetObject { inode, change }
 }
 
-/// Creates the first missing directory of a path, with a command that ends with `last`. Returns `None` if the path has changed.
+/// Creates the first missing directory of a path, with a command that ends with `last`. Returns `None` if the
+/// path has changed.
 pub(super) async fn create(
     access: &Access,
     resolved: &Resolved<'_>,
@@ -114,8 +117,8 @@ pub(super) async fn prune(access: &Access, mut path: &[Name], bucket_depth: usiz
         if path.len() <= bucket_depth {
             break;
         }
-        // The lookup must follow the removal of the last entry. Otherwise concurrent deletes of that entry and of the folder marker
-        // could each leave the directory to the other.
+        // The lookup must follow the removal of the last entry. Otherwise concurrent deletes of that entry
+        // and of the folder marker could each leave the directory to the other.
         let resolved = Resolved::of(access, path, bucket_depth).await?;
         let unused = unused_directories(path, &resolved, bucket_depth);
         let Some(outermost) = unused.last() else {
@@ -131,8 +134,8 @@ pub(super) async fn prune(access: &Access, mut path: &[Name], bucket_depth: usiz
     Ok(())
 }
 
-/// Removes the tree at `top` if it consists of implicit directories, so that an object can take its name. Such a tree remains when
-/// its files are deleted on a mount.
+/// Removes the tree at `top` if it consists of implicit directories, so that an object can take its name.
+/// Such a tree remains when its files are deleted on a mount.
 pub(super) async fn clear_hidden(access: &Access, top: &[Name], bucket_depth: usize) -> Result<(), S3Error> {
     let mut path = top.to_vec();
     for _ in 0..CLEARING_STEPS_MAX {
@@ -158,8 +161,8 @@ pub(super) async fn clear_hidden(access: &Access, top: &[Name], bucket_depth: us
     Ok(())
 }
 
-/// Returns the implicit directories at the end of `path` that contain nothing but each other, innermost first. The first `kept`
-/// components are left out.
+/// Returns the implicit directories at the end of `path` that contain nothing but each other, innermost
+/// first. The first `kept` components are left out.
 fn unused_directories(path: &[Name], resolved: &Resolved<'_>, kept: usize) -> Vec<Entry> {
     let mut unused = Vec::new();
     let Some(mut directory) = resolved.lookup.found.as_ref() else {
@@ -198,8 +201,8 @@ async fn remove(access: &Access, unused: &[Entry]) -> Result<Option<Outcome>, Ca
     unless_outdated(access.apply(operations).await)
 }
 
-/// Returns the operations that must precede the removal of `directory`. They fail if it has received a setting or a folder marker
-/// since it was looked up.
+/// Returns the operations that must precede the removal of `directory`. They fail if it has received a
+/// setting or a folder marker since it was looked up.
 pub(super) fn still_removable(directory: &Object) -> Vec<Operation> {
     let inode = directory.attributes.inode;
     let plain = Operation::Require(Condition::Plain { directory: inode });
@@ -225,9 +228,11 @@ pub(super) enum Obstacle {
     Call(CallError),
 }
 
-/// Removes `top`, whose key is empty if it is a bucket. Nothing is removed until the entire tree is known to have no objects.
+/// Removes `top`, whose key is empty if it is a bucket. Nothing is removed until the entire tree is known to
+/// have no objects.
 ///
-/// Apart from a bucket's unfinished uploads, only empty directories are removed, so a concurrent PUT cannot be lost.
+/// Apart from a bucket's unfinished uploads, only empty directories are removed, so a concurrent PUT cannot
+/// be lost.
 pub(super) async fn remove_empty_tree(access: &Access, top: &Entry, key: &str) -> Result<(), Obstacle> {
     let required = [
         unlocked(top.path.clone(), PathUse::Removes),

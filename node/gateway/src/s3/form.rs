@@ -1,4 +1,5 @@
-//! PostObject: an upload from an HTML form. Once its fields have been read and checked, it is stored like a PutObject.
+//! PostObject: an upload from an HTML form. Once its fields have been read and checked, it is stored like a
+//! PutObject.
 
 use std::sync::Arc;
 

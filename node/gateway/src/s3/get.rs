@@ -1,7 +1,8 @@
 //! GetObject, HeadObject and GetObjectAttributes.
 //!
-//! One query returns the attributes, the record and the first extents, so the headers and all bytes of a response belong to the
-//! same version. If a write in place makes that version unreadable, the response ends short, as for REST.
+//! One query returns the attributes, the record and the first extents, so the headers and all bytes of a
+//! response belong to the same version. If a write in place makes that version unreadable, the response ends
+//! short, as for REST.
 
 use axum::http::header::{CONTENT_TYPE, ETAG, LAST_MODIFIED, RANGE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};

@@ -1,7 +1,7 @@
 //! Hashes a stream of chunks on the blocking pool, so that MD5 cannot delay Raft's heartbeats.
 //!
-//! Each hash function has its own job. The jobs for one chunk run while the caller writes that chunk and receives the next, so at
-//! most one chunk is held here, and none is copied.
+//! Each hash function has its own job. The jobs for one chunk run while the caller writes that chunk and
+//! receives the next, so at most one chunk is held here, and none is copied.
 
 use std::ops::Range;
 
@@ -14,7 +14,8 @@ use crate::files::content::Content;
 use crate::files::error::ApiError;
 use crate::files::store::Inspect;
 
-/// Chunks up to this size are hashed in place. That takes tens of microseconds, about as long as waking the other threads.
+/// Chunks up to this size are hashed in place. That takes tens of microseconds, about as long as waking the
+/// other threads.
 const IN_PLACE_BYTES_MAX: usize = 16 << 10;
 
 /// The hashers of one body.

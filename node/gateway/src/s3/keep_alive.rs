@@ -1,6 +1,7 @@
 //! Keeps a client waiting for an operation that may outlast its read timeout.
 //!
-//! S3 lets copies, completions and batch deletions send the status 200 early, then white space, and finally a result or an error document.
+//! S3 lets copies, completions and batch deletions send the status 200 early, then white space, and finally a
+//! result or an error document.
 
 use std::io;
 use std::time::Duration;
@@ -16,7 +17,8 @@ use super::syntax::error::{RequestLabel, S3Error};
 use super::syntax::xml::{DECLARATION, Xml};
 use crate::files::error::ApiError;
 
-/// Longer than the default request timeout, so that a missing quorum gets its own status. SDKs wait for 30 s or more.
+/// Longer than the default request timeout, so that a missing quorum gets its own status. SDKs wait for 30 s
+/// or more.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// How an error is reported after the status 200 has been sent.
@@ -33,8 +35,8 @@ pub(super) async fn respond(
     respond_within(SILENCE_MAX, LateError::Document(label), work).await
 }
 
-/// Like [`respond`], for an operation whose response some clients do not parse. They would take a late error document for success,
-/// whereas every client retries after a broken connection.
+/// Like [`respond`], for an operation whose response some clients do not parse. They would take a late error
+/// document for success, whereas every client retries after a broken connection.
 pub(super) async fn respond_or_disconnect(
     work: impl Future<Output = Result<Xml, S3Error>> + Send + 'static,
 ) -> Result<Response, S3Error> {

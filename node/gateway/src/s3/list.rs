@@ -1,6 +1,7 @@
 //! ListObjects, ListObjectsV2 and ListObjectVersions.
 //!
-//! Invariant: snapshots are listed only if the prefix names a `.snapshots` directory, and [`Access`] decides which are visible.
+//! Invariant: snapshots are listed only if the prefix names a `.snapshots` directory, and [`Access`] decides
+//! which are visible.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use super::syntax::listing::{ListVersion, Listing};
 use crate::files::access::{Access, fs_result, if_exists};
 use crate::files::entries::Entries;
 
-/// After this time, a request does without an index, so that its client does not time out. The next request continues to fill it.
+/// After this time, a request does without an index, so that its client does not time out. The next request
+/// continues to fill it.
 const INDEXING_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) async fn list(request: S3Request, version: ListVersion) -> Result<Response, S3Error> {
@@ -89,8 +91,8 @@ async fn read_snapshots(
 
 /// Returns the first `query.entries_max` entries, or `None` if the directory does not exist.
 ///
-/// Large directories are indexed on the way. Fewer entries than requested means that no more exist, however many queries that takes.
-/// Usually it takes one.
+/// Large directories are indexed on the way. Fewer entries than requested means that no more exist, however
+/// many queries that takes. Usually it takes one.
 async fn read_keys(access: &Access, mut query: KeyQuery) -> Result<Option<Vec<KeyEntry>>, S3Error> {
     let began = Instant::now();
     let mut entries = Vec::new();

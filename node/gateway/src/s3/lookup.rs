@@ -1,7 +1,8 @@
 //! Resolves keys, and decides whether the inode at a key is an object.
 //!
-//! A key resolves with one query, unless it leads into a snapshot. Symbolic links are never followed. A key exists exactly if a
-//! listing shows it; for an empty directory from a mount, that is a listing with the delimiter `/`.
+//! A key resolves with one query, unless it leads into a snapshot. Symbolic links are never followed. A key
+//! exists exactly if a listing shows it; for an empty directory from a mount, that is a listing with the
+//! delimiter `/`.
 
 use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, Part};
 use quorumfs_proto::path_lock::PathUse;

@@ -1,7 +1,8 @@
 //! The S3 API. A bucket is a directory directly in the token's directory, and an object is a file below it.
 //!
-//! [`serve`] authenticates and authorizes each request, and passes it to the handler of its operation. The handlers share the
-//! filesystem, the transfer code and the memory budget with REST. The syntax of the protocol is in [`self::syntax`].
+//! [`serve`] authenticates and authorizes each request, and passes it to the handler of its operation. The
+//! handlers share the filesystem, the transfer code and the memory budget with REST. The syntax of the
+//! protocol is in [`self::syntax`].
 
 mod buckets;
 mod conditions;

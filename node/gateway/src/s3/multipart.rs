@@ -1,13 +1,15 @@
 //! Multipart uploads.
 //!
-//! Invariant: all state of an upload is in the filesystem ([`upload`]), so any node can continue it, and it counts towards quotas.
+//! Invariant: all state of an upload is in the filesystem ([`upload`]), so any node can continue it, and it
+//! counts towards quotas.
 //!
 //! Completing an upload reads and writes no data: an unnamed file shares the extents of the parts.
 //!
 //! Invariants of completion:
 //! - Each command that shares a part requires the inode and version whose record was verified.
 //! - One command links the object and removes the upload. Until then, a failure leaves the upload as it was.
-//! - The object records the upload's ID, so a repeated request succeeds on any node, even if it is conditional.
+//! - The object records the upload's ID, so a repeated request succeeds on any node, even if it is
+//!   conditional.
 
 mod abandoned;
 mod upload;
@@ -58,7 +60,8 @@ pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
             ("x-amz-checksum-type", checksums::kind(kind)),
         ]
     }));
-    // A key that cannot be stored, or a condition that does not hold, is rejected now, before the client sends its data.
+    // A key that cannot be stored, or a condition that does not hold, is rejected now, before the client
+    // sends its data.
     let condition = WriteCondition::of(&request.headers)?;
     condition.store(&mut record);
     ObjectWrite::prepare(&request, object.path, condition, Parents::Created).await?;
@@ -85,7 +88,8 @@ pub(super) async fn abort(request: S3Request) -> Result<Response, S3Error> {
         unlocked(upload_path(&request, &upload.id), PathUse::Removes),
         upload.removal(),
     ];
-    // Without this condition, the leader must recall the write leases of all mounts. It fails only if a part has just arrived.
+    // Without this condition, the leader must recall the write leases of all mounts. It fails only if a part
+    // has just arrived.
     let if_unchanged = [vec![upload.unchanged()], operations.clone()].concat();
     if if_exists(request.access.apply(if_unchanged).await)?.is_none() {
         if_exists(request.access.apply(operations).await)?.ok_or_else(no_such_upload)?;
@@ -273,7 +277,8 @@ fn describe(xml: &mut Xml, checksum: Option<&Checksum>) {
         .optional("ChecksumType", checksum.map(checksums::kind));
 }
 
-/// A command is sent once it shares this many bytes. Uploaded parts usually have one extent per MiB, so that is about 3 ms of work.
+/// A command is sent once it shares this many bytes. Uploaded parts usually have one extent per MiB, so that
+/// is about 3 ms of work.
 const COMMAND_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error> {
@@ -289,7 +294,8 @@ pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error
             let object = match try_complete(&request, &completion).await {
                 Ok(None) => continue,
                 Ok(Some(object)) => object,
-                // A duplicate of this request may win at any step, which makes the upload, a part or a condition fail here.
+                // A duplicate of this request may win at any step, which makes the upload, a part or a
+                // condition fail here.
                 Err(error) if error.code.status().is_client_error() => {
                     completed_earlier(&request, &completion).await?.ok_or(error)?
                 }
@@ -342,7 +348,8 @@ async fn try_complete(request: &S3Request, completion: &Completion) -> Result<Op
     if !share_parts(access, upload.directory.inode, pieces, file).await? {
         return Ok(None);
     }
-    // A part with a hard link may outlive the upload, or count once for several parts, so its removal earns no room in a quota.
+    // A part with a hard link may outlive the upload, or count once for several parts, so its removal earns
+    // no room in a quota.
     let freed = found.iter().flatten().filter(|part| part.attributes.links == 1);
     let part_bytes = freed.map(|part| part.attributes.size).sum();
     let before = vec![

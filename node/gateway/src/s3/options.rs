@@ -21,11 +21,11 @@ pub struct S3Options {
     pub domains: Vec<String>,
 }
 
-/// The source of secrets and permissions. The gateway verifies signatures, but does not know tokens and decides nothing about who may
-/// do what.
+/// The source of secrets and permissions. The gateway verifies signatures, but does not know tokens and
+/// decides nothing about who may do what.
 pub trait Credentials: Send + Sync {
-    /// Returns the holder of `access_key`, which is `None` for an unsigned request. The result is never cached, so revoking a token
-    /// also ends its presigned URLs.
+    /// Returns the holder of `access_key`, which is `None` for an unsigned request. The result is never
+    /// cached, so revoking a token also ends its presigned URLs.
     fn look_up<'a>(&'a self, access_key: Option<&'a str>) -> BoxFuture<'a, Result<Identity, S3Error>>;
 
     /// Returns the public bucket with this name, whichever token's directory it is in.
@@ -41,8 +41,8 @@ pub trait Credentials: Send + Sync {
     fn buckets_named<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Vec<Vec<Name>>, S3Error>>;
 }
 
-/// A directory that an administrator has made public. It is served only while `path` leads to `directory`, and no public
-/// access block applies.
+/// A directory that an administrator has made public. It is served only while `path` leads to `directory`,
+/// and no public access block applies.
 #[derive(Clone, Debug)]
 pub struct PublicBucket {
     /// The path from the root.
@@ -65,7 +65,8 @@ pub type Permits = Box<dyn Fn(Intent, &[Name]) -> Result<(), ApiError> + Send + 
 
 /// The holder of an access key.
 pub struct Identity {
-    /// The secret access key; `None` if the request needs no credentials, in which case no signature is verified.
+    /// The secret access key; `None` if the request needs no credentials, in which case no signature is
+    /// verified.
     pub secret: Option<String>,
     /// The directory that contains the buckets.
     pub home: Vec<Name>,

@@ -1,10 +1,10 @@
 //! Public buckets, whose objects anybody may read without credentials.
 //!
 //! Invariants:
-//! - Such a visitor can only get or head an object by its key. It reaches no listing, tag, snapshot or unfinished upload, and chooses no
-//!   header of the response.
-//! - A visitor reads nothing below a directory with a public access block. Each read checks that, because a rename, a restore or a mount
-//!   can bring a block into a public bucket.
+//! - Such a visitor can only get or head an object by its key. It reaches no listing, tag, snapshot or
+//!   unfinished upload, and chooses no header of the response.
+//! - A visitor reads nothing below a directory with a public access block. Each read checks that, because a
+//!   rename, a restore or a mount can bring a block into a public bucket.
 
 use axum::http::StatusCode;
 use quorumfs_proto::key_listing::is_in_unfinished_upload;
@@ -25,7 +25,8 @@ use super::syntax::settings::Readers;
 use crate::files::access::Access;
 use crate::files::error::ErrorCode;
 
-/// If `head` is an unsigned read of an object in a public bucket, returns the visitor's identity and the bucket's directory.
+/// If `head` is an unsigned read of an object in a public bucket, returns the visitor's identity and the
+/// bucket's directory.
 pub(super) async fn visitor(
     credentials: &dyn Credentials,
     head: &Head,
@@ -74,7 +75,8 @@ pub(super) fn for_visitor(mut error: S3Error) -> S3Error {
     error
 }
 
-/// If a directory on the path of `lookup` has a public access block, returns the number of names that lead to it.
+/// If a directory on the path of `lookup` has a public access block, returns the number of names that lead to
+/// it.
 pub(super) async fn blocked_at(access: &Access, lookup: &ObjectLookup) -> Result<Option<usize>, S3Error> {
     // The root is no bucket.
     let inodes = Vec::from_iter(lookup.attributes().enumerate().skip(1));
@@ -89,8 +91,8 @@ pub(super) async fn blocked_at(access: &Access, lookup: &ObjectLookup) -> Result
     Ok(None)
 }
 
-/// Returns the innermost public bucket that serves the request's object, or the objects of its bucket. That need not be the request's
-/// bucket, because the buckets of different tokens can contain each other.
+/// Returns the innermost public bucket that serves the request's object, or the objects of its bucket. That
+/// need not be the request's bucket, because the buckets of different tokens can contain each other.
 pub(super) async fn served_by(request: &S3Request) -> Result<Option<PublicBucket>, S3Error> {
     let path = match &request.object {
         Some(object) => object.path.names(),
@@ -130,8 +132,9 @@ pub(super) async fn has_object_acl(request: &S3Request) -> Result<bool, S3Error>
     Ok(ownership.as_deref() != Some(Ownership::ENFORCED.name().as_bytes()))
 }
 
-/// Compares the ACL in the headers with what the object has anyway. It removes `public-read` if that is true, which many applications
-/// send with every upload, and rejects an upload that asks for privacy and would not get it. Returns the readers that it asks for.
+/// Compares the ACL in the headers with what the object has anyway. It removes `public-read` if that is true,
+/// which many applications send with every upload, and rejects an upload that asks for privacy and would not
+/// get it. Returns the readers that it asks for.
 pub(super) async fn check_acl_headers(request: &mut S3Request) -> Result<Readers, S3Error> {
     use Operation::{CopyObject, CreateMultipartUpload, PostObject, PutObject};
     let is_upload = matches!(

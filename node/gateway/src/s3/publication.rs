@@ -1,4 +1,5 @@
-//! `/public-buckets/{path}` of the REST API: makes a directory a public S3 bucket, or private again. `/status` lists the public buckets.
+//! `/public-buckets/{path}` of the REST API: makes a directory a public S3 bucket, or private again.
+//! `/status` lists the public buckets.
 
 use axum::http::{StatusCode, Uri};
 use quorumfs_api::errors;
@@ -43,7 +44,8 @@ async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<Sta
 
 /// Lets anybody read the objects of a directory over S3, by their keys.
 ///
-/// The last name of the path is the name of the bucket. Listings, snapshots and unfinished uploads stay private.
+/// The last name of the path is the name of the bucket. Listings, snapshots and unfinished uploads stay
+/// private.
 #[utoipa::path(
     put,
     path = "/public-buckets/{*path}",

@@ -1,7 +1,7 @@
 //! A request as the handlers see it.
 //!
-//! Invariant: its signature has been verified, and the client is permitted to use its bucket, its key and its copy source. Whether
-//! they exist has not been checked, so that a handler can find out with a single query.
+//! Invariant: its signature has been verified, and the client is permitted to use its bucket, its key and its
+//! copy source. Whether they exist has not been checked, so that a handler can find out with a single query.
 
 use std::sync::{Arc, OnceLock};
 
@@ -136,7 +136,8 @@ impl S3Request {
         self.xml(root).await?.ok_or_else(missing)
     }
 
-    /// Receives, verifies and parses the body, whose outermost element must be `root`. Returns `None` if it is empty.
+    /// Receives, verifies and parses the body, whose outermost element must be `root`. Returns `None` if it
+    /// is empty.
     pub(super) async fn xml(&mut self, root: &'static str) -> Result<Option<Element>, S3Error> {
         let parse = move |document: Vec<u8>| {
             (!document.is_empty())
@@ -225,8 +226,9 @@ pub(super) fn no_such_key() -> S3Error {
 
 /// A request body without its `aws-chunked` framing.
 ///
-/// A streamed body ends without an error only if all its signatures are valid and its trailer has arrived. The reader must
-/// therefore read to the end, and verify the length and the digests, before the data takes effect.
+/// A streamed body ends without an error only if all its signatures are valid and its trailer has arrived.
+/// The reader must therefore read to the end, and verify the length and the digests, before the data takes
+/// effect.
 pub(super) struct Payload {
     pub(super) body: Body,
     /// The announced length of `body`.

@@ -1,11 +1,11 @@
 //! Authenticates and authorizes S3 requests, and passes them to their handlers.
 //!
-//! Invariants: a request that is rejected here changes nothing, and none of its body is kept. It reads at most the CORS rules of its
-//! bucket. Every response is [confined](media::confine), because browsers send the dashboard's cookie to all ports of a host, and
-//! carries its [`Operation`] as an extension.
+//! Invariants: a request that is rejected here changes nothing, and none of its body is kept. It reads at
+//! most the CORS rules of its bucket. Every response is [confined](media::confine), because browsers send the
+//! dashboard's cookie to all ports of a host, and carries its [`Operation`] as an extension.
 //!
-//! A handler is dropped when its client disconnects, so that it cannot overwrite what that client does next. Each of its steps must
-//! therefore leave a valid state, as it must for a crash.
+//! A handler is dropped when its client disconnects, so that it cannot overwrite what that client does next.
+//! Each of its steps must therefore leave a valid state, as it must for a crash.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -105,7 +105,8 @@ async fn serve(State(server): State<Server>, request: Request) -> Response {
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID, label.id.into());
     headers.extend(cors);
-    // Also without `Origin`: a browser would otherwise answer a script's request with what it has cached for an `<img>`.
+    // Also without `Origin`: a browser would otherwise answer a script's request with what it has cached for
+    // an `<img>`.
     headers.entry(VARY).or_insert(HeaderValue::from_static("Origin"));
     media::confine(headers);
     if must_close {
@@ -157,8 +158,8 @@ impl Exchange {
         }
     }
 
-    /// Verifies the signature. A form has it among its fields, and is rewritten into the upload that it asks for.
-    /// Also returns the response that the form asks for.
+    /// Verifies the signature. A form has it among its fields, and is rewritten into the upload that it asks
+    /// for. Also returns the response that the form asks for.
     async fn authenticate(
         &mut self,
         head: &mut Head,

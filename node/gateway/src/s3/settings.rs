@@ -1,7 +1,7 @@
 //! Reads, sets and deletes the [`Setting`]s of buckets and objects.
 //!
-//! Invariant: a setting is either stored and enforced, or a request for it succeeds only if it asks for what is already so. A public bucket
-//! reports that it is, and no request may claim to change that.
+//! Invariant: a setting is either stored and enforced, or a request for it succeeds only if it asks for what
+//! is already so. A public bucket reports that it is, and no request may claim to change that.
 
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;

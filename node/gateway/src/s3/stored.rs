@@ -1,5 +1,5 @@
-//! Reads and changes the stored settings of a bucket. Each is an extended attribute of its directory, so snapshots, restores and backups
-//! keep it.
+//! Reads and changes the stored settings of a bucket. Each is an extended attribute of its directory, so
+//! snapshots, restores and backups keep it.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{Target, XattrMode};
@@ -13,7 +13,8 @@ fn name_of(attribute: &'static str) -> XattrName {
     XattrName::new(attribute).expect("the constants are valid names")
 }
 
-/// Returns the value of a setting. It fails if the directory has been removed, because the setting is then unknown.
+/// Returns the value of a setting. It fails if the directory has been removed, because the setting is then
+/// unknown.
 pub(super) async fn read(
     access: &Access,
     directory: &Attributes,

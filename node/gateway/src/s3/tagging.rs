@@ -1,7 +1,7 @@
 //! GetObjectTagging, PutObjectTagging and DeleteObjectTagging.
 //!
-//! Invariant: a change of tags keeps the ETag and the modification time. Its command requires the version whose record was read, so it
-//! never gives that record to other data.
+//! Invariant: a change of tags keeps the ETag and the modification time. Its command requires the version
+//! whose record was read, so it never gives that record to other data.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};

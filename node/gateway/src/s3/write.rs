@@ -1,7 +1,8 @@
 //! PutObject, and the writing of files for all of S3, with the steps of a REST [`Upload`].
 //!
-//! The length, digests and trailers of a body are verified before it can be committed. One command then stores the record, checks
-//! the preconditions and links the file, so that of several conditional writers exactly one succeeds.
+//! The length, digests and trailers of a body are verified before it can be committed. One command then
+//! stores the record, checks the preconditions and links the file, so that of several conditional writers
+//! exactly one succeeds.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ use crate::files::path::FilePath;
 use crate::files::store::{Parents, Staged, Target, Upload};
 use crate::files::upload_body::UploadBody;
 
-/// A command that directly follows the completion of an upload in the log finds its parts still counted. The leader frees them
-/// before the next attempt, which clients would not make.
+/// A command that directly follows the completion of an upload in the log finds its parts still counted. The
+/// leader frees them before the next attempt, which clients would not make.
 const QUOTA_ATTEMPTS_MAX: usize = 3;
 
 /// A write whose key and preconditions were acceptable when it began.
@@ -38,7 +39,8 @@ pub(super) struct ObjectWrite {
 }
 
 impl ObjectWrite {
-    /// Checks the path and the condition. [`Parents::Required`] is for parts, whose directory is their upload.
+    /// Checks the path and the condition. [`Parents::Required`] is for parts, whose directory is their
+    /// upload.
     pub(super) async fn prepare(
         request: &S3Request,
         path: FilePath,
@@ -82,8 +84,8 @@ impl ObjectWrite {
         Ok((staged, digests))
     }
 
-    /// Creates an empty file, which the caller fills by sharing extents. It therefore needs no quota until it is linked. The command
-    /// ends with `then`.
+    /// Creates an empty file, which the caller fills by sharing extents. It therefore needs no quota until it
+    /// is linked. The command ends with `then`.
     pub(super) async fn create_unnamed(
         &self,
         then: Vec<Operation>,
@@ -107,8 +109,8 @@ impl ObjectWrite {
         Err(changed_each_time().into())
     }
 
-    /// Makes one attempt to commit, with the operations `before` in the same command. Returns `None` if the key, or something that
-    /// those operations require, has changed.
+    /// Makes one attempt to commit, with the operations `before` in the same command. Returns `None` if the
+    /// key, or something that those operations require, has changed.
     pub(super) async fn try_commit(
         &mut self,
         staged: &Staged,
@@ -184,7 +186,8 @@ pub(super) async fn put(mut request: S3Request) -> Result<Response, S3Error> {
     Ok(stored(&store(&mut request).await?))
 }
 
-/// Stores the body of `request` at its key. A small object costs one query and one command, and a rejected one changes nothing.
+/// Stores the body of `request` at its key. A small object costs one query and one command, and a rejected
+/// one changes nothing.
 pub(super) async fn store(request: &mut S3Request) -> Result<Object, S3Error> {
     let at = request.object()?;
     let condition = WriteCondition::of(&request.headers)?;

@@ -30,7 +30,8 @@ impl Caller {
         }
     }
 
-    /// Returns the filesystem, or 501 if the cluster does not support snapshots yet: an older leader could not decode the queries.
+    /// Returns the filesystem, or 501 if the cluster does not support snapshots yet: an older leader could
+    /// not decode the queries.
     pub(crate) async fn access_to_snapshots(self) -> Result<Access, ApiError> {
         let access = self.access().await?;
         match fs_result(
@@ -115,8 +116,8 @@ impl Access {
         name: Name,
         kind: SnapshotKind,
     ) -> Result<(Snapshot, Vec<UnfinishedMount>), ApiError> {
-        // Extend the timeout, because the leader may have to evict an unresponsive mount first. `access_to_snapshots` has just
-        // confirmed a quorum within the normal timeout.
+        // Extend the timeout, because the leader may have to evict an unresponsive mount first.
+        // `access_to_snapshots` has just confirmed a quorum within the normal timeout.
         let patient = Access {
             timeout: self.timeout + Duration::from_secs((*WriteBackSettings::EVICTION_S.end()).into()),
             ..self.clone()

@@ -1,11 +1,14 @@
 //! The routes that manage snapshots.
 //!
-//! `/snapshots` and `/snapshot-schedule`: lists, creates and deletes snapshots, and sets their retention schedule.
+//! `/snapshots` and `/snapshot-schedule`: lists, creates and deletes snapshots, and sets their retention
+//! schedule.
 //!
 //! `/snapshot-settings`: daily locks, the cap on space, and the rights of mounts.
-//! These are not part of the schedule, because older clients replace the entire schedule and would reset them.
+//! These are not part of the schedule, because older clients replace the entire schedule and would reset
+//! them.
 //!
-//! `/snapshots/{name}/lock`: locks a snapshot. The state machine enforces locks; this module guards against mistyped dates.
+//! `/snapshots/{name}/lock`: locks a snapshot. The state machine enforces locks; this module guards against
+//! mistyped dates.
 
 use axum::Json;
 use axum::http::{StatusCode, Uri};
@@ -132,7 +135,8 @@ pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiEr
     }
 }
 
-/// Sets the schedule of automatic snapshots. Automatic snapshots that it no longer retains are deleted within a minute.
+/// Sets the schedule of automatic snapshots. Automatic snapshots that it no longer retains are deleted within
+/// a minute.
 #[utoipa::path(
     put,
     path = "/snapshot-schedule",

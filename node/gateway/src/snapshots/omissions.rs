@@ -1,4 +1,5 @@
-//! `/snapshot-exclusions` and `/snapshot-purge`: keeps directories out of future snapshots, and removes paths from existing ones.
+//! `/snapshot-exclusions` and `/snapshot-purge`: keeps directories out of future snapshots, and removes paths
+//! from existing ones.
 
 use axum::Json;
 use axum::http::{StatusCode, Uri};
@@ -95,7 +96,8 @@ pub(crate) async fn exclusions(caller: Caller) -> Result<Json<ExclusionsView>, A
     }))
 }
 
-/// Excludes a directory, which is empty in future snapshots and missing from their backups. Existing snapshots are not changed.
+/// Excludes a directory, which is empty in future snapshots and missing from their backups. Existing
+/// snapshots are not changed.
 #[utoipa::path(
     put,
     path = "/snapshot-exclusions/{*path}",

@@ -1,4 +1,5 @@
-//! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if the client disconnects.
+//! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if
+//! the client disconnects.
 
 mod rebuild;
 mod spared;
@@ -31,9 +32,9 @@ use crate::files::{MountCertificate, Unprivileged};
 
 /// Restores a file or directory tree from a snapshot.
 ///
-/// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken. `/copies` reports the
-/// progress. An administrator's restore to the original path also revives the mount tokens and the public access of deleted
-/// directories.
+/// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken.
+/// `/copies` reports the progress. An administrator's restore to the original path also revives the mount
+/// tokens and the public access of deleted directories.
 #[utoipa::path(
     post,
     path = "/restore/{*path}",
@@ -140,7 +141,8 @@ pub(crate) async fn restore(
         .map(Json)
 }
 
-/// Selects the requested version from `all`, which is ordered newest first. The path exists in the returned version.
+/// Selects the requested version from `all`, which is ordered newest first. The path exists in the returned
+/// version.
 fn choose(
     request: &RestoreRequest,
     all: Vec<Version>,
@@ -193,7 +195,8 @@ fn choose(
     }
 }
 
-/// Returns a snapshot's nominal time. The automatic snapshot for 18:00 is taken a moment later, but a request for 18:00 should select it.
+/// Returns a snapshot's nominal time. The automatic snapshot for 18:00 is taken a moment later, but a request
+/// for 18:00 should select it.
 fn nominal_time_s(snapshot: &Snapshot) -> i64 {
     const LATE_S_MAX: i64 = 2;
     let late_s = snapshot.time.seconds.rem_euclid(60);
@@ -204,7 +207,8 @@ fn nominal_time_s(snapshot: &Snapshot) -> i64 {
     }
 }
 
-/// Fails if one of the `unfinished` mounts may have changed `to`, because the restore would destroy what no snapshot has.
+/// Fails if one of the `unfinished` mounts may have changed `to`, because the restore would destroy what no
+/// snapshot has.
 async fn require_saved(access: &Access, to: &[Name], unfinished: &[UnfinishedMount]) -> Result<(), ApiError> {
     for UnfinishedMount { token, directories } in unfinished {
         for depth in 0..=to.len() {
@@ -302,7 +306,8 @@ async fn run(
     })
 }
 
-/// Returns the public buckets that overlap the destination, and those that overlap the source and are not served.
+/// Returns the public buckets that overlap the destination, and those that overlap the source and are not
+/// served.
 async fn public_buckets(access: &Access, from: &[Name], to: &[Name]) -> Option<Vec<StatusPublicBucket>> {
     let all = (access.caller.service.node.public_buckets)().await?;
     let concerned = all.into_iter().filter(|(path, bucket)| {
@@ -312,7 +317,8 @@ async fn public_buckets(access: &Access, from: &[Name], to: &[Name]) -> Option<V
     Some(concerned.map(|(_, bucket)| bucket).collect())
 }
 
-/// Returns the directory at `path`. Missing directories along the path are restored from `snapshot`, without their contents.
+/// Returns the directory at `path`. Missing directories along the path are restored from `snapshot`, without
+/// their contents.
 async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Result<InodeNumber, ApiError> {
     let access = &rebuild.commands.access;
     let (mut parent, existing) = match locate_directory(access, path).await? {

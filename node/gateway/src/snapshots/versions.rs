@@ -80,7 +80,8 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
 }
 
 impl Access {
-    /// Looks up `path` in every snapshot, newest first, using only the `.snapshots` directories that are at least `depth` components deep.
+    /// Looks up `path` in every snapshot, newest first, using only the `.snapshots` directories that are at
+    /// least `depth` components deep.
     pub(super) async fn versions(&self, path: &[Name], depth: usize) -> Result<Vec<Version>, ApiError> {
         let mut versions = self.query(Query::versions(path.to_vec(), depth as u16)).await?;
         if !self.caller.home.is_empty() {
@@ -108,8 +109,8 @@ pub(super) fn path_in(version: &Version, path: &[Name]) -> Vec<Name> {
     .concat()
 }
 
-/// Whether both are the same version of a file, from a user's point of view. Always false for directories, which would need a
-/// recursive comparison.
+/// Whether both are the same version of a file, from a user's point of view. Always false for directories,
+/// which would need a recursive comparison.
 pub(super) fn is_same_version(one: &Attributes, other: &Attributes) -> bool {
     let told = |of: &Attributes| (of.inode.in_present(), of.content_version, of.mode, of.uid, of.gid);
     one.kind != FileKind::Directory && told(one) == told(other)

@@ -1,5 +1,5 @@
-//! A cluster in the test process: the real metadata state machine and a map of chunks behind the real gRPC service, with
-//! configurable faults. The real client connects to it, so the complete REST API is tested.
+//! A cluster in the test process: the real metadata state machine and a map of chunks behind the real gRPC
+//! service, with configurable faults. The real client connects to it, so the complete REST API is tested.
 
 use std::collections::HashMap;
 use std::pin::Pin;

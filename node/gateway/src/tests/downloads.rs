@@ -125,8 +125,8 @@ async fn other_kinds_than_files_are_refused() {
     );
 }
 
-/// Starts a download of a file of 20 MB and allows only the first chunk and those of the read-ahead to be fetched, which
-/// may arrive in any order.
+/// Starts a download of a file of 20 MB and allows only the first chunk and those of the read-ahead to be
+/// fetched, which may arrive in any order.
 async fn begun(rest: &Rest) -> (Body, Vec<u8>) {
     let content = bytes(20_000_000);
     rest.put("big", content.clone()).await;

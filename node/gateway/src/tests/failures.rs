@@ -1,4 +1,5 @@
-//! Tests of requests that fail for lack of a quorum, free space or a session, and of raw requests on a socket.
+//! Tests of requests that fail for lack of a quorum, free space or a session, and of raw requests on a
+//! socket.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};

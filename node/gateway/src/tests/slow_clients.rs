@@ -1,4 +1,5 @@
-//! Tests of many clients that transfer slowly. None of them is ever preempted, like clients that make steady progress.
+//! Tests of many clients that transfer slowly. None of them is ever preempted, like clients that make steady
+//! progress.
 
 use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};

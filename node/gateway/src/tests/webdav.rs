@@ -1,4 +1,5 @@
-//! Tests of WebDAV against an in-process cluster: the behavior that clients rely on, and the requests that must be rejected.
+//! Tests of WebDAV against an in-process cluster: the behavior that clients rely on, and the requests that
+//! must be rejected.
 
 use super::*;
 use crate::files::PermittedDirectory;

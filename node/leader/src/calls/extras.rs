@@ -21,7 +21,8 @@ impl LeaderCalls {
             Ok(listing @ Reply::Entries(_)) => listing.found().any(|found| found.has_extras()),
             _ => false,
         };
-        // A reply without attributes gets the current extras, and the inode may have left the token's directory since.
+        // A reply without attributes gets the current extras, and the inode may have left the token's
+        // directory since.
         let is_bare = matches!(
             query,
             Query::GetXattr { .. } | Query::ListXattrs { .. } | Query::ReadLink { .. }

@@ -1,7 +1,7 @@
 //! Answers a batch of guesses ([`Query::Prefetch`]), and records all its write leases with one log entry.
 //!
-//! Invariants: each guess passes the checks of the ordinary query that it stands for. None recalls a write lease, waits for deferred
-//! changes, or counts as the use of a directory.
+//! Invariants: each guess passes the checks of the ordinary query that it stands for. None recalls a write
+//! lease, waits for deferred changes, or counts as the use of a directory.
 
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
@@ -15,7 +15,8 @@ use quorumfs_wire::CallRequest;
 use super::{Granted, LeaderCalls};
 use crate::leases::{LeaseCall, WriteOffer};
 
-/// Maximum number of extents for one guess. A file with more is large or fragmented, so its own query matters little.
+/// Maximum number of extents for one guess. A file with more is large or fragmented, so its own query matters
+/// little.
 const EXTENTS_MAX: u32 = 16;
 /// Readers do not yield larger files, because a wrong guess would cost them the cached data.
 const YIELDED_BYTES_MAX: u64 = 1 << 20;
@@ -59,7 +60,8 @@ impl LeaderCalls {
                 && found.links > 0
                 && self.leases.may_write_ahead(session, inode, directory)
             {
-                // A session that returns its lease on a file is not told of the next write, so it must drop its pages now.
+                // A session that returns its lease on a file is not told of the next write, so it must drop
+                // its pages now.
                 let (other_names, content) = match found.kind {
                     FileKind::Directory => (OtherNames::Kept, ContentChange::Same),
                     _ => (OtherNames::Gone, ContentChange::Changed),
@@ -72,8 +74,8 @@ impl LeaderCalls {
                 });
             }
         }
-        // Keeps other sessions from recording leases on these inodes meanwhile, because a new leader trusts the later record.
-        // It also keeps the read leases that are granted from now on from yielding.
+        // Keeps other sessions from recording leases on these inodes meanwhile, because a new leader trusts
+        // the later record. It also keeps the read leases that are granted from now on from yielding.
         let _needed = self.leases.need(session, &ShownInodes::These(numbers(&wanted)));
         let offer = self.offer_ahead(session, &wanted, request).await;
         let grant = self.leases.grant_guesses(&call, &mut replies, as_of, offer);

@@ -1,7 +1,7 @@
 //! Tells a mount, with each response, its tenure and which writes it may accept without asking.
 //!
-//! Invariant: the tenure is read after the state that the response shows. A mount therefore learns of its eviction before it sees
-//! anything that another client did afterwards.
+//! Invariant: the tenure is read after the state that the response shows. A mount therefore learns of its
+//! eviction before it sees anything that another client did afterwards.
 
 use quorumfs_metadata::{View, level};
 use quorumfs_proto::lease::Tenure;
@@ -53,7 +53,8 @@ impl LeaderCalls {
     }
 }
 
-/// Returns the innermost quota of `inode`, and whether all its quotas would hold the full write buffers of all sessions.
+/// Returns the innermost quota of `inode`, and whether all its quotas would hold the full write buffers of
+/// all sessions.
 pub(super) fn quota_of(view: &View, inode: InodeNumber) -> (Option<InodeNumber>, bool) {
     let spaces = footprint::quota_spaces_of(view, inode);
     let needed_bytes = if view.counts_for_quotas() {

@@ -1,8 +1,10 @@
-//! Estimates a node's round-trip time to a majority, without the time that probes spend in queues. Does no I/O.
+//! Estimates a node's round-trip time to a majority, without the time that probes spend in queues. Does no
+//! I/O.
 //!
-//! The input is the shortest recent round trip to each peer, which filters out short bursts. Sustained load delays every probe, and
-//! those of the leader most, so each leader in turn would look distant. Therefore an estimate can only fall while the cluster is
-//! busy. It follows the measurements in both directions when the cluster is idle.
+//! The input is the shortest recent round trip to each peer, which filters out short bursts. Sustained load
+//! delays every probe, and those of the leader most, so each leader in turn would look distant. Therefore an
+//! estimate can only fall while the cluster is busy. It follows the measurements in both directions when the
+//! cluster is idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,8 +12,8 @@ use std::time::{Duration, Instant};
 use quorumfs_consensus::VoterSets;
 use quorumfs_proto::NodeId;
 
-/// The cluster counts as busy for this long after load was seen. Writes are counted when they commit, which on a slow link
-/// happens at long intervals.
+/// The cluster counts as busy for this long after load was seen. Writes are counted when they commit, which
+/// on a slow link happens at long intervals.
 const LOAD_MEMORY: Duration = Duration::from_secs(30);
 
 /// The estimated round-trip times from this node to its peers.
@@ -40,7 +42,8 @@ impl Distances {
         }
     }
 
-    /// Returns the time in which `own` hears from a majority of the voters, itself included; `None` if that is unknown.
+    /// Returns the time in which `own` hears from a majority of the voters, itself included; `None` if that
+    /// is unknown.
     pub fn to_majority(&self, own: NodeId, voters: &VoterSets) -> Option<Duration> {
         let is_enough = |limit: &Duration| {
             let is_within = |voter: &NodeId| self.round_trips.get(voter).is_some_and(|time| time <= limit);

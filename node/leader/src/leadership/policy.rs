@@ -1,11 +1,12 @@
 //! The rule for automatic leadership transfers. Does no I/O: reports and times are arguments.
 //!
-//! A fit voter is better than the leader if it has a higher priority, or the same priority and a clearly shorter round trip to a
-//! majority. It must stay better for [`PERSISTENCE`] within one term, so a new leader makes no automatic transfer for at least that
-//! long.
+//! A fit voter is better than the leader if it has a higher priority, or the same priority and a clearly
+//! shorter round trip to a majority. It must stay better for [`PERSISTENCE`] within one term, so a new leader
+//! makes no automatic transfer for at least that long.
 //!
-//! If leadership still moved in a circle, some node would transfer it repeatedly. So each node also waits between its own
-//! transfers, twice as long each time up to `BACKOFF_MAX`, and remembers this while other nodes lead.
+//! If leadership still moved in a circle, some node would transfer it repeatedly. So each node also waits
+//! between its own transfers, twice as long each time up to `BACKOFF_MAX`, and remembers this while other
+//! nodes lead.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -17,7 +18,8 @@ use quorumfs_proto::NodeId;
 const PERSISTENCE: Duration = Duration::from_secs(30);
 /// Replaces [`PERSISTENCE`] and the backoff if a witness leads.
 const WITNESS_PERSISTENCE: Duration = Duration::from_secs(3);
-/// A round trip is clearly shorter than another if it is shorter both by this factor and by this absolute margin.
+/// A round trip is clearly shorter than another if it is shorter both by this factor and by this absolute
+/// margin.
 const GAIN_FACTOR_MIN: u32 = 2;
 const GAIN_MIN: Duration = Duration::from_millis(3);
 /// Bounds of the time between two automatic transfers by the same node.
@@ -31,8 +33,8 @@ const PIN_TIME: Duration = Duration::from_hours(1);
 pub enum Fitness {
     /// The voter is healthy and current.
     Fit,
-    /// The voter can lead on request, but is not chosen automatically: its disk was slow, it is still fetching data, or it cannot
-    /// reach a node that the leader reaches.
+    /// The voter can lead on request, but is not chosen automatically: its disk was slow, it is still
+    /// fetching data, or it cannot reach a node that the leader reaches.
     Degraded,
     /// The voter cannot lead, for this reason.
     Unfit(String),
@@ -77,7 +79,8 @@ impl Candidate {
     }
 }
 
-/// Ranks possible successors by the number of clearly better ones, so similar nodes have the same rank. The best have rank 0.
+/// Ranks possible successors by the number of clearly better ones, so similar nodes have the same rank. The
+/// best have rank 0.
 pub fn ranks(candidates: &[Candidate]) -> BTreeMap<NodeId, usize> {
     let rank = |candidate: &Candidate| {
         let is_better = |other: &&Candidate| match other.fitness.cmp(&candidate.fitness) {
@@ -102,7 +105,8 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Returns the node to which `leader`, the leader of `term`, should transfer leadership now. Must be called regularly.
+    /// Returns the node to which `leader`, the leader of `term`, should transfer leadership now. Must be
+    /// called regularly.
     pub fn decide(
         &mut self,
         now: Instant,
@@ -128,7 +132,8 @@ impl Policy {
         if is_pinned || self.backoff.is_some_and(|(last, wait)| now < last + wait) {
             return None;
         }
-        // Waiting for a still better node saves a second transfer. The wait is bounded, because that node may be unstable.
+        // Waiting for a still better node saves a second transfer. The wait is bounded, because that node may
+        // be unstable.
         let lasting = better.clone().filter(|other| {
             let is_outranked = better.clone().any(|rival| rival.is_preferred_to(other));
             let required = if is_outranked {

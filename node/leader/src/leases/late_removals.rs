@@ -1,14 +1,16 @@
-//! Asks the other mounts before a late removal or replacement takes the last name or the content of a file that they may be writing to.
+//! Asks the other mounts before a late removal or replacement takes the last name or the content of a file
+//! that they may be writing to.
 //!
-//! The cluster knows neither which files are open nor what mounts have buffered, so the content version alone would let the removal
-//! destroy data whose `fsync` then succeeds.
+//! The cluster knows neither which files are open nor what mounts have buffered, so the content version alone
+//! would let the removal destroy data whose `fsync` then succeeds.
 //!
-//! A mount that is still silent after its own eviction need not answer: it validates its files when it returns, and saves the data of
-//! those that are gone. Its locks count as a use until they expire. Nor need a session that ends before it has answered. Any other mount
-//! that does not answer prevents the removal.
+//! A mount that is still silent after its own eviction need not answer: it validates its files when it
+//! returns, and saves the data of those that are gone. Its locks count as a use until they expire. Nor need a
+//! session that ends before it has answered. Any other mount that does not answer prevents the removal.
 //!
-//! Invariant: no mount starts to use the file between its answer and the decision. A mount that has been asked queries the file's
-//! attributes at its next open, and that query waits until the command has been applied or rejected.
+//! Invariant: no mount starts to use the file between its answer and the decision. A mount that has been
+//! asked queries the file's attributes at its next open, and that query waits until the command has been
+//! applied or rejected.
 
 use std::time::Duration;
 
@@ -46,7 +48,8 @@ pub struct LateRemoval<'a> {
 }
 
 impl Leases {
-    /// Begins the check of `command`, if it removes or replaces existing files after an eviction of its sender, `session`.
+    /// Begins the check of `command`, if it removes or replaces existing files after an eviction of its
+    /// sender, `session`.
     pub fn begin_late_removal(
         &self,
         view: &View,
@@ -100,7 +103,8 @@ impl LateRemoval<'_> {
         let mut requests = Vec::new();
         for &(session, _) in &self.others {
             let state = &mut *leases.state.lock();
-            // An older mount sees only this request, and commits its data. The changed version then rejects the removal.
+            // An older mount sees only this request, and commits its data. The changed version then rejects
+            // the removal.
             let request = state.table.unrecorded_request_to_commit();
             let is_used = None;
             state

@@ -4,7 +4,8 @@
 
 use quorumfs_proto::{ClientResponse, Operation, Query, Refusal};
 
-/// Defines an enum with a label and a description for each variant, and a list of all variants in index order.
+/// Defines an enum with a label and a description for each variant, and a list of all variants in index
+/// order.
 macro_rules! kinds {
     ($(#[$about:meta])* $kind:ident { $($variant:ident $name:literal $meaning:literal,)* }) => {
         $(#[$about])*
@@ -35,7 +36,8 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Operations on files. A command may have several; each is recorded with the duration of the whole command.
+    /// Operations on files. A command may have several; each is recorded with the duration of the whole
+    /// command.
     OperationKind {
         Create "create" "files created by name, or opened because they existed",
         CreateUnlinked "create_unlinked" "files created without a name (REST uploads in progress), and ranges of inode numbers that mounts reserve",
@@ -106,7 +108,8 @@ kinds! {
 }
 
 impl OperationKind {
-    /// Returns the kind of an operation; `None` for markers and preconditions, which only qualify other operations.
+    /// Returns the kind of an operation; `None` for markers and preconditions, which only qualify other
+    /// operations.
     pub fn of_operation(operation: &Operation) -> Option<OperationKind> {
         use quorumfs_proto::command::NewKind;
         Some(match operation {

@@ -1,9 +1,9 @@
-//! This node's metrics: operations by kind and origin, HTTP requests, replication and commits. [`Metrics`] holds the counters, and
-//! `node/status` reports them.
+//! This node's metrics: operations by kind and origin, HTTP requests, replication and commits. [`Metrics`]
+//! holds the counters, and `node/status` reports them.
 //!
-//! Recording costs a few relaxed atomic additions (see [`quorumfs_proto::measure`]) and does not allocate. Looking up a known session
-//! or S3 operation takes a read lock. Rates come from samples taken once a second ([`window`]), so they add no
-//! cost to calls. Counters start with the process and are never reset.
+//! Recording costs a few relaxed atomic additions (see [`quorumfs_proto::measure`]) and does not allocate.
+//! Looking up a known session or S3 operation takes a read lock. Rates come from samples taken once a second
+//! ([`window`]), so they add no cost to calls. Counters start with the process and are never reset.
 //!
 //! Each node counts only the requests that reach it, so commands and queries appear on the leader.
 
@@ -122,7 +122,8 @@ impl Metrics {
         &self.operations[origin as usize * OperationKind::ALL.len() + kind as usize]
     }
 
-    /// Records the reply to a command. Its operations count if it was committed; a refusal counts as one event.
+    /// Records the reply to a command. Its operations count if it was committed; a refusal counts as one
+    /// event.
     pub fn command(
         &self,
         origin: Origin,

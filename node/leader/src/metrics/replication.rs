@@ -1,4 +1,5 @@
-//! Chunk replication metrics: time to reach a quorum, time to reach all holders, and bytes replicated per byte received.
+//! Chunk replication metrics: time to reach a quorum, time to reach all holders, and bytes replicated per
+//! byte received.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,12 +21,13 @@ pub enum ReplicaPlace {
 pub struct Replication {
     /// Chunks sent by clients; bytes of those that reached a quorum; time to the quorum.
     pub to_quorum: CallCounter,
-    /// Time until a chunk was on all assigned nodes, in nanoseconds. Chunks with a failed replica are excluded.
+    /// Time until a chunk was on all assigned nodes, in nanoseconds. Chunks with a failed replica are
+    /// excluded.
     pub to_all: Distribution,
     /// Replicas made on this node.
     pub own_replicas: CallCounter,
-    /// Replicas written to peers, timed from the start of the chunk's replication until the peer confirms that the chunk is on
-    /// disk.
+    /// Replicas written to peers, timed from the start of the chunk's replication until the peer confirms
+    /// that the chunk is on disk.
     pub peer_replicas: CallCounter,
     /// Bytes of data inside commands (they are in every node's log, then in its chunk store).
     pub inline_bytes: AtomicU64,

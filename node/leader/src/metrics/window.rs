@@ -79,8 +79,8 @@ impl Window<HistogramSnapshot> {
 }
 
 impl Window<Vec<Totals>> {
-    /// Returns the window's length and the rates from the oldest sample (or from the beginning, when all counters were 0) to
-    /// `now`.
+    /// Returns the window's length and the rates from the oldest sample (or from the beginning, when all
+    /// counters were 0) to `now`.
     pub fn rates(&self, began: Instant, now: Instant, totals: &[Totals]) -> (Duration, Vec<Rate>) {
         let (since, before) = match self.samples.front() {
             Some((at, before)) => (*at, before.as_slice()),

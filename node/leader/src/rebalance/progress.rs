@@ -1,6 +1,7 @@
 //! Describes a rebalance and the absent members for administrators.
 //!
-//! Every node derives this from its own table and the members' reports, without asking the leader. No change of the table depends on it.
+//! Every node derives this from its own table and the members' reports, without asking the leader. No change
+//! of the table depends on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,7 +24,8 @@ const STANDSTILL: Duration = Duration::from_secs(60);
 pub(super) struct Meter {
     /// The groups of the current step.
     step: BTreeSet<GroupId>,
-    /// The receivers that have reported missing chunks in this step. Until a receiver does, its report predates the step.
+    /// The receivers that have reported missing chunks in this step. Until a receiver does, its report
+    /// predates the step.
     started: BTreeSet<Slot>,
     /// The largest amount of remaining work.
     total: f64,
@@ -69,7 +71,8 @@ impl Meter {
         now - since
     }
 
-    /// Records the remaining work, and returns the seconds that it takes at the mean rate since the last wait.
+    /// Records the remaining work, and returns the seconds that it takes at the mean rate since the last
+    /// wait.
     fn estimate(&mut self, now: Instant, remaining: f64, is_waiting: bool) -> Option<u64> {
         self.total = self.total.max(remaining);
         self.origin
@@ -129,7 +132,8 @@ impl Rebalancer {
         (until_s > now_s).then(|| until_s.abs_diff(now_s))
     }
 
-    /// Returns a sentence for each member that is silent, out or in maintenance, about what happens to its data.
+    /// Returns a sentence for each member that is silent, out or in maintenance, about what happens to its
+    /// data.
     pub fn notices(&self) -> Vec<String> {
         let Some(outlook) = self.latest_outlook().filter(|outlook| !outlook.table.is_paused()) else {
             let is_delayed =

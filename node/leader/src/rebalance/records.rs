@@ -1,7 +1,9 @@
-//! Creates the layout table, and changes its settings and the members' records, automatically or for an administrator.
+//! Creates the layout table, and changes its settings and the members' records, automatically or for an
+//! administrator.
 //!
-//! Invariants: the first table describes the placement that the cluster already has. Whether a member is leaving is decided in
-//! [`quorumfs_node_cluster::membership::changes`], never here. All operations are idempotent, and fail on a node that does not lead.
+//! Invariants: the first table describes the placement that the cluster already has. Whether a member is
+//! leaving is decided in [`quorumfs_node_cluster::membership::changes`], never here. All operations are
+//! idempotent, and fail on a node that does not lead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +30,8 @@ pub struct MemberChange {
 impl Rebalancer {
     /// Gives the cluster a table of its present placement, once all members support that.
     pub(super) async fn begin_paused(&self) -> Result<(), ChangeError> {
-        // Without its own report, this node cannot tell whether it has bootstrapped the cluster with weights and zones.
+        // Without its own report, this node cannot tell whether it has bootstrapped the cluster with weights
+        // and zones.
         if self.context.feature_level() >= level::PAUSED_LAYOUT
             && self.reports().values().any(Option::is_some)
         {
@@ -135,7 +138,8 @@ impl Rebalancer {
         }
     }
 
-    /// Suspends rebuilding for the member during `duration`, even if it has begun. `None` ends the maintenance.
+    /// Suspends rebuilding for the member during `duration`, even if it has begun. `None` ends the
+    /// maintenance.
     pub async fn set_maintenance(&self, slot: Slot, duration: Option<Duration>) -> Result<(), ChangeError> {
         let seconds = duration.map(|duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX));
         let until_s = seconds.map(|seconds| self.context.stamps.now().seconds.saturating_add(seconds));

@@ -1,13 +1,16 @@
-//! Moves groups, one step at a time: logs a plan, waits until the receivers have fetched its groups, and commits it.
+//! Moves groups, one step at a time: logs a plan, waits until the receivers have fetched its groups, and
+//! commits it.
 //!
-//! Invariants: a group is committed only after its receivers have confirmed it under the current epoch. A step is never abandoned
-//! for being slow, only if its aim has changed, a receiver is silent or full, or nothing arrives any more. Abandoning a step is
-//! safe, because the current holders keep their replicas until the commit.
+//! Invariants: a group is committed only after its receivers have confirmed it under the current epoch. A
+//! step is never abandoned for being slow, only if its aim has changed, a receiver is silent or full, or
+//! nothing arrives any more. Abandoning a step is safe, because the current holders keep their replicas until
+//! the commit.
 //!
-//! During a step, new chunks go to both the current and the planned holders, while the receivers fetch the older ones. If a receiver
-//! is full or silent, those of its groups that need a new holder go to other members, and the rest wait. A change of a weight, a
-//! zone, the members or the replica count makes the leader plan the step again. After a stall, the finished groups are committed, and
-//! the others go to the end of the queue.
+//! During a step, new chunks go to both the current and the planned holders, while the receivers fetch the
+//! older ones. If a receiver is full or silent, those of its groups that need a new holder go to other
+//! members, and the rest wait. A change of a weight, a zone, the members or the replica count makes the
+//! leader plan the step again. After a stall, the finished groups are committed, and the others go to the end
+//! of the queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,11 +27,13 @@ use tracing::{debug, info, warn};
 use super::{Outlook, POLL_INTERVAL, Rebalancer, Reports, compute};
 use quorumfs_node_cluster::membership::changes::ChangeError;
 
-/// A receiver may be silent for this long, which is enough to restart the process, before its groups leave the plan.
+/// A receiver may be silent for this long, which is enough to restart the process, before its groups leave
+/// the plan.
 const RECEIVER_PATIENCE: Duration = Duration::from_secs(15);
 /// A step without progress for this long gives way to other groups.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout doubles up to this many times while the same groups stall again, or a receiver is still counting what it lacks.
+/// The timeout doubles up to this many times while the same groups stall again, or a receiver is still
+/// counting what it lacks.
 const STALL_DOUBLINGS_MAX: u32 = 6;
 
 type Plan = BTreeMap<GroupId, Group>;
@@ -49,7 +54,8 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    /// Whether the rebuild of a member is in progress. One that cannot advance does not count, so that it delays no other.
+    /// Whether the rebuild of a member is in progress. One that cannot advance does not count, so that it
+    /// delays no other.
     pub(super) fn is_rebuilding(&self, outlook: &Outlook) -> bool {
         let table = &outlook.table;
         (self.can_rebuild || self.basis.is_none() || self.has_other_aim(outlook))
@@ -169,7 +175,8 @@ impl Rebalancer {
         Ok(if is_new { Step::Busy } else { Step::Idle })
     }
 
-    /// Asks the receivers of the current step once, and commits, reduces or replaces the step if it is time to.
+    /// Asks the receivers of the current step once, and commits, reduces or replaces the step if it is time
+    /// to.
     pub(super) async fn follow_step(
         &self,
         outlook: &Arc<Outlook>,
@@ -214,7 +221,8 @@ impl Rebalancer {
                 .filter(|slot| !survey.is_complete(**slot))
                 .flat_map(|slot| &reports[slot]);
             let is_fetching = busy.any(|report| report.said.recovery_seconds_to_go.is_some());
-            // Each commit makes members compare their chunks with the metadata, so the finished groups wait for the rest.
+            // Each commit makes members compare their chunks with the metadata, so the finished groups wait
+            // for the rest.
             if !steps.is_stalled(survey.missing_bytes(), is_fetching) {
                 return Ok(Step::IdleFor(POLL_INTERVAL));
             }
@@ -270,8 +278,8 @@ impl Rebalancer {
     }
 }
 
-/// Returns the members that must have a group before `new` replaces `old`. A silent holder that stays is not among them, because it
-/// would block the rebuild that its silence makes urgent.
+/// Returns the members that must have a group before `new` replaces `old`. A silent holder that stays is not
+/// among them, because it would block the rebuild that its silence makes urgent.
 fn confirmers(table: &LayoutTable, old: &Group, new: &Group, reports: &Reports) -> Vec<Slot> {
     let mut slots = Vec::from_iter(receivers(table, old, new).map(|(slot, _)| slot));
     if slots.is_empty() {

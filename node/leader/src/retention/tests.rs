@@ -17,7 +17,8 @@ impl Retention {
         self
     }
 
-    /// Runs the schedule as if the filesystem changed before each of these minutes, which become the IDs of the snapshots.
+    /// Runs the schedule as if the filesystem changed before each of these minutes, which become the IDs of
+    /// the snapshots.
     fn run(&mut self, minutes: impl IntoIterator<Item = i64>) {
         for minute in minutes {
             let (id, name) = (SnapshotId(minute as u32), self.at(minute).due_name().unwrap());

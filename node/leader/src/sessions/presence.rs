@@ -1,7 +1,7 @@
 //! How long each session has made no call, and which evicted sessions have not called since.
 //!
-//! Invariant: time passes only while this node runs and leads a quorum, and each leader starts from zero. No other lock is taken
-//! under the lock of the table.
+//! Invariant: time passes only while this node runs and leads a quorum, and each leader starts from zero. No
+//! other lock is taken under the lock of the table.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,7 +50,8 @@ impl Presence {
         *records = later.collect();
     }
 
-    /// Returns the sessions that have been silent for at least `time` and were not evicted meanwhile, with their silences.
+    /// Returns the sessions that have been silent for at least `time` and were not evicted meanwhile, with
+    /// their silences.
     pub(crate) fn silent_for(&self, time: Duration) -> Vec<(SessionId, Duration)> {
         let records = self.0.lock();
         let silent = records

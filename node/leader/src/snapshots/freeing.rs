@@ -1,7 +1,8 @@
-//! Frees space on the leader: prunes the history, and deletes unprotected snapshots when space is short or they exceed their cap.
+//! Frees space on the leader: prunes the history, and deletes unprotected snapshots when space is short or
+//! they exceed their cap.
 //!
-//! Snapshots are deleted only if that frees space, and only after the space that is already on its way has arrived. Each round ends
-//! with an [`Outlook`] for the waiting writes.
+//! Snapshots are deleted only if that frees space, and only after the space that is already on its way has
+//! arrived. Each round ends with an [`Outlook`] for the waiting writes.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -27,17 +28,19 @@ use quorumfs_node_cluster::replication::space::Outlook;
 const URGENT_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time by which readers delay a deletion.
 const READER_GRACE: Duration = Duration::from_secs(3);
-/// Maximum time to wait for the space of deleted files before deleting snapshots. In a busy cluster, some file is always being
-/// deleted.
+/// Maximum time to wait for the space of deleted files before deleting snapshots. In a busy cluster, some
+/// file is always being deleted.
 const DELAY_MAX: Duration = Duration::from_secs(4);
-/// Maximum time to wait for the space of deleted snapshots while none of it arrives. It may need compaction first.
+/// Maximum time to wait for the space of deleted snapshots while none of it arrives. It may need compaction
+/// first.
 const RETURN_SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Maximum time to wait for deleted files while none is released.
 const RELEASE_SILENCE_MAX: Duration = Duration::from_secs(5);
-/// The corresponding limit for deleted files that a mount holds. A mount that was busy when it was asked holds even closed files
-/// until its next keep-alive.
+/// The corresponding limit for deleted files that a mount holds. A mount that was busy when it was asked
+/// holds even closed files until its next keep-alive.
 pub(crate) const CLOSING_TIME_MAX: Duration = Duration::from_millis(KEEP_ALIVE_INTERVAL_MS + 1_000);
-/// Deleted files that have been unreleased for this long are waiting for a silent session, which will respond or expire.
+/// Deleted files that have been unreleased for this long are waiting for a silent session, which will respond
+/// or expire.
 const OVERDUE: Range<Duration> = Duration::from_secs(2)..Duration::from_millis(SESSION_TIMEOUT_MS + 15_000);
 /// The time that compaction needs to begin freeing the dead parts of chunks.
 const COMPACTION_DELAY: Duration = Duration::from_secs(7);
@@ -64,7 +67,8 @@ pub(super) struct Rounds {
     unreleased: Option<(u64, Instant)>,
 }
 
-/// Space that deleted snapshots have yet to return, in terms of [`quorumfs_node_cluster::replication::space::SpaceMonitor::supplied_bytes`].
+/// Space that deleted snapshots have yet to return, in terms of
+/// [`quorumfs_node_cluster::replication::space::SpaceMonitor::supplied_bytes`].
 struct Expected {
     target_bytes: u64,
     seen_bytes: u64,
@@ -137,7 +141,8 @@ impl SnapshotKeeper {
             return Ok(Outlook::Freeing);
         }
         if selected.is_none() && self.space.demand.has_waiters() && self.is_date_confirmed() {
-            // As a last resort before a write fails, measure the ages of snapshots by the date instead of the observed time.
+            // As a last resort before a write fails, measure the ages of snapshots by the date instead of the
+            // observed time.
             selected = self.select_for_space(Ages::ByDate).await?;
             if selected.is_some() {
                 ages = Ages::ByDate;
@@ -285,7 +290,8 @@ impl SnapshotKeeper {
         Ok(true)
     }
 
-    /// Removes all garbage from the history, one command at a time. Returns the time spent scanning rows that are still needed.
+    /// Removes all garbage from the history, one command at a time. Returns the time spent scanning rows that
+    /// are still needed.
     pub(crate) async fn prune(&self) -> anyhow::Result<Duration> {
         let (mut next, mut in_vain) = (Some(Bytes::new()), Duration::ZERO);
         while let Some(from) = next {

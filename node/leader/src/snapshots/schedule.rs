@@ -1,6 +1,8 @@
-//! The leader's periodic work on snapshots: it records the observed time, and takes, locks and expires automatic snapshots.
+//! The leader's periodic work on snapshots: it records the observed time, and takes, locks and expires
+//! automatic snapshots.
 //!
-//! The time is recorded before anything that depends on it. Expiry runs whether or not the schedule is on, and even on full disks.
+//! The time is recorded before anything that depends on it. Expiry runs whether or not the schedule is on,
+//! and even on full disks.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,8 +20,8 @@ use crate::retention::{Ages, DAY_S, Retention};
 
 /// A new leader lets no snapshot expire for this long, while it learns which are being read.
 const READERS_KNOWN_AFTER: Duration = Duration::from_secs(30);
-/// Of the snapshots that have expired only by the date, one is deleted in this time. That keeps up with a cluster that runs only during
-/// working hours, and leaves days to correct a wrong date.
+/// Of the snapshots that have expired only by the date, one is deleted in this time. That keeps up with a
+/// cluster that runs only during working hours, and leaves days to correct a wrong date.
 const DOUBTFUL_INTERVAL_S: i64 = 4 * 3600;
 
 /// The work that this leader has completed.
@@ -63,7 +65,8 @@ impl SnapshotKeeper {
             done.taken_minute = Some(minute);
             self.lock_daily(minute).await?;
         }
-        // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once it is confirmed.
+        // With the schedule off, the user has asked for the snapshots to go, so they expire by the date once
+        // it is confirmed.
         let is_off = self.context.view().schedule()?.unwrap_or_default().count() == 0;
         if led_for < READERS_KNOWN_AFTER {
             return Ok(Step::Idle);
@@ -122,7 +125,8 @@ impl SnapshotKeeper {
         let has_automatic = view
             .snapshots()
             .any(|snapshot| snapshot.kind == SnapshotKind::Automatic);
-        // A new leader does not know yet whether its peers are full, so it clears neither `stalled_since` nor `short_since`.
+        // A new leader does not know yet whether its peers are full, so it clears neither `stalled_since` nor
+        // `short_since`.
         let since = |known: Option<ClockReading>, applies: bool| {
             if applies && has_automatic {
                 known.or(Some(now))
@@ -144,7 +148,8 @@ impl SnapshotKeeper {
         })
     }
 
-    /// Locks the snapshot of the last midnight, if the settings say so. The snapshot of `minute` must have been taken.
+    /// Locks the snapshot of the last midnight, if the settings say so. The snapshot of `minute` must have
+    /// been taken.
     async fn lock_daily(&self, minute: i64) -> anyhow::Result<()> {
         let days = self.context.view().snapshot_settings().lock_days;
         let retention = self.retention()?;

@@ -1,4 +1,5 @@
-//! Counts the observed time ([`ObservedClock`]) between its records. Every node counts, so that a change of leader loses nothing.
+//! Counts the observed time ([`ObservedClock`]) between its records. Every node counts, so that a change of
+//! leader loses nothing.
 //!
 //! This module reads no clock: callers pass in the command time and the time since boot.
 

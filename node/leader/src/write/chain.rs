@@ -1,22 +1,25 @@
 //! Replicates one chunk from this node, the *head*, to the nodes that should hold it.
 //!
-//! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each link carries each byte
-//! once. The peer with the smallest backlog comes first, which puts slow peers at the end. Small chunks go directly to every peer,
-//! which has the lowest latency. A bulk chunk is also sent directly if the head's link is fast, no other bulk transfer is in
-//! flight, and there are no more nodes than replicas.
+//! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each
+//! link carries each byte once. The peer with the smallest backlog comes first, which puts slow peers at the
+//! end. Small chunks go directly to every peer, which has the lowest latency. A bulk chunk is also sent
+//! directly if the head's link is fast, no other bulk transfer is in flight, and there are no more nodes than
+//! replicas.
 //!
 //! Invariants:
 //! - A node counts as a holder only after it has confirmed the chunk to the head itself.
-//! - If a relay fails, stalls, skips a forward or is much slower than a push over the head's idle link would be, the head pushes
-//!   directly, and does not use that relay for a while ([`Trouble`]).
-//! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]). A witness does so only if
-//!   the holder has failed or is silent, because its little space is meant for a real outage.
-//! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk have fixed deadlines.
+//! - If a relay fails, stalls, skips a forward or is much slower than a push over the head's idle link would
+//!   be, the head pushes directly, and does not use that relay for a while ([`Trouble`]).
+//! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]). A
+//!   witness does so only if the holder has failed or is silent, because its little space is meant for a real
+//!   outage.
+//! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk
+//!   have fixed deadlines.
 //!
-//! A relay is bypassed for 5 s if it is eight times slower than another peer or than the head's idle link. A stall is 0.5 s of
-//! silence, or up to 2 s if the head's own link is slow. Before its first transfer, the head estimates the speed of its link from the
-//! incoming chunks. A relay never waits to forward: if a replica is not needed for the quorum and does not fit into the queue,
-//! recovery creates it later.
+//! A relay is bypassed for 5 s if it is eight times slower than another peer or than the head's idle link. A
+//! stall is 0.5 s of silence, or up to 2 s if the head's own link is slow. Before its first transfer, the
+//! head estimates the speed of its link from the incoming chunks. A relay never waits to forward: if a
+//! replica is not needed for the quorum and does not fit into the queue, recovery creates it later.
 
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
@@ -46,7 +49,8 @@ use quorumfs_node_cluster::replication::{PushError, Receipt};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for a relay to say whether it is still forwarding a chunk.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The silence of a lagging holder after which a witness takes its replica. A busy machine responds within this time.
+/// The silence of a lagging holder after which a witness takes its replica. A busy machine responds within
+/// this time.
 const WITNESS_AFTER: Duration = Duration::from_secs(2);
 /// Time after which the head's own disk is considered hung.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,7 +75,8 @@ impl ReplicaError {
     }
 }
 
-/// The role in which this node replicates a chunk. A *stand-in* receives the chunk from the client in place of the leader.
+/// The role in which this node replicates a chunk. A *stand-in* receives the chunk from the client in place
+/// of the leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Head {
     Leader,
@@ -117,7 +122,8 @@ struct Replication {
     head: Arc<Replicator>,
     chunk: Chunk,
     span: ReplicationSpan,
-    /// Unbounded, but each replica sends at most three events. The channel closes once the client's result is known.
+    /// Unbounded, but each replica sends at most three events. The channel closes once the client's result is
+    /// known.
     events: mpsc::UnboundedSender<(NodeId, Event)>,
 }
 
@@ -143,11 +149,12 @@ impl Replicator {
         })
     }
 
-    /// Returns the holders of `chunk` as soon as they are a quorum. The other transfers continue; recovery replaces those that fail.
+    /// Returns the holders of `chunk` as soon as they are a quorum. The other transfers continue; recovery
+    /// replaces those that fail.
     ///
     /// # Errors
-    /// The replicas that failed, if the others do not form a quorum. A stand-in also fails as soon as a quorum would need a lagging
-    /// replica, because the leader may have a better link to that node.
+    /// The replicas that failed, if the others do not form a quorum. A stand-in also fails as soon as a
+    /// quorum would need a lagging replica, because the leader may have a better link to that node.
     pub(super) async fn replicate(
         self: &Arc<Self>,
         chunk: Chunk,
@@ -219,7 +226,8 @@ impl Replicator {
                     continue;
                 }
                 Event::Lagging => {}
-                // The leader verifies a stand-in's holders. It would wait for this one in vain, and then need the chunk again.
+                // The leader verifies a stand-in's holders. It would wait for this one in vain, and then need
+                // the chunk again.
                 Event::Silent if head == Head::StandIn => _ = holders.remove(&node),
                 Event::Silent => continue,
             }
@@ -261,8 +269,8 @@ impl Replicator {
         self.context.placement.view.note(node, Trouble::Failed);
     }
 
-    /// Arranges `targets` into chains. A node that gets the chunk directly is a chain of its own. `is_spread` says that there are
-    /// more nodes than replicas.
+    /// Arranges `targets` into chains. A node that gets the chunk directly is a chain of its own. `is_spread`
+    /// says that there are more nodes than replicas.
     fn chains(&self, mut targets: Vec<Member>, is_bulk: bool, is_spread: bool) -> Vec<Vec<Member>> {
         let backlog = self.backlog.lock().clone();
         let mut chained = Vec::new();
@@ -336,7 +344,8 @@ impl Replica {
         self.of.is_bulk() && !self.is_own()
     }
 
-    /// Writes the replica, through `relay` if there is one. Otherwise the node is the first in its chain, followed by `rest`.
+    /// Writes the replica, through `relay` if there is one. Otherwise the node is the first in its chain,
+    /// followed by `rest`.
     async fn run(self, relay: Option<Relay>, rest: Vec<NodeId>) {
         let (place, result) = if self.is_own() {
             let stored = self.store().await;
@@ -364,8 +373,8 @@ impl Replica {
         };
         self.of.span.copied(place, Ending::of(&result));
         let (of, node) = (Arc::clone(&self.of), self.member.id);
-        // Remove this transfer from the backlog before the client gets its response, so that it does not affect how the client's
-        // next chunk is routed.
+        // Remove this transfer from the backlog before the client gets its response, so that it does not
+        // affect how the client's next chunk is routed.
         drop(self);
         let _ = of.events.send((node, Event::Ended(result)));
     }
@@ -418,7 +427,8 @@ impl Replica {
         }
     }
 
-    /// Monitors a slow push: reports when it lags, and keeps the receiver's recovery from fetching the same chunk.
+    /// Monitors a slow push: reports when it lags, and keeps the receiver's recovery from fetching the same
+    /// chunk.
     async fn watch_push(&self) -> Infallible {
         sleep(STALL_TIME).await;
         let notice_lag = async {
@@ -473,7 +483,8 @@ impl Replica {
         self.push(&[]).await
     }
 
-    /// Waits until `relay` has stopped forwarding the chunk, fails to respond, or is much slower than a direct push would be.
+    /// Waits until `relay` has stopped forwarding the chunk, fails to respond, or is much slower than a
+    /// direct push would be.
     async fn chain_break(&self, relay: &mut Relay) {
         let peers = &self.of.head.context.peers;
         let known = relay.state.wait_for(|state| *state != Relaying::Pending);

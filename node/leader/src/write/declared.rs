@@ -1,9 +1,11 @@
 //! Checks what a confined session declares about the chunks of a command.
 //!
-//! A false SHA-256 or length in the metadata would make every replica look corrupt, and no node could copy the chunk.
+//! A false SHA-256 or length in the metadata would make every replica look corrupt, and no node could copy
+//! the chunk.
 //!
-//! Invariant: a quorum has the declared data. The node that receives a put has verified the SHA-256 in each record's header. But a
-//! store keeps the first data under an ID, and a client may have sent different data to each node, so only the holders can tell.
+//! Invariant: a quorum has the declared data. The node that receives a put has verified the SHA-256 in each
+//! record's header. But a store keeps the first data under an ID, and a client may have sent different data
+//! to each node, so only the holders can tell.
 
 use std::collections::BTreeSet;
 

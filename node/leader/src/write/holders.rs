@@ -1,4 +1,5 @@
-//! The leader's in-memory record of which nodes hold a chunk, from its put until the command that references it.
+//! The leader's in-memory record of which nodes hold a chunk, from its put until the command that references
+//! it.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -7,12 +8,12 @@ use quorumfs_proto::{ChunkId, NodeId};
 
 use quorumfs_planner::quorum::ContentQuorum;
 
-/// Maximum number of tracked chunks, enough for up to 64 GiB in flight. Beyond that, the oldest are dropped and their holders are
-/// queried again when needed.
+/// Maximum number of tracked chunks, enough for up to 64 GiB in flight. Beyond that, the oldest are dropped
+/// and their holders are queried again when needed.
 const HOLDERS_REMEMBERED_MAX: usize = 64 << 10;
 
-/// How long the recorded holders of a chunk stay valid, counted from its first confirmation. After that, the nodes are queried
-/// again.
+/// How long the recorded holders of a chunk stay valid, counted from its first confirmation. After that, the
+/// nodes are queried again.
 const HOLDERS_AGE_MS_MAX: u64 = 30_000;
 
 /// The holders of a chunk.
@@ -30,8 +31,9 @@ impl ChunkHolders {
     }
 }
 
-/// The confirmed holders of uncommitted chunks. A confirmation is valid only within its term, because a re-elected leader may have
-/// missed the replacement of a holder. It also expires, because a node can lose chunks.
+/// The confirmed holders of uncommitted chunks. A confirmation is valid only within its term, because a
+/// re-elected leader may have missed the replacement of a holder. It also expires, because a node can lose
+/// chunks.
 #[derive(Default)]
 pub(super) struct Holders {
     by_chunk: HashMap<ChunkId, ChunkHolders>,
@@ -118,7 +120,8 @@ mod tests {
         holders.remember(id(2), 7, nodes(&[3]));
         let now = Instant::now();
         assert!(holders.not_on_quorum(&[id(2)], 7, &voters, now).is_empty());
-        // The holders are not a quorum of a different voter set, and after a while it is unknown whether they still hold the chunk.
+        // The holders are not a quorum of a different voter set, and after a while it is unknown whether they
+        // still hold the chunk.
         let others = quorum(nodes(&[2, 4, 5]));
         assert_eq!(holders.not_on_quorum(&[id(1)], 7, &others, now), [id(1)]);
         let later = now + Duration::from_millis(HOLDERS_AGE_MS_MAX + 1);

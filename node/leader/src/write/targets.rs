@@ -1,8 +1,10 @@
-//! Chooses the nodes to which a new chunk is sent: its holders, and substitutes for those that fail or lag. Does no I/O.
+//! Chooses the nodes to which a new chunk is sent: its holders, and substitutes for those that fail or lag.
+//! Does no I/O.
 //!
 //! Invariants:
 //! - No node is chosen twice.
-//! - If the remaining nodes can form a quorum, the chosen ones do. This may take more nodes than replicas, to reach a second zone.
+//! - If the remaining nodes can form a quorum, the chosen ones do. This may take more nodes than replicas, to
+//!   reach a second zone.
 //! - A witness is chosen only if the responsive data members form no quorum.
 
 use std::collections::BTreeSet;
@@ -43,7 +45,8 @@ impl<'a> Targets<'a> {
         }
     }
 
-    /// Chooses the `holders` of `chunk`, with substitutes for suspects. Recovery gives a skipped node its replica when it is back.
+    /// Chooses the `holders` of `chunk`, with substitutes for suspects. Recovery gives a skipped node its
+    /// replica when it is back.
     pub(super) fn new(
         quorum: &'a ContentQuorum,
         layout: &Layout,
@@ -152,8 +155,8 @@ mod tests {
     use super::*;
     use crate::numbered::nodes;
 
-    /// Returns the slots that are relied on after `failed` have failed. Each letter of `zones` is a member, starting at slot 1; `w` is
-    /// a witness. The first three vote.
+    /// Returns the slots that are relied on after `failed` have failed. Each letter of `zones` is a member,
+    /// starting at slot 1; `w` is a witness. The first three vote.
     fn chosen(zones: &str, holders: &[u16], suspects: &[u16], failed: &[u16]) -> Vec<u16> {
         let record = |zone: char| MemberRecord {
             zone: Some(zone.into()),

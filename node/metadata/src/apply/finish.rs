@@ -1,4 +1,5 @@
-//! Ends a transaction: charges quotas, and writes the inodes and the reference counts of chunks that it has kept in memory.
+//! Ends a transaction: charges quotas, and writes the inodes and the reference counts of chunks that it has
+//! kept in memory.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -16,7 +17,8 @@ use crate::tables::{ChunkRecord, Chunks, Inodes, ReservedBytes};
 use crate::tokens::apply::scopes::note_removed_scopes;
 
 impl Transaction<'_> {
-    /// Writes the rows that are still in memory. On success, sets the effects of the entry and returns the outcome.
+    /// Writes the rows that are still in memory. On success, sets the effects of the entry and returns the
+    /// outcome.
     pub(crate) fn finish(&mut self) -> Result<Outcome, Failure> {
         track_names(self)?;
         note_removed_scopes(self)?;
@@ -69,7 +71,8 @@ impl Transaction<'_> {
             self.add_reference(&saved);
         }
         for (chunk, change) in std::mem::take(&mut self.references) {
-            // Skip chunks whose reference count is unchanged, for example because an extent only moved to the history.
+            // Skip chunks whose reference count is unchanged, for example because an extent only moved to the
+            // history.
             let is_fresh = self.fresh.contains_key(&chunk);
             if change != 0 || is_fresh {
                 self.count(chunk, change, &mut effects)?;
@@ -91,14 +94,15 @@ impl Transaction<'_> {
         })
     }
 
-    /// Finishes a maintenance step whose work returned `done`. No filesystem rule can reject such a step, so a rejection is
-    /// reported as inconsistent metadata, with `name` describing the step.
+    /// Finishes a maintenance step whose work returned `done`. No filesystem rule can reject such a step, so
+    /// a rejection is reported as inconsistent metadata, with `name` describing the step.
     pub(crate) fn finish_step(
         mut self,
         done: Result<(), Failure>,
         name: impl Display,
     ) -> Result<(), StorageFault> {
-        // These changes need no recall: sessions cannot see a directory's quota assignment, and cannot query a freed inode.
+        // These changes need no recall: sessions cannot see a directory's quota assignment, and cannot query
+        // a freed inode.
         let is_unseen = |loaded: &Loaded| {
             let attributes = &loaded.record.attributes;
             loaded.state == LoadedState::Gone

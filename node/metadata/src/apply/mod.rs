@@ -1,12 +1,13 @@
 //! Applies log entries. All changes to the metadata begin here.
 //!
-//! A [`Batch`](crate::Batch) applies entries in order to a private copy of the layers, and then publishes it atomically. This file
-//! assigns each entry its time, and uses session lanes to apply each mutation exactly once. `writer` writes and rolls back rows,
-//! `transaction` holds the state of one mutation, and `operations` passes its operations to the features' `apply` modules. `rows`
-//! connects to [`quorumfs_proto::rules`], which implements the operations on names and attributes.
+//! A [`Batch`](crate::Batch) applies entries in order to a private copy of the layers, and then publishes it
+//! atomically. This file assigns each entry its time, and uses session lanes to apply each mutation exactly
+//! once. `writer` writes and rolls back rows, `transaction` holds the state of one mutation, and `operations`
+//! passes its operations to the features' `apply` modules. `rows` connects to [`quorumfs_proto::rules`],
+//! which implements the operations on names and attributes.
 //!
-//! The effective time of a command is the later of its timestamp and the last effective time plus 1 ns. From level 16, `SetTimeBack`
-//! replaces the last effective time by its own timestamp.
+//! The effective time of a command is the later of its timestamp and the last effective time plus 1 ns. From
+//! level 16, `SetTimeBack` replaces the last effective time by its own timestamp.
 
 mod finish;
 mod operations;
@@ -34,7 +35,8 @@ use crate::snapshots::apply::catalog::prune_history;
 use crate::unlinked::apply::{reclaim_some, reclaim_step};
 
 impl RowWriter {
-    /// Applies one entry atomically. After a storage fault, the writer must not be used again and the node must stop.
+    /// Applies one entry atomically. After a storage fault, the writer must not be used again and the node
+    /// must stop.
     pub(super) fn apply(&mut self, index: u64, entry: &LogCommand) -> Result<Applied, StorageFault> {
         self.index = index;
         self.now = entry.stamp.max(self.summary.last_stamp.plus_nanoseconds(1));
@@ -189,8 +191,8 @@ impl RowWriter {
         check_feature_level(level)?;
         let before = self.summary.feature_level;
         self.view.summary.feature_level = before.max(level);
-        // Clients of a cluster that predates tokens must keep working without one. A new cluster is raised from level 1, so it
-        // requires tokens from the start.
+        // Clients of a cluster that predates tokens must keep working without one. A new cluster is raised
+        // from level 1, so it requires tokens from the start.
         if (level::AUDITS..level::TOKENS).contains(&before) && level >= level::CONDITIONS {
             self.put::<OpenUntilToken>(&(), &());
         }
@@ -210,8 +212,8 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Sets the root directory's timestamps that are still unset. The root is created before any time is known, so this happens
-    /// when the feature level first allows it.
+    /// Sets the root directory's timestamps that are still unset. The root is created before any time is
+    /// known, so this happens when the feature level first allows it.
     fn initialize_root_times(&mut self) -> Result<(), StorageFault> {
         let Some(mut root) = self.get::<Inodes>(&InodeNumber::ROOT)? else {
             return Err(StorageFault::inconsistent("there is no root directory"));
@@ -241,8 +243,8 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Applies a mutation exactly once. Returns the result stored in the session's lane if there is one. Otherwise calls `run` with
-    /// the session's low-water mark, and stores its result.
+    /// Applies a mutation exactly once. Returns the result stored in the session's lane if there is one.
+    /// Otherwise calls `run` with the session's low-water mark, and stores its result.
     fn decide(
         &mut self,
         request: &RequestId,
@@ -257,8 +259,9 @@ impl RowWriter {
         }
         // An ended session can still fetch stored results, but its new mutations are not applied.
         let Some(low_water) = self.summary.sessions.low_water(request.session) else {
-            // The lanes of an ended session stay complete until it is forgotten, and it can never be reopened. This proves that the
-            // next mutation of a lane was never applied, however often it was sent.
+            // The lanes of an ended session stay complete until it is forgotten, and it can never be
+            // reopened. This proves that the next mutation of a lane was never applied, however often it was
+            // sent.
             let is_remembered = is_next && self.get::<Sessions>(&request.session)?.is_some();
             return Ok(match is_remembered {
                 true => ApplyResult::NeverDecided,

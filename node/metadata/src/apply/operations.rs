@@ -1,4 +1,5 @@
-//! Runs the operations of one mutation, by passing each to the feature that implements it. No feature depends on this module.
+//! Runs the operations of one mutation, by passing each to the feature that implements it. No feature depends
+//! on this module.
 
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::rules::Rows as _;
@@ -32,10 +33,12 @@ use crate::tokens::apply::confinement::{require_permitted, require_unshared, res
 use crate::tokens::apply::scopes::{end_scope, rebind_scopes};
 use crate::unlinked::apply::release_unlinked;
 
-/// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has far fewer components.
+/// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has
+/// far fewer components.
 const COMMAND_ANCESTORS_MAX: u64 = if cfg!(test) { 40 } else { 16_384 };
 
-/// Runs a mutation that the leader proposed at `stamp`. If it is rejected, the caller must roll back the writer.
+/// Runs a mutation that the leader proposed at `stamp`. If it is rejected, the caller must roll back the
+/// writer.
 pub(super) fn run(
     writer: &mut RowWriter,
     mutation: &Mutation,
@@ -209,7 +212,8 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
     }
 }
 
-/// Applies a deferred operation, using the time at which applications saw its effect, or the command's time if that is earlier.
+/// Applies a deferred operation, using the time at which applications saw its effect, or the command's time
+/// if that is earlier.
 fn operate_deferred(
     transaction: &mut Transaction,
     operation: &Operation,

@@ -1,4 +1,5 @@
-//! Connects [`quorumfs_proto::rules`] to the tables, and implements the accounting hooks that only a node can perform.
+//! Connects [`quorumfs_proto::rules`] to the tables, and implements the accounting hooks that only a node can
+//! perform.
 
 use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, Privileges, Target};
@@ -96,8 +97,8 @@ impl Rows for Transaction<'_> {
 /// Checks that `directory` does not move into itself or below itself.
 ///
 /// # Errors
-/// [`FsError::InvalidArgument`] if it would, [`FsError::NameTooLong`] if the path to the root is longer than one
-/// command may walk.
+/// [`FsError::InvalidArgument`] if it would, [`FsError::NameTooLong`] if the path to the root is longer than
+/// one command may walk.
 fn require_no_cycle(
     transaction: &mut Transaction,
     directory: InodeNumber,

@@ -1,8 +1,10 @@
-//! The state of one atomic mutation. Features are functions over a [`Transaction`], which only loads inodes and counts references.
+//! The state of one atomic mutation. Features are functions over a [`Transaction`], which only loads inodes
+//! and counts references.
 //!
-//! Each inode is loaded once, modified in memory, and written once by `finish`, which also reports it in the outcome. Changes to
-//! chunk reference counts are summed first, so a chunk whose extents are only split or moved never drops to zero in between. All
-//! other rows are written immediately, and the writer's undo log rolls them back if the mutation is rejected.
+//! Each inode is loaded once, modified in memory, and written once by `finish`, which also reports it in the
+//! outcome. Changes to chunk reference counts are summed first, so a chunk whose extents are only split or
+//! moved never drops to zero in between. All other rows are written immediately, and the writer's undo log
+//! rolls them back if the mutation is rejected.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -25,8 +27,8 @@ use crate::tables::{Chunks, ExtentRecord, InodeRecord, Inodes};
 use crate::tokens::scope_index::Confinement;
 use crate::tokens::tables::DeadChunks;
 
-/// A mutation in progress. Features share the inodes, the time and the budgets. State that belongs to one feature is a type of
-/// that feature, with private fields.
+/// A mutation in progress. Features share the inodes, the time and the budgets. State that belongs to one
+/// feature is a type of that feature, with private fields.
 pub(crate) struct Transaction<'w> {
     pub(crate) writer: &'w mut RowWriter,
     /// `None` for the cluster's own maintenance.
@@ -43,7 +45,8 @@ pub(crate) struct Transaction<'w> {
     pub(super) references: BTreeMap<ChunkId, i64>,
     /// The change in the number of bytes reserved by fallocate.
     pub(super) reserved_change: i64,
-    /// The lowest inode whose deleted data this transaction frees. A pending purge may be waiting for that data.
+    /// The lowest inode whose deleted data this transaction frees. A pending purge may be waiting for that
+    /// data.
     pub(super) oldest_reclaimed: Option<InodeNumber>,
     pub(super) fresh: BTreeMap<ChunkId, &'w NewChunk>,
     pub(super) results: Vec<OperationResult>,
@@ -58,7 +61,8 @@ pub(crate) struct Transaction<'w> {
 }
 
 impl<'w> Transaction<'w> {
-    /// Creates a transaction without a session, as maintenance steps use it. [`crate::apply::operations::run`] adds the session of a mutation.
+    /// Creates a transaction without a session, as maintenance steps use it.
+    /// [`crate::apply::operations::run`] adds the session of a mutation.
     pub(crate) fn new(writer: &'w mut RowWriter, extents_left: u32) -> Transaction<'w> {
         Transaction {
             now: writer.now,
@@ -86,7 +90,8 @@ impl<'w> Transaction<'w> {
         self.writer.summary.feature_level >= level::BOUNDED_WORK
     }
 
-    /// Ends a mutation that would replace too many extents: see [`crate::command::ApplyResult::TooFragmented`].
+    /// Ends a mutation that would replace too many extents: see
+    /// [`crate::command::ApplyResult::TooFragmented`].
     pub(crate) fn too_fragmented(&mut self, place: TooFragmented) -> Failure {
         self.writer.too_fragmented = Some(place);
         // This error only unwinds the mutation, and never reaches a client.
@@ -289,7 +294,8 @@ impl Loaded {
         }
     }
 
-    /// Describes the inode's change for lease recalls. `names` are the directory entries that were written in it.
+    /// Describes the inode's change for lease recalls. `names` are the directory entries that were written in
+    /// it.
     pub(crate) fn change(&self, names: Vec<Name>) -> Option<ChangedInode> {
         let attributes = &self.record.attributes;
         (self.state != LoadedState::AsStored).then_some(ChangedInode {

@@ -1,6 +1,7 @@
 //! Reads and writes rows for a batch, and keeps the undo log that rolls back a rejected mutation.
 //!
-//! Invariant: only `apply` has the view mutably. A feature writes rows through the undo log, and changes its own part of the summary.
+//! Invariant: only `apply` has the view mutably. A feature writes rows through the undo log, and changes its
+//! own part of the summary.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -33,9 +34,11 @@ pub(crate) struct Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeptFor {
     All,
-    /// Only snapshots older than this log index, at which the inode lost its last name. Newer snapshots must not retain its data.
+    /// Only snapshots older than this log index, at which the inode lost its last name. Newer snapshots must
+    /// not retain its data.
     Before(u64),
-    /// No snapshot. Used for access times and most quota recounts, since otherwise one `grep -r` would copy every inode.
+    /// No snapshot. Used for access times and most quota recounts, since otherwise one `grep -r` would copy
+    /// every inode.
     None,
 }
 
@@ -52,13 +55,15 @@ pub(crate) struct RowWriter {
     undo_log: Vec<Change>,
     /// Set by a mutation that stopped because it would replace too many extents.
     pub(super) too_fragmented: Option<TooFragmented>,
-    /// The sessions to notify about a file's locks, because their request was granted or dropped, or another session wants a lock.
+    /// The sessions to notify about a file's locks, because their request was granted or dropped, or another
+    /// session wants a lock.
     pub(crate) lock_news: Vec<(SessionId, InodeNumber)>,
     /// The snapshots that must not see the current changes.
     pub(crate) kept_for: KeptFor,
     /// The extents that the entry has saved for snapshots: each is one more reference to its chunk.
     pub(crate) saved_extents: Vec<ExtentRecord>,
-    /// A fault from reading a row. Row writes cannot return errors, so it is reported at the end of the entry.
+    /// A fault from reading a row. Row writes cannot return errors, so it is reported at the end of the
+    /// entry.
     pub(crate) fault: Option<StorageFault>,
 }
 
@@ -108,7 +113,8 @@ impl RowWriter {
         }
     }
 
-    /// Like [`RowWriter::remove`], but writes no tombstone for an absent row. Returns whether the row existed.
+    /// Like [`RowWriter::remove`], but writes no tombstone for an absent row. Returns whether the row
+    /// existed.
     pub(crate) fn remove_existing<R: Rows>(&mut self, key: &R::Key) -> Result<bool, StorageFault> {
         let exists = self.contains::<R>(key)?;
         if exists {

@@ -1,9 +1,11 @@
 //! Changes backup jobs.
 //!
 //! Invariants:
-//! - A job owns at most two snapshots, because the command that creates or replaces one also deletes its predecessor.
+//! - A job owns at most two snapshots, because the command that creates or replaces one also deletes its
+//!   predecessor.
 //! - The base is replaced only by a snapshot that the destination has stored.
-//! - A job deletes no snapshot but its own. One that an administrator has locked stays, as an ordinary manual snapshot.
+//! - A job deletes no snapshot but its own. One that an administrator has locked stays, as an ordinary manual
+//!   snapshot.
 //! - A mount token with the job's ID ends when a run finishes. Until then, a later run may reuse it.
 
 use quorumfs_proto::lease::ChangedInode;
@@ -111,7 +113,8 @@ impl RowWriter {
         })
     }
 
-    /// Creates a manual snapshot, because older mounts could not decode another kind. Its name has its ID, and is never used again.
+    /// Creates a manual snapshot, because older mounts could not decode another kind. Its name has its ID,
+    /// and is never used again.
     fn take_pending_snapshot(&mut self, job: &str) -> Result<SnapshotId, Failure> {
         let id = SnapshotId(self.summary.snapshots.last_id().0 + 1);
         // Like a mount, a job must not use up the IDs.

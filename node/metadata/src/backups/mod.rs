@@ -36,7 +36,8 @@ pub struct Job {
     pub settings: JobSettings,
     /// When the job was added.
     pub created: Timestamp,
-    /// The key with which the destination can recognize a new CA. Each run replaces it, so that a stolen copy soon becomes useless.
+    /// The key with which the destination can recognize a new CA. Each run replaces it, so that a stolen copy
+    /// soon becomes useless.
     pub contact_key: Sha256,
     /// The snapshot that the destination has last stored. It may have been deleted.
     pub base: Option<SnapshotId>,
@@ -72,15 +73,17 @@ pub struct Run {
     pub began: Timestamp,
 }
 
-/// A change of a job. Each may be repeated. The order of the variants is part of the encoding: append, never reorder.
+/// A change of a job. Each may be repeated. The order of the variants is part of the encoding: append, never
+/// reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobChange {
-    /// Adds the job. Fails with `Exists` if its name is taken, with `NoSpace` if there are too many, and if its directory is missing.
+    /// Adds the job. Fails with `Exists` if its name is taken, with `NoSpace` if there are too many, and if
+    /// its directory is missing.
     Add(JobSettings),
     /// Removes the job and its snapshots.
     Remove,
-    /// Begins a run with a new snapshot, and abandons any earlier run. Fails with `TooManyLinks` if there are too many snapshots,
-    /// and with `Range` if half of the snapshot IDs have been used.
+    /// Begins a run with a new snapshot, and abandons any earlier run. Fails with `TooManyLinks` if there are
+    /// too many snapshots, and with `Range` if half of the snapshot IDs have been used.
     Begin {
         /// The new [`Run::id`].
         run: u64,

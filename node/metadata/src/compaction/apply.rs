@@ -1,10 +1,11 @@
-//! Applies the steps that move data to a new chunk. A rewrite replaces a run of small extents with one extent that has the same data. A
-//! relocation writes the rows that [`crate::compaction::relocation`] computes.
+//! Applies the steps that move data to a new chunk. A rewrite replaces a run of small extents with one extent
+//! that has the same data. A relocation writes the rows that [`crate::compaction::relocation`] computes.
 //!
-//! Invariant: a rewrite does not change the file's data, timestamps or content version. It replaces exactly the extents that its
-//! proposer read, or nothing.
+//! Invariant: a rewrite does not change the file's data, timestamps or content version. It replaces exactly
+//! the extents that its proposer read, or nothing.
 //!
-//! Invariant: a relocation changes no inode, and saves no old value for snapshots, because their own extents move in the same step.
+//! Invariant: a relocation changes no inode, and saves no old value for snapshots, because their own extents
+//! move in the same step.
 
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, NewChunk, Sha256};
@@ -21,7 +22,8 @@ use crate::snapshots::tables::{History, HistoryKey};
 use crate::store::overlay::KeyRange;
 use crate::tables::{ExtentRecord, Extents, Fragmented, Record as _, Rows as _, Table};
 
-/// Runs a maintenance step that introduces `chunk`. `run` returns the inodes to recall besides those whose records it changed.
+/// Runs a maintenance step that introduces `chunk`. `run` returns the inodes to recall besides those whose
+/// records it changed.
 pub(crate) fn step_with_chunk(
     writer: &mut RowWriter,
     chunk: &NewChunk,
@@ -34,7 +36,8 @@ pub(crate) fn step_with_chunk(
     writer.atomically(|writer| {
         let mut step = Transaction::new(writer, 0);
         step.register_chunk(chunk, low_water)?;
-        // After a rejection, the proposer never refers to the chunk again. Otherwise `finish` replaces these effects.
+        // After a rejection, the proposer never refers to the chunk again. Otherwise `finish` replaces these
+        // effects.
         step.writer.effects.dead.push(chunk.id);
         let changed = run(&mut step)?;
         step.finish()?;

@@ -1,7 +1,8 @@
 //! Finds the extents to merge when a write would replace more of them than one command may.
 //!
-//! [`View::runs`] finds runs of neighbouring extents that fit into one chunk. The leader copies a run's data into a new chunk and
-//! proposes [`crate::LogBody::Rewrite`]. Background compaction is planned in [`super::survey`] instead.
+//! [`View::runs`] finds runs of neighbouring extents that fit into one chunk. The leader copies a run's data
+//! into a new chunk and proposes [`crate::LogBody::Rewrite`]. Background compaction is planned in
+//! [`super::survey`] instead.
 
 use std::ops::Range;
 
@@ -75,7 +76,8 @@ pub struct Runs {
 }
 
 impl View {
-    /// Returns at most `max` files marked as fragmented, after a given one, each with the content version of its mark.
+    /// Returns at most `max` files marked as fragmented, after a given one, each with the content version of
+    /// its mark.
     pub fn fragmented(
         &self,
         after: Option<InodeNumber>,

@@ -1,11 +1,12 @@
 //! Computes the rows that change when compaction moves bytes to a new chunk.
 //!
-//! A [`Relocation`] states a fact about chunks, which never change: certain bytes of old chunks are also in the new chunk. It
-//! therefore stays true whatever happens to the files after it was planned, and only redirects the extents that still exist. The
-//! leader and `apply` use the same computation, the former to find out which bytes are still worth copying.
+//! A [`Relocation`] states a fact about chunks, which never change: certain bytes of old chunks are also in
+//! the new chunk. It therefore stays true whatever happens to the files after it was planned, and only
+//! redirects the extents that still exist. The leader and `apply` use the same computation, the former to
+//! find out which bytes are still worth copying.
 //!
-//! Invariant: the live file and each snapshot read the same bytes as before. Extents are split and merged for all of them together,
-//! so bytes that were shared stay shared.
+//! Invariant: the live file and each snapshot read the same bytes as before. Extents are split and merged for
+//! all of them together, so bytes that were shared stay shared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,8 +24,8 @@ use crate::view::View;
 /// Stands for the live filesystem in a sequence of snapshots, all of which are older.
 pub(crate) const LIVE: SnapshotId = SnapshotId(u32::MAX);
 
-/// The work of one command, in units of one extent handled in memory: some tens of milliseconds. Like the costs below, this is
-/// part of the replicated state machine.
+/// The work of one command, in units of one extent handled in memory: some tens of milliseconds. Like the
+/// costs below, this is part of the replicated state machine.
 const WORK_MAX: usize = 1 << 20;
 const READ_COST: usize = 16;
 const WRITE_COST: usize = 32;
@@ -69,8 +70,9 @@ impl View {
     /// Returns the changes that move the bytes of `relocation` to the chunk `target`.
     ///
     /// # Errors
-    /// [`FsError::Stale`] if a file may have been cloned since the survey, because the clone would keep the old bytes beside the new
-    /// ones, or if purged bytes might be copied. [`FsError::TooBig`] if the work exceeds that of one command.
+    /// [`FsError::Stale`] if a file may have been cloned since the survey, because the clone would keep the
+    /// old bytes beside the new ones, or if purged bytes might be copied. [`FsError::TooBig`] if the work
+    /// exceeds that of one command.
     pub(crate) fn redirection(
         &self,
         relocation: &Relocation,
@@ -211,7 +213,8 @@ impl Redirection<'_> {
         Ok(())
     }
 
-    /// Returns the extents that replace `moving`, by offset. Every offset of `moving` is included, if only with an empty list.
+    /// Returns the extents that replace `moving`, by offset. Every offset of `moving` is included, if only
+    /// with an empty list.
     fn replacements(
         &mut self,
         file: &File,
@@ -321,7 +324,8 @@ impl File {
     fn merge(&self, last: &mut (u64, ExtentRecord), next: &(u64, ExtentRecord)) -> bool {
         let continues = last.0 + u64::from(last.1.length) == next.0
             && (last.1.chunk, last.1.chunk_offset + last.1.length) == (next.1.chunk, next.1.chunk_offset)
-            // A cut recognizes the extents that it hides by their offsets and versions, which merging would change.
+            // A cut recognizes the extents that it hides by their offsets and versions, which merging would
+            // change.
             && !self.cuts.iter().any(|cut| cut.hides(last.0, &last.1) || cut.hides(next.0, &next.1));
         if continues {
             last.1.length += next.1.length;

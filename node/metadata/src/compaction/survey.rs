@@ -1,12 +1,14 @@
 //! Plans compaction: decides which bytes move to which new chunks.
 //!
-//! No index leads from a chunk to its extents, because every write would pay for it. A survey scans the extents of one view instead,
-//! live and in the history. The first scan chooses fragmented `windows` of files and, in a `census`, partly dead chunks. If there
-//! are any, a second scan finds every extent that refers to their bytes.
+//! No index leads from a chunk to its extents, because every write would pay for it. A survey scans the
+//! extents of one view instead, live and in the history. The first scan chooses fragmented `windows` of files
+//! and, in a `census`, partly dead chunks. If there are any, a second scan finds every extent that refers to
+//! their bytes.
 //!
-//! Invariants: bytes move only if all references to their chunk were seen. Bytes that several live extents share are laid out for
-//! the first of them, so that the bytes are not rearranged for each clone in turn. A new chunk has bytes of one file that are
-//! likely to die together. A file that is still being written is compacted less eagerly ([`Survey::sparing`]).
+//! Invariants: bytes move only if all references to their chunk were seen. Bytes that several live extents
+//! share are laid out for the first of them, so that the bytes are not rearranged for each clone in turn. A
+//! new chunk has bytes of one file that are likely to die together. A file that is still being written is
+//! compacted less eagerly ([`Survey::sparing`]).
 
 mod busy;
 mod census;
@@ -39,8 +41,8 @@ pub use self::moves::{Move, Prepared};
 const STEP_ROWS: usize = if cfg!(test) { 5 } else { 8 << 10 };
 /// The number of places beyond which windows are given up, because they have too many clones: 12 MiB.
 const PLACES_MAX: usize = 512 << 10;
-/// While windows are left for a later survey, chunks with a higher percentage of live bytes than this are not compacted, because
-/// their bytes would soon move a second time.
+/// While windows are left for a later survey, chunks with a higher percentage of live bytes than this are not
+/// compacted, because their bytes would soon move a second time.
 const URGENT_LIVE_PERCENT_MAX: u32 = 12;
 
 /// Where a survey continues the previous one. The default is the beginning.
@@ -91,8 +93,8 @@ struct Source {
 }
 
 impl View {
-    /// Begins a survey of one file or of all. The plan needs about `spare_bytes` of free space, or one chunk if that is more. Without
-    /// spare bytes, it only frees space and does not defragment.
+    /// Begins a survey of one file or of all. The plan needs about `spare_bytes` of free space, or one chunk
+    /// if that is more. Without spare bytes, it only frees space and does not defragment.
     pub fn survey(self, file: Option<InodeNumber>, from: SurveyCursor, spare_bytes: u64) -> Survey {
         let scope = file.map_or(KeyRange::ALL, |file| KeyRange::prefix(&file));
         Survey {
@@ -118,8 +120,8 @@ impl View {
         survey
     }
 
-    /// Returns a number that changes whenever the extents of a chunk change while it stays in use, which may leave a part of it
-    /// dead. The number is local to this process.
+    /// Returns a number that changes whenever the extents of a chunk change while it stays in use, which may
+    /// leave a part of it dead. The number is local to this process.
     pub fn partial_releases(&self) -> u64 {
         self.summary.partial_releases
     }
@@ -133,8 +135,8 @@ impl Survey {
         self
     }
 
-    /// Compacts the files that have changed since `time` only where half of their data is dead. Their bytes will soon be overwritten
-    /// again, so moving them would mostly wear the disks.
+    /// Compacts the files that have changed since `time` only where half of their data is dead. Their bytes
+    /// will soon be overwritten again, so moving them would mostly wear the disks.
     #[must_use]
     pub fn sparing(mut self, time: Option<Timestamp>) -> Survey {
         self.busy.since = time;
@@ -310,7 +312,8 @@ impl Survey {
                 });
             }
         }
-        // A chunk is freed only when its last part has moved, so a batch that is sorted by file must fit into the spare space.
+        // A chunk is freed only when its last part has moved, so a batch that is sorted by file must fit into
+        // the spare space.
         let batch_bytes_max = (self.spare_bytes / 2).max(CHUNK_BYTES_MAX.into());
         let (mut batch, mut batch_bytes) = (Vec::new(), 0);
         for id in std::mem::take(&mut self.evacuated) {
@@ -332,7 +335,8 @@ impl Survey {
         }
         self.pack(batch, &mut moves);
         let next = match self.windows.goes_on_at {
-            // The windows are done while the census goes on. Starting them again could keep the two from ever ending together.
+            // The windows are done while the census goes on. Starting them again could keep the two from ever
+            // ending together.
             None => self.census.goes_on_at.map(|_| (InodeNumber(u64::MAX), 0)),
             window => window,
         };

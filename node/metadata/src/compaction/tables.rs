@@ -4,7 +4,8 @@ use quorumfs_proto::InodeNumber;
 
 use crate::tables::rows_of_meta;
 
-/// Files share rows, so that their number is bounded and they never need to be removed. A collision only postpones compaction.
+/// Files share rows, so that their number is bounded and they never need to be removed. A collision only
+/// postpones compaction.
 const BUCKETS: u64 = 4096;
 
 rows_of_meta! {

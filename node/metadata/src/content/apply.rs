@@ -1,12 +1,13 @@
 //! Applies writes, appends, truncations, fallocate(2) and copy_file_range(2) to the extents of a file.
 //!
-//! A truncation that cannot free all its extents in one command leaves a *cut*, which hides the rest until later steps free them.
+//! A truncation that cannot free all its extents in one command leaves a *cut*, which hides the rest until
+//! later steps free them.
 //!
-//! Invariants: the extents of an inode never overlap, and all visible extents are within the file's size. `allocated_bytes` is the
-//! total length of all extents, and each extent holds one reference to its chunk.
+//! Invariants: the extents of an inode never overlap, and all visible extents are within the file's size.
+//! `allocated_bytes` is the total length of all extents, and each extent holds one reference to its chunk.
 //!
-//! A copy moves no data: it references the chunks of its source. Because the work of a command is bounded, a long range is
-//! processed only in part, and the sender continues with another command.
+//! A copy moves no data: it references the chunks of its source. Because the work of a command is bounded, a
+//! long range is processed only in part, and the sender continues with another command.
 
 use quorumfs_proto::chunk::Extent;
 use quorumfs_proto::command::{FileRange, Privileges, Target};
@@ -26,8 +27,9 @@ use crate::store::overlay::KeyRange;
 use crate::tables::{Cut, ExtentRecord, Extents, Fragmented, InodeRecord};
 use crate::tokens::apply::confinement::is_outside;
 
-/// A small write marks its file as fragmented if the content version is a multiple of this number. That finds fragmented files soon
-/// at negligible cost. The number is prime, so that regular write patterns do not miss it.
+/// A small write marks its file as fragmented if the content version is a multiple of this number. That finds
+/// fragmented files soon at negligible cost. The number is prime, so that regular write patterns do not miss
+/// it.
 const NOTED_EVERY_VERSIONS: u64 = if cfg!(test) { 3 } else { 61 };
 
 pub(crate) fn write(
@@ -39,16 +41,16 @@ pub(crate) fn write(
 ) -> Result<OperationResult, Failure> {
     let inode = regular_file(transaction, target)?;
     let now = transaction.now;
-    // The client only estimates the leader's clock. Cap its time, so that later changes cannot appear to be older than this
-    // one.
+    // The client only estimates the leader's clock. Cap its time, so that later changes cannot appear to be
+    // older than this one.
     let latest = |time: Timestamp| match transaction.writer.summary.feature_level {
         level::BOUNDED_WORK.. => time.min(now),
         _ => time,
     };
     let mtime = mtime.map(latest).map(valid_time).transpose()?;
     if transaction.writer.summary.feature_level >= level::LOCKS {
-        // Keep the ctime that applications saw before the commit, because git and rsync compare it. If there is no mtime, a
-        // later `utimens` has already updated ctime.
+        // Keep the ctime that applications saw before the commit, because git and rsync compare it. If there
+        // is no mtime, a later `utimens` has already updated ctime.
         transaction.now = mtime.unwrap_or_default();
     }
     put_extents(transaction, inode, extents, 0)?;
@@ -71,10 +73,12 @@ pub(crate) fn replace_content(
     let inode = regular_file(transaction, target)?;
     let version = transaction.inode(inode)?.attributes.content_version;
     truncate(transaction, inode, 0)?;
-    // Both steps share one version, because a mount takes a gap for the write of another session. A cut hides only older versions.
+    // Both steps share one version, because a mount takes a gap for the write of another session. A cut hides
+    // only older versions.
     transaction.inode_mut(inode)?.attributes.content_version = version;
     let result = write(transaction, target, extents, mtime, privileges)?;
-    // A write without extents changes neither the version nor ctime. As in `write`, ctime must not become the time of the commit.
+    // A write without extents changes neither the version nor ctime. As in `write`, ctime must not become the
+    // time of the commit.
     let now = std::mem::take(&mut transaction.now);
     transaction.change(inode)?.content_version = version + 1;
     transaction.now = now;
@@ -131,8 +135,8 @@ pub(crate) fn truncate(transaction: &mut Transaction, inode: InodeNumber, size: 
     Ok(())
 }
 
-/// Removes the extents that start in `from..to`, within this command's budget, and keeps any part beyond `to`. Returns the
-/// offset of the first extent that is left in the range.
+/// Removes the extents that start in `from..to`, within this command's budget, and keeps any part beyond
+/// `to`. Returns the offset of the first extent that is left in the range.
 pub(crate) fn free_extents(
     transaction: &mut Transaction,
     inode: InodeNumber,
@@ -148,8 +152,8 @@ pub(crate) fn free_extents(
     Ok(next)
 }
 
-/// Removes the extents that begin in `from..to`, at most `max`; parts beyond `to` stay. Returns how many were removed,
-/// and the offset of the first extent that is left in the range.
+/// Removes the extents that begin in `from..to`, at most `max`; parts beyond `to` stay. Returns how many were
+/// removed, and the offset of the first extent that is left in the range.
 fn remove_extents(
     transaction: &mut Transaction,
     inode: InodeNumber,
@@ -231,7 +235,8 @@ fn clear_range(transaction: &mut Transaction, inode: InodeNumber, from: u64, to:
     Ok(())
 }
 
-/// Splits the extent that spans `from`, if there is one, and keeps only its parts below `from` and above `to`.
+/// Splits the extent that spans `from`, if there is one, and keeps only its parts below `from` and above
+/// `to`.
 fn cut_extent_across(
     transaction: &mut Transaction,
     inode: InodeNumber,
@@ -313,8 +318,8 @@ fn note_fragments(transaction: &mut Transaction, inode: InodeNumber, extents: &[
     }
 }
 
-/// Maximum number of extents that one operation copies or reserves. For a copy, that is 1 GiB of sequentially written data, or
-/// about 10 ms of work.
+/// Maximum number of extents that one operation copies or reserves. For a copy, that is 1 GiB of sequentially
+/// written data, or about 10 ms of work.
 const COPIED_EXTENTS_MAX: usize = if cfg!(test) { 3 } else { 1024 };
 /// Maximum length of an extent that only reserves space.
 const RESERVED_BYTES_MAX: u32 = if cfg!(test) { 20 } else { 1 << 30 };
@@ -462,7 +467,8 @@ fn clear_some(transaction: &mut Transaction, inode: InodeNumber, from: u64, to: 
     Ok(free_extents(transaction, inode, from, to)?.unwrap_or(to))
 }
 
-/// Records a change to a file's data, and extends the file to at least `size_min` bytes. Returns the new content version.
+/// Records a change to a file's data, and extends the file to at least `size_min` bytes. Returns the new
+/// content version.
 fn change_content(
     transaction: &mut Transaction,
     inode: InodeNumber,

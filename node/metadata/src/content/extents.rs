@@ -11,11 +11,13 @@ use crate::store::overlay::KeyRange;
 use crate::tables::{Extents, InodeRecord, NO_CHUNK};
 use crate::view::View;
 
-/// Maximum number of extents that one call skips because they are truncated or not part of the snapshot being read.
+/// Maximum number of extents that one call skips because they are truncated or not part of the snapshot being
+/// read.
 const CUT_OFF_EXTENTS_PASSED_MAX: usize = 100_000;
 
 impl View {
-    /// Returns up to `max` data extents of the file that overlap `range`, and the offset up to which the list is complete.
+    /// Returns up to `max` data extents of the file that overlap `range`, and the offset up to which the list
+    /// is complete.
     pub(crate) fn content_within(
         &self,
         record: &InodeRecord,
@@ -47,7 +49,8 @@ impl View {
                 range.start,
                 range.end,
             ),
-            // Snapshots can be scanned only forwards, so start one chunk early. No data extent is longer than that.
+            // Snapshots can be scanned only forwards, so start one chunk early. No data extent is longer than
+            // that.
             Some(_) => (
                 None,
                 range.start.saturating_sub(CHUNK_BYTES_MAX.into()),
@@ -89,8 +92,8 @@ impl View {
         self.summary.reserved_bytes
     }
 
-    /// Whether all of `range` in the file is reserved by fallocate and still unwritten. Always false if it spans more than 64
-    /// extents.
+    /// Whether all of `range` in the file is reserved by fallocate and still unwritten. Always false if it
+    /// spans more than 64 extents.
     pub fn is_reserved(&self, inode: InodeNumber, range: Range<u64>) -> Result<bool, Failure> {
         /// A range with more extents than this is treated as not reserved.
         const EXTENTS_MAX: usize = 64;

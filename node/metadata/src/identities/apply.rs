@@ -55,7 +55,8 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Removes the provenance of `id` if that names nothing any more. A mount token shares its ID with an invitation or a job.
+    /// Removes the provenance of `id` if that names nothing any more. A mount token shares its ID with an
+    /// invitation or a job.
     pub(crate) fn drop_unused_provenance(&mut self, id: TokenId) -> Result<(), StorageFault> {
         if !self.is_credential(id)? {
             self.remove_existing::<Provenances>(&id)?;

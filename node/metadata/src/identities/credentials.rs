@@ -1,5 +1,5 @@
-//! The record of certificates, of who has created each credential, and of thefts. The order of fields and variants is part of the
-//! encoding.
+//! The record of certificates, of who has created each credential, and of thefts. The order of fields and
+//! variants is part of the encoding.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::Fingerprint;
 use crate::tokens::TokenId;
 
-/// The certificates and the thefts. They change together with the [`Identities`](super::Identities), and share their epoch.
+/// The certificates and the thefts. They change together with the [`Identities`](super::Identities), and
+/// share their epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     /// The certificates that the cluster has issued or that a node has accepted, oldest first.
@@ -48,8 +49,8 @@ pub struct Exposure {
     pub safe_authority: Option<Fingerprint>,
 }
 
-/// The credential of the request that has created another, preceded by the one that has created that, and so on. The chain is copied,
-/// so that revoking a link hides nothing.
+/// The credential of the request that has created another, preceded by the one that has created that, and so
+/// on. The chain is copied, so that revoking a link hides nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Provenance(pub Vec<Credential>);
 

@@ -1,7 +1,9 @@
-//! The cluster's identities: its certificate authority (CA), the keys of its nodes, revoked keys and invitations.
+//! The cluster's identities: its certificate authority (CA), the keys of its nodes, revoked keys and
+//! invitations.
 //!
-//! They are small and rarely change, so they are one row, which a command replaces if nobody else has since it was read. The rules are
-//! with the proposers, and can therefore change without a feature level. The order of fields and variants is part of the encoding.
+//! They are small and rarely change, so they are one row, which a command replaces if nobody else has since
+//! it was read. The rules are with the proposers, and can therefore change without a feature level. The order
+//! of fields and variants is part of the encoding.
 
 mod apply;
 mod credentials;
@@ -44,7 +46,8 @@ pub struct Identities {
 }
 
 impl Identities {
-    /// Fails while the CA is replaced after a theft. The thief still counts as an administrator, and must get nothing of the new CA.
+    /// Fails while the CA is replaced after a theft. The thief still counts as an administrator, and must get
+    /// nothing of the new CA.
     pub fn require_no_theft(&self) -> Result<(), String> {
         const REFUSAL: &str =
             "after a theft, nodes and certificates can be added only once `quorumfs tls rotate` has finished";
@@ -85,7 +88,8 @@ pub struct Rotation {
     pub reports: BTreeMap<NodeId, Result<(), String>>,
     /// When a node was stolen.
     pub stolen_at: Option<Timestamp>,
-    /// Whether a disaster recovery may have lost the switch to the new CA, which some nodes would then use already.
+    /// Whether a disaster recovery may have lost the switch to the new CA, which some nodes would then use
+    /// already.
     pub may_have_switched: bool,
 }
 

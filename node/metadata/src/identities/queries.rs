@@ -19,7 +19,8 @@ impl View {
         self.summary.identities.credentials.clone()
     }
 
-    /// Returns who has created the token, invitation or backup job `id`. The chain is empty if that is not known.
+    /// Returns who has created the token, invitation or backup job `id`. The chain is empty if that is not
+    /// known.
     pub fn provenance(&self, id: TokenId) -> Result<Provenance, Failure> {
         Ok(self.get::<Provenances>(&id)?.unwrap_or_default())
     }

@@ -1,24 +1,27 @@
 //! Applies file lock operations. The rules for ranges are in [`quorumfs_proto::lock`].
 //!
-//! If only one session has locks on a file, it becomes the *decider* and manages them locally, without commands. When another
-//! session requests a lock, the request is queued and the decider is told to report its locks. From then on each lock operation is
-//! a command, until only one session is left again. A session with a read-only mount token never becomes the decider, because a
-//! decider that does not report blocks every request, as an exclusive lock would.
+//! If only one session has locks on a file, it becomes the *decider* and manages them locally, without
+//! commands. When another session requests a lock, the request is queued and the decider is told to report
+//! its locks. From then on each lock operation is a command, until only one session is left again. A session
+//! with a read-only mount token never becomes the decider, because a decider that does not report blocks
+//! every request, as an exclusive lock would.
 //!
-//! Queued requests are granted in order, and their sessions are notified ([`RowWriter::lock_news`]). A request that can neither be
-//! granted nor wait is dropped from the queue. Its session then retries and receives the error. A request that would downgrade a lock
-//! is also dropped once it is free: if its caller were interrupted, it would go on believing that its lock is exclusive.
+//! Queued requests are granted in order, and their sessions are notified ([`RowWriter::lock_news`]). A
+//! request that can neither be granted nor wait is dropped from the queue. Its session then retries and
+//! receives the error. A request that would downgrade a lock is also dropped once it is free: if its caller
+//! were interrupted, it would go on believing that its lock is exclusive.
 //!
 //! Invariant: `LockSessions` and `LockWaits` are exact indexes of `Locks` by session.
 //!
-//! From [`level::ABSENCES`] on, the locks of an expired session are kept for its mount, which may only be asleep or offline.
-//! A *dormant* lock is a lock or delegation in `Locks` whose session has ended. It blocks nobody, and queries do not show it. It only
-//! proves that no other session has locked or written the file since, so either of those deletes it. The rest are deleted when the
-//! session is forgotten.
+//! From [`level::ABSENCES`] on, the locks of an expired session are kept for its mount, which may only be
+//! asleep or offline. A *dormant* lock is a lock or delegation in `Locks` whose session has ended. It blocks
+//! nobody, and queries do not show it. It only proves that no other session has locked or written the file
+//! since, so either of those deletes it. The rest are deleted when the session is forgotten.
 //!
-//! From [`level::FAILOVER`] on, a shared lock instead replaces each session's dormant locks with a *mark* ([`Lock::mark`]), which proves
-//! that nobody has written the file or locked it exclusively. A marked file is therefore not delegated. Only the mount knows what it
-//! held under a delegation, so [`reclaim_locks`] refuses a mark, and [`reclaim_shared_locks`] takes the mount's own list.
+//! From [`level::FAILOVER`] on, a shared lock instead replaces each session's dormant locks with a *mark*
+//! ([`Lock::mark`]), which proves that nobody has written the file or locked it exclusively. A marked file is
+//! therefore not delegated. Only the mount knows what it held under a delegation, so [`reclaim_locks`]
+//! refuses a mark, and [`reclaim_shared_locks`] takes the mount's own list.
 
 use std::collections::BTreeSet;
 
@@ -72,8 +75,8 @@ impl RowWriter {
         let before = self.get::<Locks>(&inode)?.unwrap_or_default();
         let mut file = before.clone();
         if file.decider == Some(session) {
-            // Either the session is reporting its locks, or it never learned that it was the decider and the stored locks are
-            // current.
+            // Either the session is reporting its locks, or it never learned that it was the decider and the
+            // stored locks are current.
             file.decider = None;
         }
         let result = match action {
@@ -109,7 +112,8 @@ impl RowWriter {
                     }
                     file.held.take(*lock);
                 }
-                // Otherwise each of a token's sessions could add a full report, and the work for this file would be unbounded.
+                // Otherwise each of a token's sessions could add a full report, and the work for this file
+                // would be unbounded.
                 if scope.is_some() && file.held.len() > before.held.len().max(2 * FILE_LOCKS_MAX) {
                     return Err(FsError::NoLocks.into());
                 }
@@ -180,8 +184,9 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Whether a process that blocks `wanted` is itself waiting, directly or indirectly, for the owner of `wanted`. `file` holds
-    /// the locks on `inode`. As on Linux, only process locks are considered, because several processes may share an open file.
+    /// Whether a process that blocks `wanted` is itself waiting, directly or indirectly, for the owner of
+    /// `wanted`. `file` holds the locks on `inode`. As on Linux, only process locks are considered, because
+    /// several processes may share an open file.
     fn would_deadlock(
         &self,
         inode: InodeNumber,
@@ -288,8 +293,9 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Leaves the locks of a session that has just expired dormant, as if the waiters had come afterwards. If they are too many for
-    /// one step, it drops them instead, and returns the result of [`RowWriter::drop_locks`]. Otherwise it returns 0.
+    /// Leaves the locks of a session that has just expired dormant, as if the waiters had come afterwards. If
+    /// they are too many for one step, it drops them instead, and returns the result of
+    /// [`RowWriter::drop_locks`]. Otherwise it returns 0.
     pub(crate) fn make_locks_dormant(&mut self, session: SessionId) -> Result<u32, StorageFault> {
         let max = COMMAND_FREED_EXTENTS_MAX;
         let files = KeyRange::prefix(&session);
@@ -319,7 +325,8 @@ impl RowWriter {
         self.summary.feature_level >= level::FAILOVER && lock.mode == LockMode::Shared
     }
 
-    /// Replaces the dormant locks in `file` with marks, as far as those leave room for the locks of living sessions.
+    /// Replaces the dormant locks in `file` with marks, as far as those leave room for the locks of living
+    /// sessions.
     fn mark_dormant(&self, file: &mut FileLocks) {
         let mut dormant = sessions(file);
         dormant.retain(|session| !self.is_living(*session));

@@ -1,7 +1,8 @@
 //! Applies operations on WebDAV path locks ([`quorumfs_proto::path_lock`]).
 //!
-//! A lock ends when it expires or when its path no longer exists, since mounts remove and rename files regardless of path locks.
-//! Ended locks are ignored. Their rows are deleted when another lock is acquired or an ancestor directory is removed.
+//! A lock ends when it expires or when its path no longer exists, since mounts remove and rename files
+//! regardless of path locks. Ended locks are ignored. Their rows are deleted when another lock is acquired or
+//! an ancestor directory is removed.
 
 use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::path_lock::{LockToken, PathLock, PathLockAction, PathUse};
@@ -65,8 +66,8 @@ pub(crate) fn change_path_locks(
     Ok(OperationResult::Done)
 }
 
-/// Checks that no lock forbids `change` for the holder of `tokens`, and releases the locks on the paths that the change
-/// removes.
+/// Checks that no lock forbids `change` for the holder of `tokens`, and releases the locks on the paths that
+/// the change removes.
 pub(crate) fn require_unlocked(
     transaction: &mut Transaction,
     path: &Vec<Name>,

@@ -1,7 +1,9 @@
-//! Finds the paths of the files that reference given chunks, to tell administrators which files have corrupt or missing data.
+//! Finds the paths of the files that reference given chunks, to tell administrators which files have corrupt
+//! or missing data.
 //!
-//! There is no index for this, so the search scans the extents and directory entries. It proceeds in steps of a bounded size, each on
-//! the newest state, so it works for a filesystem of any size. Filesystem operations never use it.
+//! There is no index for this, so the search scans the extents and directory entries. It proceeds in steps of
+//! a bounded size, each on the newest state, so it works for a filesystem of any size. Filesystem operations
+//! never use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,8 +59,8 @@ enum Stage {
     Done,
 }
 
-/// A search for the files that reference some chunks. If no live file references a chunk, the file is reported in the newest snapshot
-/// that does.
+/// A search for the files that reference some chunks. If no live file references a chunk, the file is
+/// reported in the newest snapshot that does.
 pub struct FileSearch {
     chunks: BTreeSet<ChunkId>,
     /// The chunks that no live file has referenced so far.

@@ -1,6 +1,7 @@
 //! Computes the disk usage of a directory tree in one pass over a view.
 //!
-//! Memory use grows with the number of directories, not files. The caller decides when cached totals are stale.
+//! Memory use grows with the number of directories, not files. The caller decides when cached totals are
+//! stale.
 
 use std::collections::HashMap;
 

@@ -1,12 +1,13 @@
 //! Lists a tree in the order of its S3 keys.
 //!
-//! Directories are stored in the order of hashes. A small one is sorted for each page, and a large one has an index
-//! (`objects::apply::sorted_names`). With `/` as the delimiter, a directory that is not implicit is a common prefix even if it has no keys.
+//! Directories are stored in the order of hashes. A small one is sorted for each page, and a large one has an
+//! index (`objects::apply::sorted_names`). With `/` as the delimiter, a directory that is not implicit is a
+//! common prefix even if it has no keys.
 //!
 //! Invariants:
 //! - Everything below the position has been listed, and the position alone determines how the walk continues.
-//! - A query ends after about [`ROWS_MAX`] rows, however few of them were keys. The exception is a large directory that cannot get
-//!   an index, as in a snapshot: all its names are read, with bounded memory.
+//! - A query ends after about [`ROWS_MAX`] rows, however few of them were keys. The exception is a large
+//!   directory that cannot get an index, as in a snapshot: all its names are read, with bounded memory.
 
 use quorumfs_proto::key_listing::{
     KEY_BYTES_MAX, KEYS_REPLY_MAX, KeyEntry, KeyPage, KeyQuery, PageEnd, UPLOADS_DIRECTORY, after_key,
@@ -202,8 +203,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Whether following the first entry of each directory ends at a key. This nearly always proves a common prefix without sorting
-    /// anything.
+    /// Whether following the first entry of each directory ends at a key. This nearly always proves a common
+    /// prefix without sorting anything.
     fn leads_to_file(&mut self, key: &str, mut directory: InodeNumber) -> Result<bool, Failure> {
         let mut path = key.as_bytes().to_vec();
         loop {
@@ -234,7 +235,8 @@ impl Walk<'_> {
 }
 
 impl Level {
-    /// Reads the next entries, beginning at the segment `first`. Returns the cost in rows, or `None` if an index is needed.
+    /// Reads the next entries, beginning at the segment `first`. Returns the cost in rows, or `None` if an
+    /// index is needed.
     fn read(&mut self, view: &View, first: &[u8], may_scan: bool) -> Result<Option<usize>, Failure> {
         let directory = self.directory.inode;
         let mut rows = 1;

@@ -4,10 +4,11 @@
 //!
 //! Invariant: the record of a file is returned only while the file has the content version that it describes.
 //!
-//! The hidden rows are named by the byte 255 and `object` or `parts`. Each holds the version 1 and a postcard encoding. In `object`,
-//! variant 0 is an implicit directory, variant 1 is a content version and a record, variant 2 is the folder marker of a directory
-//! that cannot become implicit, and variant 3 is the optional marker of a directory whose permissions have changed since S3 created it.
-//! `parts` is absent if there are no parts. A write does not remove these rows, so it costs the same as for any other file.
+//! The hidden rows are named by the byte 255 and `object` or `parts`. Each holds the version 1 and a postcard
+//! encoding. In `object`, variant 0 is an implicit directory, variant 1 is a content version and a record,
+//! variant 2 is the folder marker of a directory that cannot become implicit, and variant 3 is the optional
+//! marker of a directory whose permissions have changed since S3 created it. `parts` is absent if there are
+//! no parts. A write does not remove these rows, so it costs the same as for any other file.
 
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, ObjectRecord, Part};
@@ -38,12 +39,14 @@ pub(crate) enum ObjectRow {
     },
     /// The folder marker of a directory that does not become implicit when it loses the marker.
     ExplicitMarker(Box<ObjectRecord>),
-    /// A directory whose mode, owner or extended attributes have changed since S3 created it, with its folder marker.
+    /// A directory whose mode, owner or extended attributes have changed since S3 created it, with its folder
+    /// marker.
     Customized(Option<Box<ObjectRecord>>),
 }
 
 impl Summary {
-    /// Whether the directory is public, or has a quota, a mount token or an exclusion from snapshots. Pruning it would discard that.
+    /// Whether the directory is public, or has a quota, a mount token or an exclusion from snapshots. Pruning
+    /// it would discard that.
     pub(crate) fn has_settings(&self, directory: InodeNumber) -> bool {
         self.has_quota(directory)
             || self.objects.public_buckets.contains_key(&directory)
@@ -53,7 +56,8 @@ impl Summary {
 }
 
 impl View {
-    /// Returns the inode, which may be in a snapshot, with the record of its current data. This reads one row.
+    /// Returns the inode, which may be in a snapshot, with the record of its current data. This reads one
+    /// row.
     pub fn object(&self, attributes: Attributes) -> Result<Object, Failure> {
         let row = self.hidden(attributes.inode, HiddenRow::Object)?;
         let is_current =
@@ -77,8 +81,8 @@ impl View {
         })
     }
 
-    /// Whether pruning `directory` would lose something: its permissions are neither those of its parent, as after `chown -R`,
-    /// `chmod -R` or `setfacl -R`, nor those that the next upload would give it.
+    /// Whether pruning `directory` would lose something: its permissions are neither those of its parent, as
+    /// after `chown -R`, `chmod -R` or `setfacl -R`, nor those that the next upload would give it.
     fn has_own_permissions(&self, directory: &Attributes) -> Result<bool, Failure> {
         const SET_GROUP_ID: u16 = 0o2000;
         let parent = directory.parent.in_present();
@@ -110,7 +114,8 @@ impl View {
             || !(is_like_parent || is_like_new))
     }
 
-    /// Returns the directories that were made public, each with the path at which it is served if it is still there.
+    /// Returns the directories that were made public, each with the path at which it is served if it is still
+    /// there.
     pub fn public_buckets(&self) -> impl Iterator<Item = (InodeNumber, &[Name])> {
         let public = self.summary.objects.public_buckets.iter();
         public.map(|(directory, path)| (*directory, path.as_slice()))
@@ -135,7 +140,8 @@ impl View {
             return Ok(None);
         }
         let value = self.get_at::<Xattrs>(self.summary.snapshot_of(inode)?, &row.key(inode.in_present()))?;
-        // The checksum of the row is correct. Below feature level 3, however, clients could store anything under any name.
+        // The checksum of the row is correct. Below feature level 3, however, clients could store anything
+        // under any name.
         Ok(value.and_then(|value| codec::decode(&value).ok()))
     }
 

@@ -1,4 +1,5 @@
-//! The in-memory copy of the table `omissions`, which `apply` consults for every change while a directory is excluded.
+//! The in-memory copy of the table `omissions`, which `apply` consults for every change while a directory is
+//! excluded.
 
 use imbl::OrdMap;
 use quorumfs_proto::InodeNumber;
@@ -13,7 +14,8 @@ use crate::tables::{OPEN_END, OmissionKey, OmissionRecord};
 #[derive(Clone)]
 pub(crate) struct OmissionIndex {
     pub(super) records: OrdMap<OmissionKey, OmissionRecord>,
-    /// Snapshots with a higher number omit nothing. This never drops below an existing snapshot that it has covered.
+    /// Snapshots with a higher number omit nothing. This never drops below an existing snapshot that it has
+    /// covered.
     through: SnapshotId,
 }
 
@@ -50,7 +52,8 @@ impl OmissionIndex {
         self.through == OPEN_END
     }
 
-    /// Returns the directory's own exclusion from a snapshot. [`OPEN_END`] selects the exclusion that is in force.
+    /// Returns the directory's own exclusion from a snapshot. [`OPEN_END`] selects the exclusion that is in
+    /// force.
     pub(crate) fn exclusion_of(&self, directory: InodeNumber, id: SnapshotId) -> Option<OmissionKey> {
         if id > self.through {
             return None;
@@ -62,8 +65,8 @@ impl OmissionIndex {
             .map(|(key, _)| *key)
     }
 
-    /// Whether an inode's mark applies to a snapshot. The start of the exclusion is irrelevant: an earlier snapshot that has the
-    /// inode reads an earlier version of its record.
+    /// Whether an inode's mark applies to a snapshot. The start of the exclusion is irrelevant: an earlier
+    /// snapshot that has the inode reads an earlier version of its record.
     pub(crate) fn covers(&self, mark: Option<OmissionKey>, id: SnapshotId) -> bool {
         mark.and_then(|key| self.records.get(&key))
             .is_some_and(|record| id <= record.snapshots.end())

@@ -1,4 +1,5 @@
-//! Queries about excluded directories and purged paths: their list, the preview of a purge, and the work that the leader has left.
+//! Queries about excluded directories and purged paths: their list, the preview of a purge, and the work that
+//! the leader has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -165,7 +166,8 @@ impl View {
         Ok(inodes)
     }
 
-    /// Returns the live and saved entries that lead to one of `inodes` from a directory that is not among them.
+    /// Returns the live and saved entries that lead to one of `inodes` from a directory that is not among
+    /// them.
     fn entrances(
         &self,
         inodes: &BTreeSet<InodeNumber>,

@@ -1,5 +1,5 @@
-//! The tables of excluded directories and purged paths, and of the background work that they cause. [`crate::snapshots::presence`] explains
-//! their effect on snapshots.
+//! The tables of excluded directories and purged paths, and of the background work that they cause.
+//! [`crate::snapshots::presence`] explains their effect on snapshots.
 
 use quorumfs_proto::{ChunkId, InodeNumber};
 
@@ -8,12 +8,12 @@ use crate::tables::{Key, KeyBytes, OmissionKey, OmissionRecord, WalkRecord, rows
 rows! {
     /// The exclusions and purges.
     Omissions(OmissionKey, OmissionRecord),
-    /// The directories whose entries have yet to be purged, or marked as excluded. The key is 0 for a purge or 1 for marking (8 bytes),
-    /// and then the directory.
+    /// The directories whose entries have yet to be purged, or marked as excluded. The key is 0 for a purge
+    /// or 1 for marking (8 bytes), and then the directory.
     Walks((WalkKind, InodeNumber), WalkRecord),
-    /// Chunks that lost a reference during a purge but are still in use. They may hold purged bytes next to those of other files. They
-    /// must be compacted. While a purge is pending, pruning adds rows; from level 17, so does reclaiming an inode below the purge
-    /// horizon.
+    /// Chunks that lost a reference during a purge but are still in use. They may hold purged bytes next to
+    /// those of other files. They must be compacted. While a purge is pending, pruning adds rows; from level
+    /// 17, so does reclaiming an inode below the purge horizon.
     PurgedChunks(ChunkId, ()),
 }
 

@@ -9,7 +9,8 @@ use crate::tables::{DirentKey, InodeRecord};
 pub(crate) struct Charges {
     /// The names that files have gained or lost.
     pub(super) file_names: Vec<(InodeNumber, DirentKey)>,
-    /// Whether the command's growth was granted with write leases or is a restore's temporary excess, so that quotas do not reject it.
+    /// Whether the command's growth was granted with write leases or is a restore's temporary excess, so that
+    /// quotas do not reject it.
     pub(super) is_within_allowance: bool,
     /// The directory of the multipart upload that the command completes, and the size of its parts.
     pub(super) completed_upload: Option<(InodeNumber, u64)>,
@@ -28,7 +29,8 @@ impl Charges {
         self.is_within_allowance = true;
     }
 
-    /// Leaves the parts of a multipart upload out of the limits, provided that the command removes their `directory`.
+    /// Leaves the parts of a multipart upload out of the limits, provided that the command removes their
+    /// `directory`.
     pub(crate) fn complete_upload(&mut self, directory: InodeNumber, part_bytes: u64) {
         self.completed_upload = Some((directory, part_bytes));
     }
@@ -72,7 +74,8 @@ pub(crate) struct Counted {
 }
 
 impl Counted {
-    /// Returns `None` for an unlinked inode: deleting a file must free quota immediately, even if the file is still open.
+    /// Returns `None` for an unlinked inode: deleting a file must free quota immediately, even if the file is
+    /// still open.
     pub(crate) fn of(record: &InodeRecord) -> Option<Counted> {
         (record.attributes.links > 0).then_some(Counted {
             towards: record.quota_directory,

@@ -1,4 +1,5 @@
-//! Looks up the quotas that apply to an inode. The accounting is in `quotas::apply::accounting` and `quotas::apply::unnamed`.
+//! Looks up the quotas that apply to an inode. The accounting is in `quotas::apply::accounting` and
+//! `quotas::apply::unnamed`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,13 +74,15 @@ impl Summary {
         self.chain(boundary).find(|at| self.scopes.is_root(*at))
     }
 
-    /// Whether an inode would leave the scope of a mount token if it recorded the boundary `to` instead of `from`.
+    /// Whether an inode would leave the scope of a mount token if it recorded the boundary `to` instead of
+    /// `from`.
     pub(crate) fn leaves_scope(&self, from: InodeNumber, to: InodeNumber) -> bool {
         self.innermost_scope(from)
             .is_some_and(|root| self.chain(to).all(|at| at != root))
     }
 
-    /// Whether an inode that records the boundary `from` is certainly outside a scope that contains `to`, even during a recount.
+    /// Whether an inode that records the boundary `from` is certainly outside a scope that contains `to`,
+    /// even during a recount.
     pub(crate) fn enters_counted_scope(&self, from: InodeNumber, to: InodeNumber) -> bool {
         let root = self.chain(to).find(|at| self.scopes.is_counted(*at));
         root.is_some_and(|root| self.chain(from).all(|at| at != root))
@@ -100,9 +103,9 @@ impl Summary {
 }
 
 impl View {
-    /// Returns the quotas that apply to an inode, innermost first, including a directory's own quota. The directory of a mount
-    /// token counts as a quota without limits, so that no mount defers a rename or link across it. For a file without a name, the
-    /// used bytes are those of all such files.
+    /// Returns the quotas that apply to an inode, innermost first, including a directory's own quota. The
+    /// directory of a mount token counts as a quota without limits, so that no mount defers a rename or link
+    /// across it. For a file without a name, the used bytes are those of all such files.
     pub fn quotas(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
         let record = self.inode(inode)?;
         let innermost = match record.attributes.kind {
@@ -141,8 +144,8 @@ impl View {
         Ok(quotas)
     }
 
-    /// Like [`View::quotas`], with the bytes of the named or of the unnamed files, whichever are more. The allowance of a write lease
-    /// must fit both, because its holder may spend it on either.
+    /// Like [`View::quotas`], with the bytes of the named or of the unnamed files, whichever are more. The
+    /// allowance of a write lease must fit both, because its holder may spend it on either.
     pub fn quotas_for_leases(&self, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
         let mut quotas = self.quotas(inode)?;
         for quota in quotas.iter_mut().filter(|quota| quota.limits.bytes.is_some()) {
@@ -170,13 +173,15 @@ impl View {
         Ok(self.get::<UnnamedBytes>(&directory)?.unwrap_or(0))
     }
 
-    /// Returns the directories that have a quota or mount tokens, with their paths, in the tree `top` whose path is `path`.
+    /// Returns the directories that have a quota or mount tokens, with their paths, in the tree `top` whose
+    /// path is `path`.
     pub fn quotas_below(
         &self,
         top: InodeNumber,
         path: Vec<Name>,
     ) -> Result<Vec<(Vec<Name>, Quota)>, Failure> {
-        // A directory does not record its name. Going down reads each parent once, however many quotas it contains.
+        // A directory does not record its name. Going down reads each parent once, however many quotas it
+        // contains.
         let mut parents = BTreeSet::new();
         for mut at in self.summary.quotas.records.keys().copied() {
             while at != top

@@ -10,7 +10,8 @@ pub(crate) struct Deferred {
     pub(crate) at: Timestamp,
     pub(crate) inode: InodeNumber,
     pub(crate) other: Option<InodeNumber>,
-    /// If the next operation creates an inode that inherits ACLs, the default ACL that its directory must have.
+    /// If the next operation creates an inode that inherits ACLs, the default ACL that its directory must
+    /// have.
     pub(crate) default_acl: Option<AclDigest>,
 }
 
@@ -41,7 +42,8 @@ impl Deferral {
         self.current = None;
     }
 
-    /// Whether applications have already seen the effect of an operation, so that inode quotas and reserved names must not reject it.
+    /// Whether applications have already seen the effect of an operation, so that inode quotas and reserved
+    /// names must not reject it.
     pub(crate) fn was_used(&self) -> bool {
         self.was_used
     }

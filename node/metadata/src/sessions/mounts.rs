@@ -1,7 +1,8 @@
-//! The records of mounts that have lost a session without being unmounted, and may therefore return unless they are fenced.
+//! The records of mounts that have lost a session without being unmounted, and may therefore return unless
+//! they are fenced.
 //!
-//! A record outlives the mount's sessions, so that a machine can be fenced after any absence. There are none below
-//! [`level::FAILOVER`](crate::level::FAILOVER), and none for mounts that predate [`MountId`].
+//! A record outlives the mount's sessions, so that a machine can be fenced after any absence. There are none
+//! below [`level::FAILOVER`](crate::level::FAILOVER), and none for mounts that predate [`MountId`].
 
 use quorumfs_proto::{FsError, MountId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};

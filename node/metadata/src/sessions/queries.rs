@@ -18,12 +18,14 @@ impl View {
         self.summary.sessions.living.len()
     }
 
-    /// Returns how long a live session was silent at the leader's last check, in milliseconds; 0 if it was not.
+    /// Returns how long a live session was silent at the leader's last check, in milliseconds; 0 if it was
+    /// not.
     pub fn silence_ms(&self, session: SessionId) -> u64 {
         self.summary.sessions.silences.get(&session).copied().unwrap_or(0)
     }
 
-    /// Returns the sessions that were silent at the leader's last check, each with the duration in milliseconds.
+    /// Returns the sessions that were silent at the leader's last check, each with the duration in
+    /// milliseconds.
     pub fn silences(&self) -> imbl::OrdMap<SessionId, u64> {
         self.summary.sessions.silences.clone()
     }

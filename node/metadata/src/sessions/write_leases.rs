@@ -11,8 +11,8 @@ use crate::view::View;
 pub type RecordedLeases = (SessionId, Vec<InodeNumber>);
 
 impl View {
-    /// Returns the recorded write leases, oldest first. If several sessions are recorded for an inode, only the last can hold its
-    /// lease.
+    /// Returns the recorded write leases, oldest first. If several sessions are recorded for an inode, only
+    /// the last can hold its lease.
     pub fn write_leases(&self) -> Result<Vec<RecordedLeases>, StorageFault> {
         let mut rows = self.layers.all::<WriteLeases, Vec<_>>()?;
         rows.sort_by_key(|((_, index), _)| *index);
@@ -21,7 +21,8 @@ impl View {
         ))
     }
 
-    /// Returns the inodes that the log entry at `index` has recorded for `session`, unless they were replaced since.
+    /// Returns the inodes that the log entry at `index` has recorded for `session`, unless they were replaced
+    /// since.
     pub fn write_leases_at(&self, session: SessionId, index: u64) -> Result<Vec<InodeNumber>, StorageFault> {
         Ok(self.get::<WriteLeases>(&(session, index))?.unwrap_or_default())
     }

@@ -1,8 +1,8 @@
 //! The virtual `.snapshots` directories. Each lists the versions of its parent directory in the snapshots.
 //!
-//! A lookup never returns them, because older mounts would truncate their inode numbers. Instead, a client that finds no real
-//! `.snapshots` entry derives the inode number using `SnapshotId::LIST`. The listings change only when a snapshot is created or
-//! deleted, or a path is purged.
+//! A lookup never returns them, because older mounts would truncate their inode numbers. Instead, a client
+//! that finds no real `.snapshots` entry derives the inode number using `SnapshotId::LIST`. The listings
+//! change only when a snapshot is created or deleted, or a path is purged.
 
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::query::DirectoryEntry;
@@ -14,7 +14,8 @@ use crate::limits::level;
 use crate::tables::Inodes;
 use crate::view::View;
 
-/// Only root may create and delete snapshots. Read access is governed by the permissions inside each snapshot.
+/// Only root may create and delete snapshots. Read access is governed by the permissions inside each
+/// snapshot.
 const LIST: NewInode = NewInode {
     kind: NewKind::Directory,
     mode: 0o755,
@@ -35,8 +36,8 @@ impl View {
         }
         let newest = self.summary.snapshots.by_id.get_max().map(|(_, newest)| newest);
         let mut listed = None;
-        // Inode numbers are never reused, so a live directory that is missing from a snapshot without omissions is missing from all
-        // older ones.
+        // Inode numbers are never reused, so a live directory that is missing from a snapshot without
+        // omissions is missing from all older ones.
         let candidates = self.snapshots().rev();
         for snapshot in candidates.take_while(|snapshot| list.in_present().0 < snapshot.next_inode) {
             listed = self.listed(list, snapshot)?;
@@ -59,8 +60,9 @@ impl View {
         })
     }
 
-    /// Returns the attributes that the parent directory of `list` has in `snapshot`, if it exists there. The restored
-    /// directory of a token continues the history of the original, which its mounts cannot reach through a directory above.
+    /// Returns the attributes that the parent directory of `list` has in `snapshot`, if it exists there. The
+    /// restored directory of a token continues the history of the original, which its mounts cannot reach
+    /// through a directory above.
     pub(crate) fn listed(
         &self,
         list: InodeNumber,

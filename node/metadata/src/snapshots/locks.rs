@@ -1,7 +1,7 @@
 //! Decides whether a snapshot is locked.
 //!
-//! The end of a lock is stored in observed time ([`super::retention`]), so a wrong date neither ends nor prolongs it. It is converted
-//! to a date whenever it is read.
+//! The end of a lock is stored in observed time ([`super::retention`]), so a wrong date neither ends nor
+//! prolongs it. It is converted to a date whenever it is read.
 
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::snapshot::{SnapshotDetails, SnapshotId, SnapshotSettings, SnapshotStatus};
@@ -10,8 +10,9 @@ use super::retention::RetentionRecord;
 use crate::view::View;
 
 impl View {
-    /// Returns the end of a snapshot's lock, if it is locked. Only a record of the observed time ends a lock, because the time between
-    /// records follows small jumps of the date. The leader logs a record as soon as the returned date has come.
+    /// Returns the end of a snapshot's lock, if it is locked. Only a record of the observed time ends a lock,
+    /// because the time between records follows small jumps of the date. The leader logs a record as soon as
+    /// the returned date has come.
     pub fn locked_until(&self, id: SnapshotId) -> Option<Timestamp> {
         let (ends_s, clock) = (
             self.summary.snapshots.locks.get(&id)?.ends_s,

@@ -1,11 +1,12 @@
 //! Reads rows as they were in a snapshot.
 //!
-//! The first change to a row after a snapshot copies the old value into the table `history`, under the ID of the newest snapshot
-//! (`snapshots::apply::saving`). A snapshot therefore reads a row from the first history entry whose ID is at least its own, and otherwise
-//! from the live table.
+//! The first change to a row after a snapshot copies the old value into the table `history`, under the ID of
+//! the newest snapshot (`snapshots::apply::saving`). A snapshot therefore reads a row from the first history
+//! entry whose ID is at least its own, and otherwise from the live table.
 //!
-//! Inodes created after a snapshot, and names that refer to them, are always treated as absent from it. Temporary files therefore
-//! leave no history. Excluded and purged inodes are absent too; [`super::presence`] adds those checks to the reads here.
+//! Inodes created after a snapshot, and names that refer to them, are always treated as absent from it.
+//! Temporary files therefore leave no history. Excluded and purged inodes are absent too; [`super::presence`]
+//! adds those checks to the reads here.
 
 use std::iter::Peekable;
 
@@ -57,8 +58,8 @@ impl Summary {
         inode.snapshot().map(living).transpose()
     }
 
-    /// Returns the newest snapshot that reads the history entry with the ID `until`, given that the previous entry has the ID
-    /// `after`.
+    /// Returns the newest snapshot that reads the history entry with the ID `until`, given that the previous
+    /// entry has the ID `after`.
     pub(crate) fn newest_between(&self, after: SnapshotId, until: SnapshotId) -> Option<&Snapshot> {
         self.snapshots
             .newest_through(until)
@@ -66,7 +67,8 @@ impl Summary {
     }
 }
 
-/// Rows in key order. A key without a value is absent from this snapshot, and is yielded so that the reader can bound its work.
+/// Rows in key order. A key without a value is absent from this snapshot, and is yielded so that the reader
+/// can bound its work.
 pub(crate) type RowsAt<'a, R> =
     Box<dyn Iterator<Item = Result<(<R as Rows>::Key, Option<<R as Rows>::Value>), StorageFault>> + 'a>;
 

@@ -1,14 +1,16 @@
-//! Decides which snapshots contain an inode, and therefore which snapshots need a row. Reading, saving and pruning all ask here.
+//! Decides which snapshots contain an inode, and therefore which snapshots need a row. Reading, saving and
+//! pruning all ask here.
 //!
-//! An inode is *absent* from a snapshot if its record there is missing (as after a purge), has no links, or is that of a file with
-//! the mark of an exclusion. Marks are part of the record, so each snapshot sees the mark of its own time.
+//! An inode is *absent* from a snapshot if its record there is missing (as after a purge), has no links, or
+//! is that of a file with the mark of an exclusion. Marks are part of the record, so each snapshot sees the
+//! mark of its own time.
 //!
 //! Invariants:
 //!
-//! - A snapshot ignores the extents, extended attributes and names of an absent inode. They are not saved for it, so their values
-//!   there are arbitrary.
-//! - Marked directories are not absent, only hidden. Every file that a snapshot retains therefore has a path, by which it can be
-//!   purged.
+//! - A snapshot ignores the extents, extended attributes and names of an absent inode. They are not saved for
+//!   it, so their values there are arbitrary.
+//! - Marked directories are not absent, only hidden. Every file that a snapshot retains therefore has a path,
+//!   by which it can be purged.
 //! - Snapshots newer than the last omission skip these checks, so a cluster without omissions pays nothing.
 
 use std::collections::BTreeMap;
@@ -33,7 +35,8 @@ const ANCESTORS_MAX: usize = 16_384;
 /// Inodes, each with the snapshots in which it was found.
 pub(crate) type Occurrences = BTreeMap<InodeNumber, SnapshotSet>;
 
-/// Returns the directories above `directory`, ending with the root, or `None` if it is in a removed tree. `record` reads an inode.
+/// Returns the directories above `directory`, ending with the root, or `None` if it is in a removed tree.
+/// `record` reads an inode.
 pub(crate) fn ancestors(
     directory: InodeNumber,
     record: impl Fn(InodeNumber) -> Result<Option<InodeRecord>, StorageFault>,
@@ -121,7 +124,8 @@ impl View {
             if self.has_inode(snapshot, inode)? {
                 return Ok(Some(snapshot));
             }
-            // The inode is also absent from the older snapshots that read the same record, so continue with the previous record.
+            // The inode is also absent from the older snapshots that read the same record, so continue with
+            // the previous record.
             let key = HistoryKey {
                 table: Table::Inodes,
                 row: Inodes::key(&inode),
@@ -136,7 +140,8 @@ impl View {
         Ok(None)
     }
 
-    /// Returns the newest snapshot after `after` and up to `until` that would show `value` if it read that value from the row.
+    /// Returns the newest snapshot after `after` and up to `until` that would show `value` if it read that
+    /// value from the row.
     pub(crate) fn newest_showing(
         &self,
         (table, row): (Table, &[u8]),
@@ -165,7 +170,8 @@ impl View {
         })
     }
 
-    /// Returns the record of a live inode or of one in a snapshot, as clients see it: with the inode numbers of the snapshot.
+    /// Returns the record of a live inode or of one in a snapshot, as clients see it: with the inode numbers
+    /// of the snapshot.
     ///
     /// # Errors
     /// [`FsError::Stale`] if the inode does not exist or is absent.
@@ -194,7 +200,8 @@ impl View {
         Ok(record)
     }
 
-    /// Whether a snapshot hides `directory`, because it was below an excluded directory or is in a tree that is being purged.
+    /// Whether a snapshot hides `directory`, because it was below an excluded directory or is in a tree that
+    /// is being purged.
     pub(crate) fn is_hidden(
         &self,
         snapshot: &Snapshot,
@@ -250,8 +257,9 @@ impl View {
         Ok(found)
     }
 
-    /// Returns the directories that contain the last component of `path` in any snapshot. An ancestor may have been renamed, so the
-    /// path is resolved from the root and from each live directory along it, like the paths through their `.snapshots`.
+    /// Returns the directories that contain the last component of `path` in any snapshot. An ancestor may
+    /// have been renamed, so the path is resolved from the root and from each live directory along it, like
+    /// the paths through their `.snapshots`.
     pub(crate) fn places_of(&self, path: &[Name]) -> Result<Occurrences, StorageFault> {
         let (mut places, mut reached, mut live) =
             (Occurrences::new(), Occurrences::new(), Some(InodeNumber::ROOT));

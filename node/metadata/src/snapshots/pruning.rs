@@ -1,7 +1,8 @@
 //! Finds history entries that no snapshot needs.
 //!
-//! Deleting a snapshot removes only its own row. The leader then scans the history and proposes bounded lists of rows to prune.
-//! `apply` checks each row again with the same function, so a crash leaves no partial state.
+//! Deleting a snapshot removes only its own row. The leader then scans the history and proposes bounded lists
+//! of rows to prune. `apply` checks each row again with the same function, so a crash leaves no partial
+//! state.
 
 use bytes::Bytes;
 use quorumfs_proto::snapshot::SnapshotId;
@@ -26,7 +27,8 @@ pub struct Garbage {
     pub rows: Vec<Bytes>,
     /// Where the next search begins; `None` after the last row.
     pub goes_on_at: Option<Bytes>,
-    /// The fraction of the searched entries that belong to rows without garbage. The next pass will read them again.
+    /// The fraction of the searched entries that belong to rows without garbage. The next pass will read them
+    /// again.
     pub needed_part: f64,
 }
 
@@ -34,7 +36,8 @@ impl RowHistory {
     /// Returns the entries that can be removed without changing any snapshot.
     pub(crate) fn garbage(&self, view: &View) -> Result<Vec<&(SnapshotId, Option<Bytes>)>, StorageFault> {
         let mut garbage = Vec::new();
-        // Go from newest to oldest. Once an entry is removed, snapshots read the next remaining entry or the live row instead.
+        // Go from newest to oldest. Once an entry is removed, snapshots read the next remaining entry or the
+        // live row instead.
         let mut later: Option<&Option<Bytes>> = None;
         for (at, entry) in self.entries.iter().enumerate().rev() {
             let after = at

@@ -1,11 +1,13 @@
 //! Measures the space that snapshots retain, and predicts what deleting some of them would free.
 //!
-//! The *holders* of a history entry are the snapshots that need it, and the holders of a byte are those of all entries that
-//! reference it. An entry or a byte is freed when its last holder is deleted. A scan of the history therefore adds up the space for
-//! each distinct set of holders, and every other figure follows from these sums.
+//! The *holders* of a history entry are the snapshots that need it, and the holders of a byte are those of
+//! all entries that reference it. An entry or a byte is freed when its last holder is deleted. A scan of the
+//! history therefore adds up the space for each distinct set of holders, and every other figure follows from
+//! these sums.
 //!
-//! Invariant: deleting snapshots and pruning the history frees at least the predicted [`Retained::bytes`] and at most the
-//! [`Retained::data_bytes`]. Only a history that exceeds the memory limits here and in `scan` gets an estimate.
+//! Invariant: deleting snapshots and pruning the history frees at least the predicted [`Retained::bytes`] and
+//! at most the [`Retained::data_bytes`]. Only a history that exceeds the memory limits here and in `scan`
+//! gets an estimate.
 
 use std::collections::BTreeMap;
 use std::ops::{AddAssign, Range};
@@ -28,8 +30,8 @@ pub use directories::RetainingDirectory;
 
 /// The approximate size of a metadata row.
 const ROW_BYTES: u64 = 128;
-/// Maximum number of sets with more than one holder. This is enough for every possible consecutive range among 360 snapshots. The
-/// space of further sets is attributed to all snapshots together.
+/// Maximum number of sets with more than one holder. This is enough for every possible consecutive range
+/// among 360 snapshots. The space of further sets is attributed to all snapshots together.
 const GROUPS_MAX: usize = 1 << 16;
 
 /// An amount of space that only snapshots use, not counting replicas.
@@ -37,9 +39,11 @@ const GROUPS_MAX: usize = 1 << 16;
 pub struct Retained {
     /// Bytes whose chunks are freed when the history is pruned.
     pub bytes: u64,
-    /// Bytes in chunks whose other parts a live file or another snapshot uses. Compaction frees them if the chunk remains.
+    /// Bytes in chunks whose other parts a live file or another snapshot uses. Compaction frees them if the
+    /// chunk remains.
     pub compactable_bytes: u64,
-    /// The number of history entries. A prediction is approximate, because pruning one entry can change the need for the next.
+    /// The number of history entries. A prediction is approximate, because pruning one entry can change the
+    /// need for the next.
     pub rows: u64,
 }
 

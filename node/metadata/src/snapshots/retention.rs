@@ -1,7 +1,9 @@
-//! The replicated state of snapshot retention, above all the *observed time*: seconds that the cluster has itself seen pass.
+//! The replicated state of snapshot retention, above all the *observed time*: seconds that the cluster has
+//! itself seen pass.
 //!
-//! Observed time begins at the date of its first record. The leader counts it with a clock that nobody can set, and records it
-//! periodically and whenever the date jumps. Snapshots and their locks age by it, so a wrong date neither ends nor prolongs them.
+//! Observed time begins at the date of its first record. The leader counts it with a clock that nobody can
+//! set, and records it periodically and whenever the date jumps. Snapshots and their locks age by it, so a
+//! wrong date neither ends nor prolongs them.
 //!
 //! This module reads no clock and no table.
 
@@ -36,8 +38,8 @@ impl ObservedClock {
     /// The interval at which the leader records the time.
     pub const RECORD_INTERVAL_S: i64 = 1800;
 
-    /// Returns the observed time at the command time `now`. A date before the last record, or at least two recording intervals
-    /// after it, indicates a jump or an outage, and does not advance the observed time.
+    /// Returns the observed time at the command time `now`. A date before the last record, or at least two
+    /// recording intervals after it, indicates a jump or an outage, and does not advance the observed time.
     pub fn at(self, now: Timestamp) -> i64 {
         let Some(recorded) = self.recorded else {
             return now.seconds;
@@ -50,7 +52,8 @@ impl ObservedClock {
         }
     }
 
-    /// Returns how far the command time `now` is ahead of the observed time. This is constant between jumps of the date.
+    /// Returns how far the command time `now` is ahead of the observed time. This is constant between jumps
+    /// of the date.
     pub fn skew_s(self, now: Timestamp) -> i64 {
         now.seconds.saturating_sub(self.at(now))
     }
@@ -74,7 +77,8 @@ pub struct RetentionRecord {
     pub clock: ObservedClock,
     /// The state of the schedule.
     pub state: ScheduleState,
-    /// The skews at which snapshots were taken, sorted by ID. Each entry applies from its ID up to the next entry.
+    /// The skews at which snapshots were taken, sorted by ID. Each entry applies from its ID up to the next
+    /// entry.
     skews: Vec<(SnapshotId, i64)>,
 }
 

@@ -8,8 +8,8 @@ use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 use crate::tables::{Key, KeyBytes, RowKey, SnapshotLock, Table, rows};
 
 impl Table {
-    /// Whether snapshots preserve this table, in which case its keys start with an inode number. Bookkeeping tables have no
-    /// history.
+    /// Whether snapshots preserve this table, in which case its keys start with an inode number. Bookkeeping
+    /// tables have no history.
     pub(crate) fn has_history(self) -> bool {
         matches!(
             self,
@@ -37,7 +37,8 @@ pub(crate) struct HistoryKey {
 }
 
 impl HistoryKey {
-    /// Returns the key prefix shared by all history entries of one row. Names cannot contain NUL, so entries sort like their rows.
+    /// Returns the key prefix shared by all history entries of one row. Names cannot contain NUL, so entries
+    /// sort like their rows.
     pub(crate) fn beginning(table: Table, row: &[u8]) -> Vec<u8> {
         [&[table.number()], row, &[0]].concat()
     }

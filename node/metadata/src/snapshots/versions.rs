@@ -1,4 +1,5 @@
-//! Queries across snapshots: the list of snapshots, the versions of a path, and the deleted entries of a directory.
+//! Queries across snapshots: the list of snapshots, the versions of a path, and the deleted entries of a
+//! directory.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,8 @@ use crate::view::View;
 
 /// Maximum number of deleted names in a reply.
 const DELETED_MAX: usize = 1000;
-/// Maximum number of a path's nearest ancestors that are tried as starting points, in case one of them was renamed.
+/// Maximum number of a path's nearest ancestors that are tried as starting points, in case one of them was
+/// renamed.
 const NEAREST_MAX: usize = 8;
 
 impl View {
@@ -53,8 +55,8 @@ impl View {
         Ok(self.summary.snapshots.counter.unchanged_since.is_none() && !is_blank)
     }
 
-    /// Looks up `path` in every snapshot. Where the same path did not exist, an ancestor may have been renamed since, so the rest
-    /// of the path is resolved from that ancestor's inode.
+    /// Looks up `path` in every snapshot. Where the same path did not exist, an ancestor may have been
+    /// renamed since, so the rest of the path is resolved from that ancestor's inode.
     fn versions(&self, path: &[Name], depth_min: usize) -> Result<Vec<Version>, Failure> {
         let above = self.directories_on(path, depth_min)?;
         let version = |snapshot: &Snapshot| {
@@ -77,8 +79,8 @@ impl View {
         self.snapshots().rev().map(version).collect()
     }
 
-    /// Returns the live directories along `path` with their depths, outermost first. Directories in which an ordinary entry named
-    /// `.snapshots` hides the snapshots are moved to the end.
+    /// Returns the live directories along `path` with their depths, outermost first. Directories in which an
+    /// ordinary entry named `.snapshots` hides the snapshots are moved to the end.
     fn directories_on(&self, path: &[Name], depth_min: usize) -> Result<Vec<(usize, InodeNumber)>, Failure> {
         let (mut all, mut at) = (vec![(0, InodeNumber::ROOT)], InodeNumber::ROOT);
         for name in path {

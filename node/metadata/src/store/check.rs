@@ -9,7 +9,8 @@ use super::raft_snapshot::has_valid_checksum;
 use crate::fault::StorageFault;
 use crate::tables::Table;
 
-/// The position of a check. Rows before it may change meanwhile; a changed row is written with a new checksum.
+/// The position of a check. Rows before it may change meanwhile; a changed row is written with a new
+/// checksum.
 #[derive(Clone, Debug)]
 pub struct CheckCursor {
     table: usize,
@@ -28,8 +29,9 @@ pub struct Checked {
 }
 
 impl MetadataStore {
-    /// Verifies about `bytes_max` bytes of rows, starting at `from` or at the beginning. The last step also verifies redb's
-    /// internal pages. Corruption raises the corruption signal, as for any reader. Blocks on disk I/O.
+    /// Verifies about `bytes_max` bytes of rows, starting at `from` or at the beginning. The last step also
+    /// verifies redb's internal pages. Corruption raises the corruption signal, as for any reader. Blocks on
+    /// disk I/O.
     ///
     /// # Errors
     /// The first [`StorageFault`] encountered.

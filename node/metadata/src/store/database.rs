@@ -1,19 +1,21 @@
 //! Opens, creates and converts the database file, and detects its corruption.
 //!
-//! The database is stored in checksummed blocks ([`quorumfs_blocks`]), so a read of corrupt data fails instead of returning a wrong
-//! row. Readers (apply, queries, the scrub, audits and Raft snapshots) need not report this, because the failing read itself raises
-//! the [`CorruptionSignal`]. A panic inside redb also counts as corruption ([`Database::guarded`]).
+//! The database is stored in checksummed blocks ([`quorumfs_blocks`]), so a read of corrupt data fails
+//! instead of returning a wrong row. Readers (apply, queries, the scrub, audits and Raft snapshots) need not
+//! report this, because the failing read itself raises the [`CorruptionSignal`]. A panic inside redb also
+//! counts as corruption ([`Database::guarded`]).
 //!
-//! Missing tables are created when the database is opened. A new database has three rows: `format`, `state` (index 0, feature level
-//! 1, 3 replicas, next inode 2) and inode 1, the root directory, with mode 0755 and all timestamps at the Unix epoch.
+//! Missing tables are created when the database is opened. A new database has three rows: `format`, `state`
+//! (index 0, feature level 1, 3 replicas, next inode 2) and inode 1, the root directory, with mode 0755 and
+//! all timestamps at the Unix epoch.
 //!
-//! A file that begins with redb's own magic number is a plain file of an earlier version. At startup its integrity is checked, and it
-//! is copied into blocks, by way of a file with the suffix `.converted`, if the disk has 9/8 of its size free. Without that space it
-//! stays plain, without block checksums, until a later start. An unexpected end of file and the errors of an unreadable medium count
-//! as corruption too.
+//! A file that begins with redb's own magic number is a plain file of an earlier version. At startup its
+//! integrity is checked, and it is copied into blocks, by way of a file with the suffix `.converted`, if the
+//! disk has 9/8 of its size free. Without that space it stays plain, without block checksums, until a later
+//! start. An unexpected end of file and the errors of an unreadable medium count as corruption too.
 //!
-//! redb 4.6 and 5.0 share file format 3, so either can open a file that the other wrote. They differ only in the encodings of typed
-//! keys and values, and all tables here use plain bytes.
+//! redb 4.6 and 5.0 share file format 3, so either can open a file that the other wrote. They differ only in
+//! the encodings of typed keys and values, and all tables here use plain bytes.
 
 use std::any::Any;
 use std::fs::{File, OpenOptions};
@@ -44,7 +46,8 @@ struct Corruption {
 }
 
 impl CorruptionSignal {
-    /// Reports `what`, unless corruption was reported before: later corruption may be a consequence of the first.
+    /// Reports `what`, unless corruption was reported before: later corruption may be a consequence of the
+    /// first.
     pub(crate) fn raise(&self, what: &str) {
         let hook = {
             let mut corruption = self.0.lock();
@@ -128,7 +131,8 @@ impl Database {
         })
     }
 
-    /// Calls `open` with a builder and the hook of a new corruption signal, and completes the database that it returns.
+    /// Calls `open` with a builder and the hook of a new corruption signal, and completes the database that
+    /// it returns.
     fn with(
         cache_bytes: usize,
         open: impl FnOnce(&redb::Builder, OnCorruption) -> Result<redb::Database, StorageFault>,
@@ -161,8 +165,8 @@ impl Database {
         self.guarded(|| Ok(self.redb.begin_read()?))
     }
 
-    /// Begins a transaction that is durable once its commit returns, and that lets the file reopen after a crash without a full
-    /// scan.
+    /// Begins a transaction that is durable once its commit returns, and that lets the file reopen after a
+    /// crash without a full scan.
     pub(crate) fn begin_durable(&self) -> Result<redb::WriteTransaction, StorageFault> {
         self.guarded(|| {
             let mut transaction = self.redb.begin_write()?;
@@ -172,8 +176,8 @@ impl Database {
         })
     }
 
-    /// Runs `work`, and reports any corruption that it finds in redb or in a row. A panic counts as corruption. After a panic
-    /// during a write, the database is not used again.
+    /// Runs `work`, and reports any corruption that it finds in redb or in a row. A panic counts as
+    /// corruption. After a panic during a write, the database is not used again.
     pub(crate) fn guarded<T>(
         &self,
         work: impl FnOnce() -> Result<T, StorageFault>,
@@ -226,8 +230,8 @@ fn cannot_open(doing: &'static str) -> impl FnOnce(std::io::Error) -> StorageFau
     }
 }
 
-/// Replaces a plain file by a copy in blocks, if the file is intact. Returns false if there is no space for the copy
-/// yet.
+/// Replaces a plain file by a copy in blocks, if the file is intact. Returns false if there is no space for
+/// the copy yet.
 fn convert_plain_file(path: &Path, plain: &File, cache_bytes: usize) -> Result<bool, StorageFault> {
     const DOING: &str = "convert the metadata database of an earlier version";
     let beside = path.with_added_extension(CONVERSION);

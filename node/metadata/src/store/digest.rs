@@ -1,13 +1,15 @@
 //! The digest of the metadata, which audits compare between nodes.
 //!
-//! The digest depends only on the values in the records, and not on their stored layout or on whether they have been flushed. Each
-//! record is hashed in the layout that the current feature level writes. Every member knows that layout, so old and new versions
-//! agree during a rolling upgrade. Of the row `state` in `meta`, only the counters are included, because it also holds consensus data.
-//! The other rows of `meta`, such as settings, are included from [`level::SPACE`] on.
+//! The digest depends only on the values in the records, and not on their stored layout or on whether they
+//! have been flushed. Each record is hashed in the layout that the current feature level writes. Every member
+//! knows that layout, so old and new versions agree during a rolling upgrade. Of the row `state` in `meta`,
+//! only the counters are included, because it also holds consensus data. The other rows of `meta`, such as
+//! settings, are included from [`level::SPACE`] on.
 //!
-//! The SHA-256 covers the time, feature level, replica setting and inode counters of `state`, and then all remaining rows in order,
-//! each as table number (1 byte), key length (8), key, value length (8) and value. Inode records inside `history` are re-encoded too.
-//! Below level 15, the digest equals that of older versions, which hash the raw rows.
+//! The SHA-256 covers the time, feature level, replica setting and inode counters of `state`, and then all
+//! remaining rows in order, each as table number (1 byte), key length (8), key, value length (8) and value.
+//! Inode records inside `history` are re-encoded too. Below level 15, the digest equals that of older
+//! versions, which hash the raw rows.
 
 use bytes::Bytes;
 use quorumfs_proto::{Sha256, Timestamp, codec, level};

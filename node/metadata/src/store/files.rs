@@ -1,4 +1,5 @@
-//! File helpers for replacing the database atomically: temporary files next to it, and the syncs that make a rename durable.
+//! File helpers for replacing the database atomically: temporary files next to it, and the syncs that make a
+//! rename durable.
 
 use std::fs::File;
 use std::path::Path;
@@ -45,7 +46,8 @@ pub(crate) fn sync_directory_of(path: &Path) -> Result<(), StorageFault> {
         .map_err(StorageFault::io("sync the metadata directory"))
 }
 
-/// Returns the free space on the disk of `path`, for a write that adds about `growth_bytes` and may need up to `needed_bytes`.
+/// Returns the free space on the disk of `path`, for a write that adds about `growth_bytes` and may need up
+/// to `needed_bytes`.
 pub(crate) fn available_bytes(
     path: &Path,
     growth_bytes: u64,

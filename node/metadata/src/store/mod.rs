@@ -2,14 +2,15 @@
 //!
 //! Invariants:
 //!
-//! - The database always holds the complete state at some log index, because one durable transaction writes both the frozen overlay
-//!   and that index.
+//! - The database always holds the complete state at some log index, because one durable transaction writes
+//!   both the frozen overlay and that index.
 //! - Views are consistent: all layers change together under the `state` lock, which is held only briefly.
-//! - Only one flush or snapshot installation runs at a time (`flushing`). Applies and views do not wait for it.
+//! - Only one flush or snapshot installation runs at a time (`flushing`). Applies and views do not wait for
+//!   it.
 //!
-//! Commits use redb's `Immediate` durability and quick repair, so the file opens after a crash without a full scan. redb cannot
-//! recover from a full disk during a commit, so a flush starts only if the free space is at least
-//! `min(rows * 4096, file size) + 2 * overlay bytes + 4 MiB`.
+//! Commits use redb's `Immediate` durability and quick repair, so the file opens after a crash without a full
+//! scan. redb cannot recover from a full disk during a commit, so a flush starts only if the free space is at
+//! least `min(rows * 4096, file size) + 2 * overlay bytes + 4 MiB`.
 
 pub(crate) mod check;
 pub(crate) mod database;
@@ -52,8 +53,8 @@ const ROOT_MODE: u16 = 0o755;
 
 /// The default size limit of the active overlay. Flushing an overlay of this size takes about a second.
 const OVERLAY_BYTES_MAX: u64 = 64 << 20;
-/// The default size of redb's page cache. The kernel also caches the file, so a miss usually costs only two cached reads and a
-/// checksum.
+/// The default size of redb's page cache. The kernel also caches the file, so a miss usually costs only two
+/// cached reads and a checksum.
 const CACHE_BYTES: usize = 96 << 20;
 
 /// Options of a metadata store.
@@ -113,8 +114,8 @@ impl MetadataStore {
         MetadataStore::with(database, path, options)
     }
 
-    /// Checks, without modifying the file, that this version can read the database at `path`. Other problems are found when it is
-    /// opened.
+    /// Checks, without modifying the file, that this version can read the database at `path`. Other problems
+    /// are found when it is opened.
     ///
     /// # Errors
     /// A [`StorageFault`] that names the unsupported format or feature level.
@@ -141,8 +142,8 @@ impl MetadataStore {
         })
     }
 
-    /// Sets a hook that is called once, when a reader finds corruption on the disk. From then on the state cannot be relied on. The
-    /// reader gets an error as well.
+    /// Sets a hook that is called once, when a reader finds corruption on the disk. From then on the state
+    /// cannot be relied on. The reader gets an error as well.
     pub fn on_corruption(&self, hook: impl Fn(StorageFault) + Send + Sync + 'static) {
         self.corruption
             .listen(move |what| hook(StorageFault::corrupt(what)));
@@ -179,7 +180,8 @@ impl MetadataStore {
         self.state.lock().durable_position.clone()
     }
 
-    /// Begins a batch. Only one thread may apply: of two concurrent batches, the first to be published would be lost.
+    /// Begins a batch. Only one thread may apply: of two concurrent batches, the first to be published would
+    /// be lost.
     pub fn begin(&self) -> Batch<'_> {
         let state = self.state.lock();
         let writer = RowWriter::new(state.view.clone());
@@ -190,12 +192,14 @@ impl MetadataStore {
         }
     }
 
-    /// Returns the approximate size of the active overlay, in bytes. The frozen overlay, if any, is not included.
+    /// Returns the approximate size of the active overlay, in bytes. The frozen overlay, if any, is not
+    /// included.
     pub fn overlay_bytes(&self) -> u64 {
         self.state.lock().view.layers.active.bytes()
     }
 
-    /// Returns the most that a flush of the active overlay can copy in a large database: one page for each row.
+    /// Returns the most that a flush of the active overlay can copy in a large database: one page for each
+    /// row.
     pub fn overlay_page_bytes(&self) -> u64 {
         self.state.lock().view.layers.active.row_count() * PAGE_BYTES
     }
@@ -210,8 +214,8 @@ impl MetadataStore {
         self.options
     }
 
-    /// Freezes the active overlay for [`MetadataStore::flush`] and returns its position; `None` if there is nothing to
-    /// flush. While a frozen overlay still waits for its flush, its position is returned.
+    /// Freezes the active overlay for [`MetadataStore::flush`] and returns its position; `None` if there is
+    /// nothing to flush. While a frozen overlay still waits for its flush, its position is returned.
     pub fn freeze(&self) -> Option<Position> {
         let mut state = self.state.lock();
         if state.view.layers.frozen.is_some() {
@@ -229,10 +233,12 @@ impl MetadataStore {
         Some(state.frozen_position.clone())
     }
 
-    /// Commits the frozen overlay, if there is one, and returns the durable position. Blocks until the commit is durable.
+    /// Commits the frozen overlay, if there is one, and returns the durable position. Blocks until the commit
+    /// is durable.
     ///
     /// # Errors
-    /// [`StorageFault::NoSpace`] if the disk has too little space; nothing was written then. Any other fault is fatal.
+    /// [`StorageFault::NoSpace`] if the disk has too little space; nothing was written then. Any other fault
+    /// is fatal.
     pub fn flush(&self) -> Result<Position, StorageFault> {
         let _one_at_a_time = self.flushing.lock();
         let (frozen, position, database) = {
@@ -262,8 +268,9 @@ impl MetadataStore {
         Ok(position)
     }
 
-    /// Commits an empty transaction. redb's own data (free pages, pages to be freed) is read only by a commit, and this detects
-    /// corruption in it. If there is no space for a commit, the next flush with space detects the corruption.
+    /// Commits an empty transaction. redb's own data (free pages, pages to be freed) is read only by a
+    /// commit, and this detects corruption in it. If there is no space for a commit, the next flush with
+    /// space detects the corruption.
     fn commit_nothing(&self) -> Result<(), StorageFault> {
         let _one_at_a_time = self.flushing.lock();
         let database = self.base().database().clone();
@@ -285,8 +292,8 @@ impl MetadataStore {
         let replaced = if state.freezes == freezes_at_begin {
             std::mem::replace(&mut state.view.layers.active, view.layers.active)
         } else {
-            // The rows that existed when the batch began are in the frozen overlay (or the database) by now: only the
-            // rows that the batch wrote belong in the new active overlay.
+            // The rows that existed when the batch began are in the frozen overlay (or the database) by now:
+            // only the rows that the batch wrote belong in the new active overlay.
             let mut active = Overlay::clone(&state.view.layers.active);
             for change in changes {
                 if let Some(cell) = view.layers.active.get(change.table, &change.key) {
@@ -321,8 +328,8 @@ impl MetadataStore {
 
     fn flush_bytes_max(&self, rows: u64, bytes: u64) -> Result<u64, StorageFault> {
         let file_bytes = self.file_bytes()?;
-        // redb copies each changed page, in the worst case the entire file. New rows need additional pages, which are two thirds
-        // full.
+        // redb copies each changed page, in the worst case the entire file. New rows need additional pages,
+        // which are two thirds full.
         Ok((rows * PAGE_BYTES).min(file_bytes) + bytes * 2 + FLUSH_MARGIN_BYTES)
     }
 
@@ -340,7 +347,8 @@ struct StoreState {
     frozen_position: Position,
     durable_position: Position,
     /// Counts calls of [`MetadataStore::freeze`] that froze an overlay, and Raft snapshot
-    /// installations. A batch uses the count to detect that the active overlay was replaced after the batch began.
+    /// installations. A batch uses the count to detect that the active overlay was replaced after the batch
+    /// began.
     freezes: u64,
 }
 
@@ -363,8 +371,8 @@ impl StoreState {
     }
 }
 
-/// Entries that are being applied. Their changes are invisible before [`Batch::publish`]. A batch that is dropped
-/// changes nothing.
+/// Entries that are being applied. Their changes are invisible before [`Batch::publish`]. A batch that is
+/// dropped changes nothing.
 pub struct Batch<'store> {
     store: &'store MetadataStore,
     writer: RowWriter,
@@ -377,8 +385,8 @@ impl Batch<'_> {
         self.writer.apply(index, entry)
     }
 
-    /// Adds the entry at `point` to the lineage, after it has been applied. Returns whether the later entries of its term may be
-    /// left out. After a storage fault, the batch must be dropped and the node must stop.
+    /// Adds the entry at `point` to the lineage, after it has been applied. Returns whether the later entries
+    /// of its term may be left out. After a storage fault, the batch must be dropped and the node must stop.
     pub fn extend_lineage(&mut self, point: LogPoint, kind: EntryKind) -> Result<bool, StorageFault> {
         self.writer.extend_lineage(point, kind)
     }
@@ -388,12 +396,14 @@ impl Batch<'_> {
         self.writer.layers.active.row_count() * PAGE_BYTES
     }
 
-    /// Returns the sessions to notify about lock changes made since the last call, each with the affected file.
+    /// Returns the sessions to notify about lock changes made since the last call, each with the affected
+    /// file.
     pub fn take_lock_news(&mut self) -> Vec<(SessionId, InodeNumber)> {
         std::mem::take(&mut self.writer.lock_news)
     }
 
-    /// Makes the batch's changes visible to views atomically. `position` is that of the last entry, even if it had no command.
+    /// Makes the batch's changes visible to views atomically. `position` is that of the last entry, even if
+    /// it had no command.
     pub fn publish(self, position: Position) {
         let (view, changes) = self.writer.finish(position);
         self.store.publish(view, &changes, self.freezes_at_begin);
@@ -422,7 +432,8 @@ fn write_rows(database: &Database, overlay: &Overlay) -> Result<(), StorageFault
     })
 }
 
-/// Creates the database under another name and renames it when it is complete: a crash leaves all of it or nothing.
+/// Creates the database under another name and renames it when it is complete: a crash leaves all of it or
+/// nothing.
 fn create_empty(path: &Path, options: MetadataOptions) -> Result<(), StorageFault> {
     let beside = path.with_added_extension("new");
     remove_leftover(&beside)?;

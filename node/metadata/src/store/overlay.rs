@@ -1,8 +1,8 @@
 //! In-memory overlays that hold the rows not yet flushed to the database.
 //!
-//! Reads consult the active overlay, then the frozen overlay, then the database. A tombstone in an overlay hides the row in the
-//! layers below. [`Layers`] combines all three. Cloning it is cheap because the maps share their nodes, and later writes do not
-//! affect a clone.
+//! Reads consult the active overlay, then the frozen overlay, then the database. A tombstone in an overlay
+//! hides the row in the layers below. [`Layers`] combines all three. Cloning it is cheap because the maps
+//! share their nodes, and later writes do not affect a clone.
 //!
 //! This module does not interpret rows or manage files.
 
@@ -19,8 +19,8 @@ use super::database::Database;
 use crate::fault::StorageFault;
 use crate::tables::{Key, RowKey, RowOf, Rows, Table, decode};
 
-/// Memory of a row besides its key and value: two reference-counted allocations, their pointers, its share of tree
-/// nodes.
+/// Memory of a row besides its key and value: two reference-counted allocations, their pointers, its share of
+/// tree nodes.
 const ROW_OVERHEAD_BYTES: u64 = 120;
 
 /// The encoded value of a row, or `None` if the row is removed.
@@ -96,8 +96,8 @@ fn row_bytes(key_bytes: usize, cell: &Cell) -> u64 {
     ROW_OVERHEAD_BYTES + (key_bytes + cell.as_ref().map_or(0, |value| value.len())) as u64
 }
 
-/// The database's rows at one moment. Its tables stay readable as long as this lives, even after later commits or when
-/// the file is replaced.
+/// The database's rows at one moment. Its tables stay readable as long as this lives, even after later
+/// commits or when the file is replaced.
 pub(crate) struct Base {
     tables: Vec<ReadOnlyTable<&'static [u8], &'static [u8]>>,
     /// Must be dropped after the tables: closing the database would invalidate them.

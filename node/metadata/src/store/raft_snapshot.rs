@@ -1,11 +1,14 @@
-//! Raft snapshots: exports the durable state as a sequence of rows, and loads such a sequence into a new database.
+//! Raft snapshots: exports the durable state as a sequence of rows, and loads such a sequence into a new
+//! database.
 //!
-//! A snapshot contains all rows sorted by table and key, including `meta` with the log position. Rows are copied byte for byte.
+//! A snapshot contains all rows sorted by table and key, including `meta` with the log position. Rows are
+//! copied byte for byte.
 //!
-//! The receiver writes into a file with the suffix `.install-N`, and rejects unknown tables, corrupt values and rows out of order. It
-//! aborts if the free space falls below `1.5 * row bytes received - file size + 4 MiB`. The task that applies entries installs the
-//! file while no flush is running: it makes the file durable and renames it into place. A file that was not installed is removed at
-//! the next start.
+//! The receiver writes into a file with the suffix `.install-N`, and rejects unknown tables, corrupt values
+//! and rows out of order. It aborts if the free space falls below
+//! `1.5 * row bytes received - file size + 4 MiB`. The task that applies entries installs the file while no
+//! flush is running: it makes the file durable and renames it into place. A file that was not installed is
+//! removed at the next start.
 
 use std::ops::Bound;
 use std::path::PathBuf;
@@ -51,9 +54,9 @@ impl MetadataStore {
         Ok(installation)
     }
 
-    /// Replaces the state with a received snapshot. The caller must be the one that applies entries, and must have no batch open.
-    /// Waits for a running flush, drops the overlays, and durably renames the new file over the old one, which needs no free space.
-    /// Existing views keep the old state.
+    /// Replaces the state with a received snapshot. The caller must be the one that applies entries, and must
+    /// have no batch open. Waits for a running flush, drops the overlays, and durably renames the new file
+    /// over the old one, which needs no free space. Existing views keep the old state.
     pub fn install(&self, received: Received) -> Result<Position, StorageFault> {
         let _no_flush = self.flushing.lock();
         let Received {
@@ -140,7 +143,8 @@ fn copy_row(table: Table, key: &[u8], value: &[u8]) -> Result<Row, StorageFault>
     })
 }
 
-/// A snapshot that is being received into a file of its own. The file is removed on drop unless it is installed.
+/// A snapshot that is being received into a file of its own. The file is removed on drop unless it is
+/// installed.
 pub struct Installation {
     /// Declared before the database: an open transaction must not outlive it.
     transaction: redb::WriteTransaction,
@@ -150,7 +154,8 @@ pub struct Installation {
     bytes: u64,
 }
 
-/// A completely received snapshot in its own durable file. The file is removed on drop unless it is installed.
+/// A completely received snapshot in its own durable file. The file is removed on drop unless it is
+/// installed.
 pub struct Received {
     state: StoreState,
     file: TemporaryFile,
@@ -177,7 +182,8 @@ impl Installation {
         self.database.guarded(|| add_rows(&self.transaction, rows))
     }
 
-    /// Makes the file durable and checks that it contains a valid state. A failure, even a full disk, affects only this snapshot.
+    /// Makes the file durable and checks that it contains a valid state. A failure, even a full disk, affects
+    /// only this snapshot.
     pub fn finish(self) -> Result<Received, StorageFault> {
         self.check_space()?;
         let (database, transaction) = (self.database, self.transaction);

@@ -1,6 +1,7 @@
 //! The summary: counters and small tables that are kept in memory next to the rows.
 //!
-//! Each feature defines and loads its own part, whose fields are private to it. The other fields belong to `apply` and the store.
+//! Each feature defines and loads its own part, whose fields are private to it. The other fields belong to
+//! `apply` and the store.
 
 use std::sync::Arc;
 
@@ -21,8 +22,8 @@ use crate::tables::{FORMAT, Format, LayoutRow, Meta, MetaRecord, Position, Repli
 use crate::tokens::scope_index::ScopeIndex;
 use crate::unlinked::state::UnlinkedState;
 
-/// The net change in referenced chunks since the store was opened or a Raft snapshot was installed. A caller that counted the
-/// chunks in one view can derive the totals for any later view of the same generation.
+/// The net change in referenced chunks since the store was opened or a Raft snapshot was installed. A caller
+/// that counted the chunks in one view can derive the totals for any later view of the same generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NamedChange {
     /// The number of Raft snapshots installed since the store was opened.
@@ -33,8 +34,8 @@ pub struct NamedChange {
     pub bytes: i64,
 }
 
-/// In-memory state derived from the rows. Each batch writes the counters to `meta`, and the small tables are loaded when the
-/// database is opened. `named_change` is not persisted.
+/// In-memory state derived from the rows. Each batch writes the counters to `meta`, and the small tables are
+/// loaded when the database is opened. `named_change` is not persisted.
 #[derive(Clone)]
 pub(crate) struct Summary {
     pub(crate) position: Position,

@@ -1,7 +1,8 @@
 //! The rows of `xattrs` that are not extended attributes.
 //!
 //! Invariants:
-//! - A hidden row is not counted in `xattr_count`, and no query or operation on extended attributes reaches it.
+//! - A hidden row is not counted in `xattr_count`, and no query or operation on extended attributes reaches
+//!   it.
 //! - Its name sorts after all others, so that the count stays correct while an inode is freed in steps.
 
 use quorumfs_proto::{InodeNumber, XattrName};

@@ -1,4 +1,5 @@
-//! The records stored in the tables, in the form that the state machine uses. The module `versions` defines their encodings.
+//! The records stored in the tables, in the form that the state machine uses. The module `versions` defines
+//! their encodings.
 
 use bytes::Bytes;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
@@ -55,10 +56,11 @@ pub(crate) struct MetaRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InodeRecord {
     pub(crate) attributes: Attributes,
-    /// Truncations that left more extents than one step frees, ascending in both fields. The list is usually empty and always
-    /// short, because each cut hides thousands of extents written since the previous one.
+    /// Truncations that left more extents than one step frees, ascending in both fields. The list is usually
+    /// empty and always short, because each cut hides thousands of extents written since the previous one.
     pub(crate) cuts: Vec<Cut>,
-    /// The file offset at which freeing extents resumes, after a truncation or after the last name was removed.
+    /// The file offset at which freeing extents resumes, after a truncation or after the last name was
+    /// removed.
     pub(crate) trim_cursor: u64,
     /// The innermost directory above the inode that has a quota or a mount token, or 0 if there is none.
     pub(crate) quota_directory: InodeNumber,
@@ -68,7 +70,8 @@ pub(crate) struct InodeRecord {
     pub(crate) exclusion: Option<OmissionKey>,
 }
 
-/// A truncation whose extents have not been freed yet: those at or above `from` and older than `version` are dead.
+/// A truncation whose extents have not been freed yet: those at or above `from` and older than `version` are
+/// dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cut {
     pub(crate) from: u64,
@@ -109,8 +112,8 @@ impl InodeRecord {
         self.cuts.iter().any(|cut| cut.hides(offset, extent))
     }
 
-    /// Returns the attributes as replies carry them. The `parent` of a non-directory is set to its quota directory, because mounts of
-    /// an earlier release rely on that to report an exceeded quota on close.
+    /// Returns the attributes as replies carry them. The `parent` of a non-directory is set to its quota
+    /// directory, because mounts of an earlier release rely on that to report an exceeded quota on close.
     pub(crate) fn reply(&self) -> Attributes {
         let mut attributes = self.attributes.clone();
         if attributes.kind != FileKind::Directory {
@@ -206,8 +209,8 @@ pub(crate) struct OrphanRecord {
     pub(crate) maker: Option<SessionId>,
 }
 
-/// An inode without a name, from feature level 3 on. A directory with this record and a nonzero link count is detached: its session
-/// is filling it before linking it.
+/// An inode without a name, from feature level 3 on. A directory with this record and a nonzero link count is
+/// detached: its session is filling it before linking it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnlinkedRecord {
     /// The log index at which the last name was removed, or at which the inode was created without one.
@@ -216,7 +219,8 @@ pub(crate) struct UnlinkedRecord {
     pub(crate) maker: Option<SessionId>,
     /// Number of sessions that hold it.
     pub(crate) holds: u32,
-    /// The boundaries around a file's last or destination directory, innermost first; empty if none of them had a quota.
+    /// The boundaries around a file's last or destination directory, innermost first; empty if none of them
+    /// had a quota.
     pub(crate) quotas: Vec<InodeNumber>,
     /// The bytes that are charged to each of `quotas`: either none or all of the file.
     pub(crate) charged_bytes: u64,
@@ -253,7 +257,8 @@ impl SnapshotSet {
     }
 }
 
-/// Identifies an exclusion or a purge. A directory that is excluded again gets a new key, so old marks stay without effect.
+/// Identifies an exclusion or a purge. A directory that is excluded again gets a new key, so old marks stay
+/// without effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct OmissionKey {
     pub(crate) directory: InodeNumber,
@@ -283,7 +288,8 @@ pub(crate) struct WalkRecord {
 /// The quota of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuotaRecord {
-    /// `None` if the directory has only mount tokens, or if it is no longer a boundary but inodes still count towards it.
+    /// `None` if the directory has only mount tokens, or if it is no longer a boundary but inodes still count
+    /// towards it.
     pub(crate) limits: Option<QuotaLimits>,
     /// The usage, including that of nested quotas.
     pub(crate) used: QuotaUse,
@@ -312,7 +318,8 @@ pub(crate) struct SnapshotCounter {
 pub(crate) struct ScopeRecord {
     /// The number of tokens; never 0 below feature level 24.
     pub(crate) tokens: u32,
-    /// The last snapshot that was created before the directory's tree had been counted, or `None` while it is being counted.
+    /// The last snapshot that was created before the directory's tree had been counted, or `None` while it is
+    /// being counted.
     pub(crate) hidden_through: Option<SnapshotId>,
 }
 

@@ -1,4 +1,5 @@
-//! The tables that index large directories by name. They are empty below feature level 19, and snapshots do not preserve them.
+//! The tables that index large directories by name. They are empty below feature level 19, and snapshots do
+//! not preserve them.
 
 use bytes::Bytes;
 use quorumfs_proto::object::ObjectSummary;
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::rows;
 
 rows! {
-    /// The directories that have an index. While it is being filled, the value is the key of the last entry that was copied.
+    /// The directories that have an index. While it is being filled, the value is the key of the last entry
+    /// that was copied.
     SortedDirectories(InodeNumber, Option<Bytes>),
     /// The key of the row of [`SortedNames`] that contains the summary of a file.
     SummarizedFiles(InodeNumber, (InodeNumber, Vec<u8>)),
@@ -35,7 +37,8 @@ impl SortedEntry {
     }
 }
 
-/// Returns the bytes that an entry adds to an S3 key. The slash of a directory affects the order: `a-b` comes before `a/b`.
+/// Returns the bytes that an entry adds to an S3 key. The slash of a directory affects the order: `a-b` comes
+/// before `a/b`.
 pub(crate) fn key_segment(name: &Name, kind: FileKind) -> Vec<u8> {
     let end: &[u8] = if kind == FileKind::Directory { b"/" } else { b"" };
     [name.as_bytes(), end].concat()

@@ -1,13 +1,14 @@
-//! The on-disk layouts of records, and the conversions between them and the types that the state machine works with.
+//! The on-disk layouts of records, and the conversions between them and the types that the state machine
+//! works with.
 //!
 //! Every row starts with the version of its layout. `node/docs/internals/formats.md` explains how to add one.
 //!
 //! Invariants:
 //!
-//! - A released layout never changes and stays readable forever. An upgrade rewrites no rows: a row moves to the current layout
-//!   when it is next modified.
-//! - The cluster's feature level selects the layout that is written. Raft snapshots carry rows as they are stored, so every member
-//!   must be able to read them.
+//! - A released layout never changes and stays readable forever. An upgrade rewrites no rows: a row moves to
+//!   the current layout when it is next modified.
+//! - The cluster's feature level selects the layout that is written. Raft snapshots carry rows as they are
+//!   stored, so every member must be able to read them.
 
 use bytes::Bytes;
 use quorumfs_proto::codec::{DecodeError, decode_fields, encode_checked_as, open_checked};
@@ -80,8 +81,8 @@ single_layout! {
 #[derive(Serialize, Deserialize)]
 struct StoredAttributes(#[serde(with = "AttributeFields")] Attributes);
 
-/// The stored fields, in order. A new field of [`Attributes`] does not compile until it is listed here. Mark it `#[serde(skip)]`,
-/// and store it in a new layout of the enclosing record.
+/// The stored fields, in order. A new field of [`Attributes`] does not compile until it is listed here. Mark
+/// it `#[serde(skip)]`, and store it in a new layout of the enclosing record.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Attributes")]
 struct AttributeFields {
@@ -104,9 +105,10 @@ struct AttributeFields {
     parent: InodeNumber,
 }
 
-/// Layout 3 has the fields of [`InodeRecord`] in order. Layout 2 lacks the exclusion, and is written for inodes without one. Layout 1
-/// has only the first three fields, and reuses them: a directory stores its quota directory as the trim cursor and its removal
-/// cursor as a cut, and other inodes store their quota directory as the parent.
+/// Layout 3 has the fields of [`InodeRecord`] in order. Layout 2 lacks the exclusion, and is written for
+/// inodes without one. Layout 1 has only the first three fields, and reuses them: a directory stores its
+/// quota directory as the trim cursor and its removal cursor as a cut, and other inodes store their quota
+/// directory as the parent.
 impl Record for InodeRecord {
     fn encode(&self, feature_level: u32) -> Bytes {
         let mut attributes = StoredAttributes(self.attributes.clone());
@@ -162,8 +164,8 @@ impl Record for InodeRecord {
     }
 }
 
-/// Layout 2 has the fields of [`UnlinkedRecord`] in order. Layout 1 has the first three, and is written for inodes without quotas.
-/// Each record thus has only one encoding, which the digest can hash as it is stored.
+/// Layout 2 has the fields of [`UnlinkedRecord`] in order. Layout 1 has the first three, and is written for
+/// inodes without quotas. Each record thus has only one encoding, which the digest can hash as it is stored.
 impl Record for UnlinkedRecord {
     fn encode(&self, _: u32) -> Bytes {
         let fields = (self.since, self.maker, self.holds);
@@ -190,7 +192,8 @@ impl Record for UnlinkedRecord {
     }
 }
 
-/// A lane's result in layout 1: operation results, touched inodes and log index, or the error. The enum tag is part of the layout.
+/// A lane's result in layout 1: operation results, touched inodes and log index, or the error. The enum tag
+/// is part of the layout.
 #[derive(Serialize, Deserialize)]
 enum StoredResult<Results> {
     Decided(Result<(Results, Vec<StoredAttributes>, u64), FsError>),

@@ -1,5 +1,5 @@
-//! Random histories: each command's error, results and attributes, and after each batch the whole tree, equal those of the model.
-//! Freezing, flushing, reopening and installing a snapshot change nothing.
+//! Random histories: each command's error, results and attributes, and after each batch the whole tree, equal
+//! those of the model. Freezing, flushing, reopening and installing a snapshot change nothing.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Tests that the work of one command is bounded for any file. In unit tests, a command frees at most three extents.
+//! Tests that the work of one command is bounded for any file. In unit tests, a command frees at most three
+//! extents.
 
 use bytes::Bytes;
 use quorumfs_proto::command::*;

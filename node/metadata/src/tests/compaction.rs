@@ -1,4 +1,5 @@
-//! Tests that compaction ends, frees dead bytes, changes no byte of any file or snapshot, and keeps shared bytes shared.
+//! Tests that compaction ends, frees dead bytes, changes no byte of any file or snapshot, and keeps shared
+//! bytes shared.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -45,7 +45,8 @@ impl History {
         }
     }
 
-    /// Returns an inode number that is usually in use. It never belongs to an inode that may be freed at any moment.
+    /// Returns an inode number that is usually in use. It never belongs to an inode that may be freed at any
+    /// moment.
     pub fn inode(&self, at: u8) -> InodeNumber {
         let inode = InodeNumber(1 + u64::from(at) % self.model.next_inode);
         match self.model.inodes.get(&inode) {
@@ -273,7 +274,8 @@ impl History {
         applied
     }
 
-    /// Runs a command in the state machine and the model, and compares errors, results and touched attributes.
+    /// Runs a command in the state machine and the model, and compares errors, results and touched
+    /// attributes.
     pub fn mutate(&mut self, batch: &mut Batch<'_>, session: SessionId, command: Command) {
         let mutation = self.mutation(session, command);
         let alive = self.model.living.contains(&session);

@@ -1,4 +1,5 @@
-//! Compares listings of S3 keys with a sorted map while the tree and its indexes change, and counts the rows that a page scans.
+//! Compares listings of S3 keys with a sorted map while the tree and its indexes change, and counts the rows
+//! that a page scans.
 
 use std::collections::BTreeMap;
 

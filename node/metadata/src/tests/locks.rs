@@ -172,7 +172,8 @@ fn deadlocks_are_reported() {
     // Another program of the second mount may wait.
     assert_eq!(files.take(one, lock(2, 2, 0), true), Ok(LockResult::Queued));
 
-    // While a session has the delegation, its locks are unknown. The deadlock is detected when it reports them.
+    // While a session has the delegation, its locks are unknown. The deadlock is detected when it reports
+    // them.
     let mut files = Files::new();
     let (one, other) = (files.one, files.other);
     for (session, inode) in [(1, one), (2, other)] {

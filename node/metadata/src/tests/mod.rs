@@ -1,5 +1,5 @@
-//! Tests of the entire state machine. `against_model` compares random histories with a simple model, and `scripts` runs the golden
-//! scripts. The other modules each cover one feature or provide helpers.
+//! Tests of the entire state machine. `against_model` compares random histories with a simple model, and
+//! `scripts` runs the golden scripts. The other modules each cover one feature or provide helpers.
 
 mod against_model;
 mod backups;

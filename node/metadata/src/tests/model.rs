@@ -1,5 +1,6 @@
-//! The filesystem as a few maps, with which `apply` is compared. Every command works on a copy that replaces the original if
-//! nothing was rejected; file content is a list of bytes, each identified by the chunk it came from.
+//! The filesystem as a few maps, with which `apply` is compared. Every command works on a copy that replaces
+//! the original if nothing was rejected; file content is a list of bytes, each identified by the chunk it
+//! came from.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -62,9 +62,9 @@ fn used(node: &Node, directory: InodeNumber) -> QuotaUse {
     own.expect("a quota").used
 }
 
-/// Checks each quota's usage against the inodes that are charged to it. If no count is in progress, also checks that each linked
-/// inode is charged to the innermost directory with a quota. The files in `linked` have had several names, and may be charged to the
-/// location of any one of them.
+/// Checks each quota's usage against the inodes that are charged to it. If no count is in progress, also
+/// checks that each linked inode is charged to the innermost directory with a quota. The files in `linked`
+/// have had several names, and may be charged to the location of any one of them.
 pub(super) fn check_quotas(view: &View, linked: &BTreeSet<InodeNumber>) {
     let all = || KeyRange::ALL;
     let quotas = view.summary.quotas.records();

@@ -1,4 +1,5 @@
-//! Record layouts: released bytes stay as they are, the feature level selects the layout, and the digest ignores it.
+//! Record layouts: released bytes stay as they are, the feature level selects the layout, and the digest
+//! ignores it.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -202,7 +203,8 @@ fn the_rows_and_log_entries_of_mount_tokens_keep_their_released_bytes() {
     assert_entry(opening, &[&[1, 29, 3, 1, b'd'], &[2; 32], &[0, 20]]);
 }
 
-/// Returns a node below [`level::RECORDS`], and a file that is under a quota and has changed since a snapshot.
+/// Returns a node below [`level::RECORDS`], and a file that is under a quota and has changed since a
+/// snapshot.
 fn earlier_node() -> (Node, InodeNumber) {
     let mut node = Node::with_sessions(1);
     node.apply(LogBody::RaiseFeatureLevel { level: EARLIER_LEVEL });

@@ -1,8 +1,8 @@
-//! Runs the golden scripts in `node/metadata/scripts`: commands in, results and changed rows out. The README there has their
-//! language.
+//! Runs the golden scripts in `node/metadata/scripts`: commands in, results and changed rows out. The README
+//! there has their language.
 //!
-//! The crate goldenscript does the same for any system, but turns on features of memchr and scopeguard: tokio and all above it
-//! would be compiled once for the programs and again for the tests.
+//! The crate goldenscript does the same for any system, but turns on features of memchr and scopeguard: tokio
+//! and all above it would be compiled once for the programs and again for the tests.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -20,7 +20,8 @@ mod rows;
 use rows::Listing;
 
 const SESSIONS: u64 = 2;
-/// If this variable is set, the actual results are written into the scripts, and the test fails so that they get reviewed.
+/// If this variable is set, the actual results are written into the scripts, and the test fails so that they
+/// get reviewed.
 const REWRITE: &str = "QUORUMFS_TEST_REWRITE";
 
 #[test]
@@ -66,7 +67,8 @@ fn malformed_scripts_are_rejected() {
     }
 }
 
-/// Runs the script on a new state machine, and returns it with the expected results replaced by the actual ones.
+/// Runs the script on a new state machine, and returns it with the expected results replaced by the actual
+/// ones.
 fn answer(script: &str) -> Result<String, String> {
     let mut run = Run {
         node: Node::at_newest_level(SESSIONS),

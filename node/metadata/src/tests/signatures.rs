@@ -1,4 +1,5 @@
-//! Asserts that a command changes only what its signatures declare. All other tests call this for every entry.
+//! Asserts that a command changes only what its signatures declare. All other tests call this for every
+//! entry.
 
 use quorumfs_proto::command::{NameUse, Target};
 use quorumfs_proto::lease::ContentChange;

@@ -1,4 +1,5 @@
-//! Tests that snapshots preserve the state at their creation, store only changes, and leave nothing behind when deleted.
+//! Tests that snapshots preserve the state at their creation, store only changes, and leave nothing behind
+//! when deleted.
 
 use std::collections::BTreeMap;
 

@@ -64,7 +64,8 @@ impl Node {
         result
     }
 
-    /// Makes a node at the newest feature level, with open sessions 1 to `sessions`, which reply about unlinked inodes in order.
+    /// Makes a node at the newest feature level, with open sessions 1 to `sessions`, which reply about
+    /// unlinked inodes in order.
     pub fn at_newest_level(sessions: u64) -> Node {
         let mut node = Node::new();
         node.apply(LogBody::RaiseFeatureLevel { level: level::NEWEST });
@@ -83,7 +84,8 @@ impl Node {
         assert_eq!(opened.result, ApplyResult::Done);
     }
 
-    /// Replies to all queries about unlinked inodes, reporting `held` as in use. Returns the number of inodes queried.
+    /// Replies to all queries about unlinked inodes, reporting `held` as in use. Returns the number of inodes
+    /// queried.
     pub fn answer_all(&mut self, session: u64, held: &[InodeNumber]) -> usize {
         let page = self.view().unlinked_page(SessionId(session), usize::MAX).unwrap();
         let Some(page) = page else { return 0 };

@@ -33,7 +33,8 @@ fn link(inode: InodeNumber, parent: InodeNumber, text: &str) -> Operation {
     }
 }
 
-/// Lets all sessions reply, and frees what can be freed, until nothing changes. `held` is what session 1 has open.
+/// Lets all sessions reply, and frees what can be freed, until nothing changes. `held` is what session 1 has
+/// open.
 fn settle(node: &mut Node, held: &[InodeNumber]) -> Vec<ChunkId> {
     let mut dead = Vec::new();
     loop {
@@ -51,7 +52,8 @@ fn settle(node: &mut Node, held: &[InodeNumber]) -> Vec<ChunkId> {
     }
 }
 
-/// Makes `text` with two directories, of which one has ten files with a chunk each; returns the inner directory.
+/// Makes `text` with two directories, of which one has ten files with a chunk each; returns the inner
+/// directory.
 fn tree(node: &mut Node, text: &str, counter: u64) -> InodeNumber {
     let top = node.entry(create(ROOT, text, NewKind::Directory));
     let inner = node.entry(create(top, "inner", NewKind::Directory));

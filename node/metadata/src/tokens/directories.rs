@@ -1,4 +1,5 @@
-//! Finds out what has become of the directories of scopes: where they are now, and which a restore has brought back.
+//! Finds out what has become of the directories of scopes: where they are now, and which a restore has
+//! brought back.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,8 @@ use crate::tables::Inodes;
 use crate::view::View;
 
 impl View {
-    /// Returns the current path of a directory, or `None` if it was deleted. Each name that is not among `earlier` costs a scan of
-    /// its parent.
+    /// Returns the current path of a directory, or `None` if it was deleted. Each name that is not among
+    /// `earlier` costs a scan of its parent.
     pub fn directory_path(
         &self,
         directory: InodeNumber,
@@ -47,7 +48,8 @@ impl View {
         roots.filter(|root| !self.summary.scopes.has_tokens(*root))
     }
 
-    /// Returns the present and the new root of each scope that [`quorumfs_proto::Operation::RebindScopes`] would move.
+    /// Returns the present and the new root of each scope that [`quorumfs_proto::Operation::RebindScopes`]
+    /// would move.
     pub fn restored_scopes(
         &self,
         copies: &[(InodeNumber, InodeNumber)],
@@ -59,7 +61,8 @@ impl View {
         let mut restored = BTreeMap::new();
         for (original, copy) in copies {
             let root = *successors.get(original).unwrap_or(original);
-            // A directory with tokens of its own has been given to somebody else, whose files and history must stay private.
+            // A directory with tokens of its own has been given to somebody else, whose files and history
+            // must stay private.
             let is_free = *copy != InodeNumber::ROOT && !scopes.has_tokens(*copy);
             if scopes.has_tokens(root) && is_free && self.is_deleted(root)? && !self.is_deleted(*copy)? {
                 restored.insert(root, *copy);
@@ -68,8 +71,8 @@ impl View {
         Ok(restored)
     }
 
-    /// Whether the tokens of `root` may have `copy`, which was restored from `source`. Before the directory was given to them, it
-    /// may have served another purpose under another path.
+    /// Whether the tokens of `root` may have `copy`, which was restored from `source`. Before the directory
+    /// was given to them, it may have served another purpose under another path.
     pub(crate) fn may_follow(
         &self,
         root: InodeNumber,

@@ -49,7 +49,8 @@ pub struct MountToken {
     pub secret: Sha256,
     /// A human-readable label.
     pub name: String,
-    /// The path that the directory had when the token was created. It is only displayed: the token follows the inode.
+    /// The path that the directory had when the token was created. It is only displayed: the token follows
+    /// the inode.
     pub directory: Vec<Name>,
     /// The token's rights.
     pub scope: Scope,

@@ -1,4 +1,5 @@
-//! The mount tokens, their directories and their sessions in memory, because every request of a confined mount needs them.
+//! The mount tokens, their directories and their sessions in memory, because every request of a confined
+//! mount needs them.
 //!
 //! Invariant: the index equals the rows from which [`ScopeIndex::load`] builds it.
 
@@ -42,7 +43,8 @@ impl ScopeIndex {
         })
     }
 
-    /// Returns the rights of a token, or [`FsError::AccessDenied`] if it is unknown or its directory is still being counted.
+    /// Returns the rights of a token, or [`FsError::AccessDenied`] if it is unknown or its directory is still
+    /// being counted.
     pub(crate) fn confinement(&self, token: TokenId) -> Result<Confinement, FsError> {
         let scope = self.tokens.get(&token).ok_or(FsError::AccessDenied)?.scope;
         let is_ready = scope.root == InodeNumber::ROOT || self.is_counted(scope.root);
@@ -56,7 +58,8 @@ impl ScopeIndex {
         self.origins.get(&root).map_or(&[], |origin| &origin.former_roots)
     }
 
-    /// Returns the root that the scope of `root` has in a snapshot, or `None` if that snapshot's rows do not tell what was inside.
+    /// Returns the root that the scope of `root` has in a snapshot, or `None` if that snapshot's rows do not
+    /// tell what was inside.
     pub(crate) fn root_in(&self, root: InodeNumber, snapshot: SnapshotId) -> Option<InodeNumber> {
         if root == InodeNumber::ROOT {
             return Some(root);
@@ -91,7 +94,8 @@ impl ScopeIndex {
         self.tokens.get(&token).is_none_or(|token| token.has_expired(now))
     }
 
-    /// Returns the rights of a session, or `None` if it is not confined. Fails with [`FsError::AccessDenied`] after a revocation.
+    /// Returns the rights of a session, or `None` if it is not confined. Fails with [`FsError::AccessDenied`]
+    /// after a revocation.
     pub(crate) fn of_session(
         &self,
         session: SessionId,

@@ -1,13 +1,14 @@
 //! Decides which inodes are inside the scope of a mount token, and answers the queries of confined mounts.
 //!
-//! Files have no parent pointer, but every inode records its innermost *boundary*: a directory with a quota or a mount token. An
-//! inode is inside a scope if its chain of boundaries reaches the scope's root. In a snapshot, the chain is read from that
-//! snapshot's rows. A token for the root directory needs no boundary.
+//! Files have no parent pointer, but every inode records its innermost *boundary*: a directory with a quota
+//! or a mount token. An inode is inside a scope if its chain of boundaries reaches the scope's root. In a
+//! snapshot, the chain is read from that snapshot's rows. A token for the root directory needs no boundary.
 //!
 //! Invariant: an inode outside the scope gives [`FsError::Stale`], like one that does not exist.
 //!
-//! A file that is created without a name belongs to its session's scope, and an unlinked file stays in its last scope. A file with
-//! hard links is inside every scope that has one of its names, and is *shared* if it also has a name outside.
+//! A file that is created without a name belongs to its session's scope, and an unlinked file stays in its
+//! last scope. A file with hard links is inside every scope that has one of its names, and is *shared* if it
+//! also has a name outside.
 
 use quorumfs_proto::query::{DirectoryPage, EntryDetail};
 use quorumfs_proto::quota::{Quota, QuotaLimits};
@@ -57,7 +58,8 @@ impl View {
             }
             boundary = match self.summary.quotas.get(boundary) {
                 Some(quota) if snapshot.is_none() => quota.around,
-                // Quotas have no history, and an unlinked inode may record a directory that is no longer a boundary.
+                // Quotas have no history, and an unlinked inode may record a directory that is no longer a
+                // boundary.
                 _ => self
                     .get_at::<Inodes>(snapshot, &boundary)?
                     .map_or(NO_DIRECTORY, |directory| directory.quota_directory),
@@ -188,7 +190,8 @@ impl View {
         }
     }
 
-    /// Removes what lies outside the token's scope from the attributes of `directory`. Returns false if they must not be shown at all.
+    /// Removes what lies outside the token's scope from the attributes of `directory`. Returns false if they
+    /// must not be shown at all.
     pub fn confine(&self, token: TokenId, directory: &mut Attributes) -> bool {
         self.summary.scopes.confinement(token).is_ok_and(|confinement| {
             self.summary.scopes.hide_parent(&confinement, directory);
@@ -199,8 +202,9 @@ impl View {
         })
     }
 
-    /// Checks a command before the leader recalls leases for it, so that it cannot disturb mounts outside the scope. `apply` makes
-    /// the final decision. Inodes that do not exist pass, because this command or one in flight may create them.
+    /// Checks a command before the leader recalls leases for it, so that it cannot disturb mounts outside the
+    /// scope. `apply` makes the final decision. Inodes that do not exist pass, because this command or one in
+    /// flight may create them.
     pub fn check_command(&self, token: TokenId, command: &Command) -> Result<(), Failure> {
         let confinement = self.summary.scopes.confinement(token)?;
         for operation in &command.operations {
@@ -209,7 +213,8 @@ impl View {
         if confinement.scope.root == InodeNumber::ROOT {
             return Ok(());
         }
-        // Names in a directory that is inside need no lookup: the mount may recall their leases by listing it anyway.
+        // Names in a directory that is inside need no lookup: the mount may recall their leases by listing it
+        // anyway.
         for inode in command.concerned_inodes(|_, _| None) {
             // To the lease table, the number 0 means every inode.
             let may_be_new = inode != NO_DIRECTORY && !inode.is_past() && !self.contains::<Inodes>(&inode)?;
@@ -229,7 +234,8 @@ impl View {
         }
     }
 
-    /// Like [`View::answer`], but checks the query first, and leaves everything outside the scope out of the reply.
+    /// Like [`View::answer`], but checks the query first, and leaves everything outside the scope out of the
+    /// reply.
     pub fn answer_scoped(&self, token: TokenId, query: &Query) -> Result<Reply, Failure> {
         self.check_query(token, query)?;
         let confinement = &self.summary.scopes.confinement(token)?;
@@ -282,13 +288,14 @@ impl View {
         Ok(found)
     }
 
-    /// Whether an entry of a directory that is inside is inside too. It may be a hidden snapshot, or a hard link that is not
-    /// tracked yet.
+    /// Whether an entry of a directory that is inside is inside too. It may be a hidden snapshot, or a hard
+    /// link that is not tracked yet.
     fn is_found_inside(&self, confinement: &Confinement, found: &Attributes) -> Result<bool, StorageFault> {
         if found.inode.is_past() {
             return self.is_inside(confinement, found.inode);
         }
-        // A reply has the boundary of a file in `parent`, which saves a second read for each entry of a listing.
+        // A reply has the boundary of a file in `parent`, which saves a second read for each entry of a
+        // listing.
         Ok(found.kind == FileKind::Directory
             || self.has_name_in(None, found.inode, found.parent, confinement.scope.root)?)
     }
@@ -302,7 +309,8 @@ impl View {
         detail: EntryDetail,
     ) -> Result<DirectoryPage, Failure> {
         let mut shown = DirectoryPage::default();
-        // Only the last page may be empty, because a client continues after the last entry that it has received.
+        // Only the last page may be empty, because a client continues after the last entry that it has
+        // received.
         while shown.entries.is_empty() && !shown.end {
             let page = self.read_directory(directory, after, bytes_max, detail)?;
             shown.end = page.end;
@@ -323,7 +331,8 @@ impl View {
         Ok(shown)
     }
 
-    /// Returns the quotas of an inode. Each quota above `root` appears as a quota of `root` with the same free space.
+    /// Returns the quotas of an inode. Each quota above `root` appears as a quota of `root` with the same
+    /// free space.
     fn quotas_inside(&self, root: InodeNumber, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
         let (mut shown, mut of_root) = (Vec::new(), None::<Quota>);
         for quota in self.quotas(inode)? {

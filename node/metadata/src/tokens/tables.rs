@@ -1,5 +1,5 @@
-//! The tables of mount tokens and of the owners of API tokens, which are empty below feature level 18. [`super::scopes`] explains how
-//! they confine a session.
+//! The tables of mount tokens and of the owners of API tokens, which are empty below feature level 18.
+//! [`super::scopes`] explains how they confine a session.
 
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::scope::Owner;
@@ -15,14 +15,17 @@ rows! {
     MountTokens(TokenId, MountToken),
     /// The directories that have or had mount tokens, except the root directory.
     Scopes(InodeNumber, ScopeRecord),
-    /// The mount tokens with which sessions were opened. A row outlives its token, so that the session stays confined.
+    /// The mount tokens with which sessions were opened. A row outlives its token, so that the session stays
+    /// confined.
     SessionTokens(SessionId, TokenId),
-    /// The inode numbers that were reserved with a mount token and are still unused: (token, block of numbers).
+    /// The inode numbers that were reserved with a mount token and are still unused: (token, block of
+    /// numbers).
     Reservations((TokenId, u64), NumberBlock),
 }
 
 rows_of_meta! {
-    /// 32 random bytes that never change. The leader stores them at level 19, or earlier with the first mount token.
+    /// 32 random bytes that never change. The leader stores them at level 19, or earlier with the first mount
+    /// token.
     ClusterKeyRow(b"cluster_key", (), ClusterKey),
     /// The owners of the API tokens that have one, from level 30 on. A row ends with its token.
     TokenOwners(b"token_owner", TokenId, Owner),
@@ -32,7 +35,8 @@ rows_of_meta! {
     RemovedTokens(b"removed_tokens", (), Vec<TokenId>),
     /// The Unix time in seconds from which none of a token's [`Reservations`] counts towards its limit.
     ReservedUntil(b"reserving", TokenId, u64),
-    /// The dead chunks of confined sessions whose low-water mark does not rule them out yet: (session, counter).
+    /// The dead chunks of confined sessions whose low-water mark does not rule them out yet: (session,
+    /// counter).
     DeadChunks(b"dead_chunk", (SessionId, u64), ()),
 }
 

@@ -2,30 +2,32 @@
 //!
 //! # Holds, from feature level 3 on
 //!
-//! An unlink writes two rows regardless of the number of sessions: one in `unlinked`, with its log index, and one in the queue of
-//! inodes about which sessions are queried. Each session has a *mark*, the log index up to which it has replied. An
-//! [`UnlinkedReply`] covers a range of the queue, lists the inodes that the session holds open, and advances the mark. A session
-//! that holds many inodes therefore does not delay others. A new session's mark starts at the index at which it was opened.
+//! An unlink writes two rows regardless of the number of sessions: one in `unlinked`, with its log index, and
+//! one in the queue of inodes about which sessions are queried. Each session has a *mark*, the log index up
+//! to which it has replied. An [`UnlinkedReply`] covers a range of the queue, lists the inodes that the
+//! session holds open, and advances the mark. A session that holds many inodes therefore does not delay
+//! others. A new session's mark starts at the index at which it was opened.
 //!
-//! [`crate::LogBody::Reclaim`] dequeues the entries up to the lowest mark. It frees their inodes unless a session holds them, in
-//! which case they are freed when the last hold is dropped.
+//! [`crate::LogBody::Reclaim`] dequeues the entries up to the lowest mark. It frees their inodes unless a
+//! session holds them, in which case they are freed when the last hold is dropped.
 //!
-//! If a confined session is late, the leader replies for it that it holds everything in its scope. It therefore delays only those
-//! inodes.
+//! If a confined session is late, the leader replies for it that it holds everything in its scope. It
+//! therefore delays only those inodes.
 //!
-//! Sessions of older clients, which do not send these replies, have no mark. Each unlink adds a hold for them immediately.
+//! Sessions of older clients, which do not send these replies, have no mark. Each unlink adds a hold for them
+//! immediately.
 //!
-//! Invariants: the `holds` field of an `unlinked` row equals the inode's number of rows in `Holds`. An unlinked inode that is
-//! neither queued nor held is in `Reclaimable`.
+//! Invariants: the `holds` field of an `unlinked` row equals the inode's number of rows in `Holds`. An
+//! unlinked inode that is neither queued nor held is in `Reclaimable`.
 //!
 //! # Orphans, which were unlinked below feature level 3
 //!
-//! An unlinked inode is kept while any session may have it open. Each session that is alive when the last name is removed pins the
-//! inode, until it sends [`quorumfs_proto::Operation::ReleaseUnlinked`] or ends. A small inode is then freed immediately, and a
-//! large one in steps that the leader proposes.
+//! An unlinked inode is kept while any session may have it open. Each session that is alive when the last
+//! name is removed pins the inode, until it sends [`quorumfs_proto::Operation::ReleaseUnlinked`] or ends. A
+//! small inode is then freed immediately, and a large one in steps that the leader proposes.
 //!
-//! Invariants: `orphans` and `pins` store the same relation in both directions. `reclaimable` contains every unpinned orphan and
-//! every file with cuts. It may also contain stale entries, which the next step removes.
+//! Invariants: `orphans` and `pins` store the same relation in both directions. `reclaimable` contains every
+//! unpinned orphan and every file with cuts. It may also contain stale entries, which the next step removes.
 
 use quorumfs_proto::command::Held;
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId};
@@ -45,8 +47,8 @@ use crate::tables::{
 };
 use crate::tokens::apply::confinement::{is_outside, keep_in_scope};
 
-/// Records that the inode has lost its last name. Every session with a mark is queried about it, including the sender,
-/// regardless of `held`.
+/// Records that the inode has lost its last name. Every session with a mark is queried about it, including
+/// the sender, regardless of `held`.
 fn make_unlinked(transaction: &mut Transaction, inode: InodeNumber, held: Held) -> Result<(), Failure> {
     let quotas = quotas_for_unnamed(transaction, inode)?;
     keep_in_scope(transaction, inode)?;
@@ -95,7 +97,8 @@ impl RowWriter {
         record.ok_or_else(|| StorageFault::inconsistent(format!("held inode {inode} has a name")))
     }
 
-    /// Drops the session's hold on the inode. The hold must exist. Returns whether the inode can be freed now.
+    /// Drops the session's hold on the inode. The hold must exist. Returns whether the inode can be freed
+    /// now.
     fn drop_hold(&mut self, session: SessionId, inode: InodeNumber) -> Result<bool, StorageFault> {
         self.remove::<Holds>(&(session, inode));
         let mut record = self.unlinked(inode)?;
@@ -156,7 +159,8 @@ impl RowWriter {
                 continue;
             }
             // A reply that does not start at the mark has already been applied.
-            // The leader's reply for a confined session counts anyway, or the session could outdate each one by a tiny step.
+            // The leader's reply for a confined session counts anyway, or the session could outdate each one
+            // by a tiny step.
             let may_overlap =
                 self.summary.feature_level >= level::IDENTITIES && self.session_token(session).is_some();
             if let Some(mark) = self.summary.unlinked.marks.of(session)
@@ -172,7 +176,8 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Adds a hold of the session, if the inode lost its last name after `mark` and within the range of the reply.
+    /// Adds a hold of the session, if the inode lost its last name after `mark` and within the range of the
+    /// reply.
     fn hold(&mut self, answer: &UnlinkedReply, mark: u64, inode: InodeNumber) -> Result<(), StorageFault> {
         let key = (answer.session, inode);
         if let Some(mut record) = self.get::<Unlinked>(&inode)?
@@ -272,8 +277,8 @@ pub(crate) fn make_orphan(
 /// Stops tracking an unnamed inode that is about to get its first name.
 ///
 /// # Errors
-/// [`FsError::NotFound`] if the inode's last name was removed, or if another session created it: for link(2) such an inode does
-/// not exist.
+/// [`FsError::NotFound`] if the inode's last name was removed, or if another session created it: for link(2)
+/// such an inode does not exist.
 pub(crate) fn prepare_first_link(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
     if let Some(record) = transaction.writer.get::<Unlinked>(&inode)? {
         let maker = transaction.session()?;
@@ -367,7 +372,8 @@ fn still_held(transaction: &mut Transaction, inode: InodeNumber, mut orphan: Orp
     !orphan.waiting_for.is_empty()
 }
 
-/// Frees the rows of an unlinked inode within this command's budget, and the inode itself once no other rows are left.
+/// Frees the rows of an unlinked inode within this command's budget, and the inode itself once no other rows
+/// are left.
 fn free_inode(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
     transaction.writer.refund_unnamed(inode)?;
     if !free_all_extents(transaction, inode)? {
@@ -397,8 +403,8 @@ fn free_inode(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), F
     transaction.drop_inode(inode)
 }
 
-/// Frees extents of an unlinked inode, and returns whether all are gone. Each step resumes at a cursor, because a scan from the
-/// start would have to skip every unflushed tombstone.
+/// Frees extents of an unlinked inode, and returns whether all are gone. Each step resumes at a cursor,
+/// because a scan from the start would have to skip every unflushed tombstone.
 fn free_all_extents(transaction: &mut Transaction, inode: InodeNumber) -> Result<bool, Failure> {
     if !transaction.bounded_work() {
         return Ok(free_extents(transaction, inode, 0, u64::MAX)?.is_none());
@@ -493,7 +499,8 @@ fn reclaim_ready(transaction: &mut Transaction) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Removes from the queue the inodes for which all sessions have replied, and frees those that no session holds.
+/// Removes from the queue the inodes for which all sessions have replied, and frees those that no session
+/// holds.
 fn reclaim_answered(transaction: &mut Transaction) -> Result<(), Failure> {
     let lowest = transaction.writer.summary.unlinked.marks.lowest();
     let mut answered = transaction.writer.summary.unlinked.queued();

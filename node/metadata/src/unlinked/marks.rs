@@ -1,7 +1,9 @@
-//! An in-memory index of the live sessions' marks. A mark is the log index up to which a session has reported the unlinked inodes
-//! that it holds. The index is loaded from [`crate::tables::Marks`] when the database is opened.
+//! An in-memory index of the live sessions' marks. A mark is the log index up to which a session has reported
+//! the unlinked inodes that it holds. The index is loaded from [`crate::tables::Marks`] when the database is
+//! opened.
 //!
-//! Cloning is cheap, which matters because every command clones the summary. Finding the lowest mark takes O(log n).
+//! Cloning is cheap, which matters because every command clones the summary. Finding the lowest mark takes
+//! O(log n).
 
 use imbl::{OrdMap, OrdSet};
 use quorumfs_proto::SessionId;
@@ -40,12 +42,14 @@ impl MarkTable {
         }
     }
 
-    /// Returns the index up to which the session has replied; `None` if it is queried about each inode separately.
+    /// Returns the index up to which the session has replied; `None` if it is queried about each inode
+    /// separately.
     pub(super) fn of(&self, session: SessionId) -> Option<u64> {
         self.by_session.get(&session).copied()
     }
 
-    /// Returns the index up to which all sessions with a mark have replied, or `u64::MAX` if no session has a mark.
+    /// Returns the index up to which all sessions with a mark have replied, or `u64::MAX` if no session has a
+    /// mark.
     pub(super) fn lowest(&self) -> u64 {
         self.in_order.get_min().map_or(u64::MAX, |(mark, _)| *mark)
     }

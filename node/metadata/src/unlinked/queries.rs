@@ -1,5 +1,5 @@
-//! Queries that tell the leader which sessions to poll about which unlinked inodes, and whether anything can be freed. The protocol
-//! is described in `unlinked::apply`.
+//! Queries that tell the leader which sessions to poll about which unlinked inodes, and whether anything can
+//! be freed. The protocol is described in `unlinked::apply`.
 
 use quorumfs_proto::{FileKind, InodeNumber, SessionId};
 
@@ -37,8 +37,8 @@ pub enum Freeing {
 }
 
 impl View {
-    /// Returns the next inodes to poll a live session about: up to `max`, plus any others unlinked by the same command as the last.
-    /// Returns `None` if there are none, or if the session has no mark.
+    /// Returns the next inodes to poll a live session about: up to `max`, plus any others unlinked by the
+    /// same command as the last. Returns `None` if there are none, or if the session has no mark.
     pub fn unlinked_page(&self, session: SessionId, max: usize) -> Result<Option<UnlinkedPage>, Failure> {
         let Some(mark) = self.summary.unlinked.marks.of(session) else {
             return Ok(None);
@@ -60,8 +60,8 @@ impl View {
         Ok((!page.inodes.is_empty()).then_some(page))
     }
 
-    /// If a confined session has not replied about an inode that was unlinked up to the log index `due`, returns a safe reply to its
-    /// next page: that it holds every inode in its scope.
+    /// If a confined session has not replied about an inode that was unlinked up to the log index `due`,
+    /// returns a safe reply to its next page: that it holds every inode in its scope.
     pub fn presumed_reply(
         &self,
         session: SessionId,
@@ -127,8 +127,8 @@ impl View {
         Ok(self.summary.unlinked.marks.below(newest).collect())
     }
 
-    /// Returns up to `max` unlinked inodes above `after` that this session pins or holds, in order. The leader keeps polling the
-    /// session about them.
+    /// Returns up to `max` unlinked inodes above `after` that this session pins or holds, in order. The
+    /// leader keeps polling the session about them.
     pub fn unlinked_held_by(
         &self,
         session: SessionId,

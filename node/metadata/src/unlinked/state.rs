@@ -13,8 +13,9 @@ use crate::tables::Marks;
 pub(crate) struct UnlinkedState {
     /// For each live session, the log index up to which it has reported the unlinked inodes that it holds.
     pub(super) marks: MarkTable,
-    /// Lower bounds on the keys in `unlinked_queue` and `reclaimable`, which let scans skip unflushed tombstones. They never affect
-    /// what a scan finds, so they may differ between nodes. A restart resets them to the lowest key.
+    /// Lower bounds on the keys in `unlinked_queue` and `reclaimable`, which let scans skip unflushed
+    /// tombstones. They never affect what a scan finds, so they may differ between nodes. A restart resets
+    /// them to the lowest key.
     pub(super) queue_from: (u64, InodeNumber),
     pub(super) reclaimable_from: InodeNumber,
 }

@@ -1,6 +1,7 @@
 //! A group in the form that the search edits. Members are positions in the list of [`Candidate`]s.
 //!
-//! Invariant: the pool is either empty, or larger than the number of replicas drawn from it, which is then at least one.
+//! Invariant: the pool is either empty, or larger than the number of replicas drawn from it, which is then at
+//! least one.
 
 use quorumfs_proto::layout::Group;
 
@@ -53,7 +54,8 @@ impl Draft {
         fixed.chain(self.pool.iter().map(move |member| (*member, share)))
     }
 
-    /// Removes a holder. The rest of the pool replaces a member of the pool, whereas a fixed holder leaves a vacancy.
+    /// Removes a holder. The rest of the pool replaces a member of the pool, whereas a fixed holder leaves a
+    /// vacancy.
     pub(super) fn without(mut self, member: usize) -> Draft {
         self.fixed.retain(|other| *other != member);
         self.pool.retain(|other| *other != member);

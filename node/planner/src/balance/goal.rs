@@ -19,7 +19,8 @@ pub struct Goal {
 }
 
 impl Goal {
-    /// Whether `new` may replace `old`: it gives up no replica that is needed, and no ability to make chunks durable.
+    /// Whether `new` may replace `old`: it gives up no replica that is needed, and no ability to make chunks
+    /// durable.
     pub fn allows(&self, table: &LayoutTable, old: &Group, new: &Group) -> bool {
         let is_enough = |group: &Group| are_enough(table, &self.voters, &group.slots);
         new.is_valid()
@@ -27,7 +28,8 @@ impl Goal {
             && (is_enough(new) || !is_enough(old))
     }
 
-    /// Returns the holders of all groups while the planner is paused: the voters, and other members only if those are too few.
+    /// Returns the holders of all groups while the planner is paused: the voters, and other members only if
+    /// those are too few.
     pub(super) fn hashed_group(&self, table: &LayoutTable) -> Group {
         let voters = voters::wanted(table, &self.voters.iter().copied().collect());
         let takes_groups = |slot: &Slot| table.members[slot].takes_groups();
@@ -45,7 +47,8 @@ impl Goal {
         if !others.remove(&slot) {
             return true;
         }
-        // If the others are all in one zone, they become enough once that zone has taken over the member's vote.
+        // If the others are all in one zone, they become enough once that zone has taken over the member's
+        // vote.
         let later_voters = || {
             let mut later = table.without_groups();
             later.members.entry(slot).or_default().participation = Participation::Out;
@@ -57,13 +60,15 @@ impl Goal {
     }
 }
 
-/// Returns the number of replicas of each chunk: the administrator's setting, but at least f + 1, and at most one on each member
-/// that stores data. A member that is out still counts, because a failure must not lower the aim.
+/// Returns the number of replicas of each chunk: the administrator's setting, but at least f + 1, and at most
+/// one on each member that stores data. A member that is out still counts, because a failure must not lower
+/// the aim.
 pub fn replica_count(table: &LayoutTable, setting: u8, voter_count: usize) -> usize {
     let records = table.members.values();
     let storing =
         records.filter(|record| record.weight_bytes() > 0 && record.participation != Participation::Leaving);
-    // A sole voter holds everything, so with one replica a second member would hold nothing and could never take over.
+    // A sole voter holds everything, so with one replica a second member would hold nothing and could never
+    // take over.
     let wanted = usize::from(setting).max(voter_count / 2 + 1).max(2);
     wanted.min(storing.count()).max(1)
 }
@@ -113,7 +118,8 @@ pub(super) fn candidates(table: &LayoutTable, goal: &Goal, blocked: &BTreeSet<Sl
             is_required: takes_groups && goal.voters == [slot],
         }
     }));
-    // Each replica goes to the member that it fills least, which minimizes the fullness of the fullest member.
+    // Each replica goes to the member that it fills least, which minimizes the fullness of the fullest
+    // member.
     let zone_replicas_max = (goal.copies - usize::from(needs_two_zones(&members, goal.copies))) * GROUP_COUNT;
     let mut zone_replicas = vec![0; members.len()];
     let fullness = |member: &Candidate| {

@@ -1,15 +1,18 @@
 //! Computes the final holders of all groups from the current ones.
 //!
 //! 1. *Repair* gives every group the right number of replicas, on members that take groups, in two zones.
-//! 2. *Free moves* redirect the replicas that must be copied anyway, until the quotas are met as well as possible.
-//! 3. *Paid moves* copy further replicas, but only for members that are off their quota by more than [`TOLERANCE`].
+//! 2. *Free moves* redirect the replicas that must be copied anyway, until the quotas are met as well as
+//!    possible.
+//! 3. *Paid moves* copy further replicas, but only for members that are off their quota by more than
+//!    [`TOLERANCE`].
 //!
-//! Invariant: every move lowers the sum of the squared deviations from the quotas. The search therefore ends, and never returns to
-//! an earlier assignment.
+//! Invariant: every move lowers the sum of the squared deviations from the quotas. The search therefore ends,
+//! and never returns to an earlier assignment.
 //!
-//! If there are several zones, no zone holds all replicas of a group. The search prefers holders that have few groups in common, so
-//! that a rebuild reads from and writes to all members. In a cluster that had data before it had a table, each group starts as a hash
-//! over the voters. Such a group changes only by dropping or pinning a member, and neither reshuffles the other replicas.
+//! If there are several zones, no zone holds all replicas of a group. The search prefers holders that have
+//! few groups in common, so that a rebuild reads from and writes to all members. In a cluster that had data
+//! before it had a table, each group starts as a hash over the voters. Such a group changes only by dropping
+//! or pinning a member, and neither reshuffles the other replicas.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -91,7 +94,8 @@ impl<'a> Search<'a> {
                 .map(checked)
                 .collect();
         }
-        // Members outside the pools are served from listed groups first, and then from the pools that lose least by it.
+        // Members outside the pools are served from listed groups first, and then from the pools that lose
+        // least by it.
         let mut order = Vec::from_iter(0..GROUP_COUNT);
         order.sort_by_key(|id| {
             Some(&self.current[*id])
@@ -143,7 +147,8 @@ impl<'a> Search<'a> {
             }
         }
         self.count(id, -1.0);
-        // The whole pool would have to fetch the replicas of a departing member, which it cannot do if one member is blocked.
+        // The whole pool would have to fetch the replicas of a departing member, which it cannot do if one
+        // member is blocked.
         if pool_shrinks || old.copies() < self.copies {
             let blocked = old
                 .pool
@@ -229,8 +234,8 @@ impl<'a> Search<'a> {
         fullness + self.closeness(member, draft.fixed.iter()) / 2.0
     }
 
-    /// Measures how much `member` already has in common with `partners`. Spreading the partners lets a rebuild read from all
-    /// members, and a third zone lets a chunk keep two replicas when a zone fails.
+    /// Measures how much `member` already has in common with `partners`. Spreading the partners lets a
+    /// rebuild read from all members, and a third zone lets a chunk keep two replicas when a zone fails.
     fn closeness<'p>(&self, member: usize, partners: impl Iterator<Item = &'p usize>) -> f64 {
         let own = &self.members[member];
         let with = |partner: &usize| {
@@ -241,7 +246,8 @@ impl<'a> Search<'a> {
         partners.map(with).sum()
     }
 
-    /// Moves one group's worth of data from a member above its quota to one below, through other members if necessary.
+    /// Moves one group's worth of data from a member above its quota to one below, through other members if
+    /// necessary.
     fn shift(&mut self, cost: Cost) -> bool {
         let mut order =
             Vec::from_iter((0..self.members.len()).filter(|member| self.members[*member].takes_groups()));
@@ -282,8 +288,8 @@ impl<'a> Search<'a> {
         path.is_some_and(|path| self.move_along(&path, cost))
     }
 
-    /// Takes a group from an overloaded member even though no member below its quota can have it. Chains do not lead through pools, so
-    /// this is how a surplus gets to a member that can pass it on.
+    /// Takes a group from an overloaded member even though no member below its quota can have it. Chains do
+    /// not lead through pools, so this is how a surplus gets to a member that can pass it on.
     fn spill(&mut self) -> bool {
         let everyone = 0..self.members.len();
         let overloaded = everyone
@@ -407,7 +413,8 @@ impl<'a> Search<'a> {
         found.map(|(id, draft)| self.set(id, draft)).is_some()
     }
 
-    /// Returns the change of the squared deviations for each group's worth of copied data, if the change is worthwhile.
+    /// Returns the change of the squared deviations for each group's worth of copied data, if the change is
+    /// worthwhile.
     fn rate(&self, old: &Draft, new: &Draft) -> Option<f64> {
         let mut gains = vec![0.0; self.members.len()];
         old.shares().for_each(|(member, share)| gains[member] -= share);

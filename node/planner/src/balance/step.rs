@@ -1,7 +1,7 @@
 //! Chooses the groups that move next.
 //!
-//! Invariants: a step fits into the room of every receiver before any replica is deleted, and the groups that have lost the most
-//! replicas go first.
+//! Invariants: a step fits into the room of every receiver before any replica is deleted, and the groups that
+//! have lost the most replicas go first.
 //!
 //! Groups whose holders are all silent go last. A cluster without data plans all groups in one step.
 
@@ -12,7 +12,8 @@ use quorumfs_proto::layout::{Group, GroupId, LayoutTable, Participation, Slot};
 
 use super::goal::Goal;
 
-/// Maximum number of groups in one step. It bounds the extra space, and the share of the writes that get an extra replica.
+/// Maximum number of groups in one step. It bounds the extra space, and the share of the writes that get an
+/// extra replica.
 pub const STEP_GROUPS_MAX: usize = 64;
 /// The fractional part of the golden ratio, in 16 bits.
 const GOLDEN_RATIO: u16 = 40_503;
@@ -26,12 +27,14 @@ pub struct Conditions {
     pub repair_room: BTreeMap<Slot, usize>,
     /// The members that do not respond.
     pub silent: BTreeSet<Slot>,
-    /// How often the move of each group has stalled. Such groups go last, so that they cannot hold up the others.
+    /// How often the move of each group has stalled. Such groups go last, so that they cannot hold up the
+    /// others.
     pub stalls: BTreeMap<GroupId, u32>,
 }
 
 impl Conditions {
-    /// Returns how likely the move of a group is to stall: it has before, or all holders of some chunks are silent. 0 is no doubt.
+    /// Returns how likely the move of a group is to stall: it has before, or all holders of some chunks are
+    /// silent. 0 is no doubt.
     pub fn doubt(&self, id: GroupId, group: &Group) -> u32 {
         let is_unreachable = group.pinned.is_subset(&self.silent)
             && group.slots.intersection(&self.silent).count() >= group.copies.into();
@@ -47,7 +50,8 @@ impl Conditions {
     }
 }
 
-/// Returns the members that fetch chunks when `new` replaces `old`, each with the fraction of the group that it fetches.
+/// Returns the members that fetch chunks when `new` replaces `old`, each with the fraction of the group that
+/// it fetches.
 pub fn transfers(old: &Group, new: &Group) -> impl Iterator<Item = (Slot, f64)> {
     let gains = new
         .slots
@@ -56,13 +60,14 @@ pub fn transfers(old: &Group, new: &Group) -> impl Iterator<Item = (Slot, f64)> 
     gains.filter(|(_, gain)| *gain > 0.0)
 }
 
-/// Returns the [`transfers`] that a move waits for. A paused planner cannot route around a holder that is down, so the existing holders
-/// may catch up later.
+/// Returns the [`transfers`] that a move waits for. A paused planner cannot route around a holder that is
+/// down, so the existing holders may catch up later.
 pub fn receivers(table: &LayoutTable, old: &Group, new: &Group) -> impl Iterator<Item = (Slot, f64)> {
     transfers(old, new).filter(|(slot, _)| !table.is_paused() || !old.slots.contains(slot))
 }
 
-/// Returns how many replicas the worst chunk of a group lacks, if members that are silent or out hold nothing.
+/// Returns how many replicas the worst chunk of a group lacks, if members that are silent or out hold
+/// nothing.
 pub fn lost_replicas(table: &LayoutTable, goal: &Goal, silent: &BTreeSet<Slot>, group: &Group) -> usize {
     let is_out = |slot| {
         table
@@ -93,8 +98,8 @@ pub fn next_step(
     {
         let lost = |group| lost_replicas(table, goal, &conditions.silent, group);
         let danger = if lost(new) < lost(old) { lost(old) } else { 0 };
-        // Multiples of the golden ratio sample each receiver's backlog evenly. All links are then busy until the end, and the step
-        // spreads the partners as well as the whole target does.
+        // Multiples of the golden ratio sample each receiver's backlog evenly. All links are then busy until
+        // the end, and the step spreads the partners as well as the whole target does.
         let place = backlog
             .entry(transfers(old, new).next().map(|(slot, _)| slot))
             .or_default();

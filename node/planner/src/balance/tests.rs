@@ -1,9 +1,10 @@
-//! Property tests of the planner on seeded random clusters. `QUORUMFS_PLANNER_CASES` sets the number of clusters for each test.
+//! Property tests of the planner on seeded random clusters. `QUORUMFS_PLANNER_CASES` sets the number of
+//! clusters for each test.
 //!
 //! Every step is planned from the table alone, as a new leader would plan it.
 //!
-//! The moved data is bounded by 1.25 instead of 1.2 times the minimum in one case: with two replicas, when an original member is
-//! removed from an upgraded cluster that has since grown.
+//! The moved data is bounded by 1.25 instead of 1.2 times the minimum in one case: with two replicas, when an
+//! original member is removed from an upgraded cluster that has since grown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,8 @@ impl Random {
         (self.0 >> 33) % limit
     }
 
-    /// Returns a member in one of `zones` zones, whose weight is up to `spread` times the smallest possible one.
+    /// Returns a member in one of `zones` zones, whose weight is up to `spread` times the smallest possible
+    /// one.
     fn member(&mut self, spread: u64, zones: u64) -> MemberRecord {
         MemberRecord {
             zone: (zones > 0).then(|| format!("zone{}", self.below(zones))),
@@ -116,7 +118,8 @@ impl Cluster {
         next_step(&self.table, &self.goal(), &target, &self.conditions)
     }
 
-    /// Carries out one step, and returns the groups' worth of copied data. Hashed groups are measured with real chunk IDs.
+    /// Carries out one step, and returns the groups' worth of copied data. Hashed groups are measured with
+    /// real chunk IDs.
     fn step(&mut self) -> Option<f64> {
         let plan = Some(self.plan()).filter(|plan| !plan.is_empty())?;
         assert!(plan.len() <= STEP_GROUPS_MAX);
@@ -207,7 +210,8 @@ impl Cluster {
         assert!(self.plan().is_empty(), "case {case} is not at rest");
     }
 
-    /// Makes a change, and compares the copied data with what the members must gain to go from their loads to a fresh layout.
+    /// Makes a change, and compares the copied data with what the members must gain to go from their loads to
+    /// a fresh layout.
     #[track_caller]
     fn assert_frugal(&mut self, case: u64, change: impl FnOnce(&mut Cluster)) {
         change(self);
@@ -216,7 +220,8 @@ impl Cluster {
         let (takers, zone_of) = (self.takers(), |slot: &Slot| self.table.zone_of(*slot));
         let gain = |slot: &Slot| (ideal.load(*slot) - self.load(*slot)).max(0.0);
         let mut necessary: f64 = takers.iter().map(gain).sum();
-        // A group that is left in one zone must go to another, which must then shed whatever exceeds its share.
+        // A group that is left in one zone must go to another, which must then shed whatever exceeds its
+        // share.
         let zones = BTreeSet::from_iter(takers.iter().map(zone_of));
         if zones.len() > 1 {
             for zone in &zones {
@@ -273,7 +278,8 @@ fn an_upgraded_cluster_copies_as_little() {
             let mut cluster = upgraded.clone();
             cluster.assert_frugal(weight + count, |cluster| _ = cluster.add(member(weight)));
             cluster.assert_frugal(weight + count, |cluster| _ = cluster.add(member(1000)));
-            // A member outside a pool can take only a whole replica, which is three times what the departing member held here.
+            // A member outside a pool can take only a whole replica, which is three times what the departing
+            // member held here.
             if replicas == 2 {
                 cluster.overhead_max = 1.25;
             }

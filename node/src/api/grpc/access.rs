@@ -2,17 +2,20 @@
 //!
 //! Invariants:
 //! - With TLS, a client without a certificate gets nothing unless it has a valid mount token.
-//! - The token is checked again for each request, because a client that reads no responses never sees its stream end.
-//! - A mount gives up after UNAUTHENTICATED, so a node that may merely be behind, or have a wrong clock, returns UNAVAILABLE.
+//! - The token is checked again for each request, because a client that reads no responses never sees its
+//!   stream end.
+//! - A mount gives up after UNAUTHENTICATED, so a node that may merely be behind, or have a wrong clock,
+//!   returns UNAVAILABLE.
 //!
 //! The metadata decides which inodes a token covers, and `chunks` decides about chunks.
 //!
-//! A token confines its client even with a certificate, or without TLS. A call on an inode outside the token's directory fails with
-//! `Stale`. `unlinked` lists no such inode, and a recall has no names of a directory that has been moved outside. An open stream ends
-//! at most about a second after its token has stopped working. An older node rejects the TLS handshake of a client without a certificate.
+//! A token confines its client even with a certificate, or without TLS. A call on an inode outside the
+//! token's directory fails with `Stale`. `unlinked` lists no such inode, and a recall has no names of a
+//! directory that has been moved outside. An open stream ends at most about a second after its token has
+//! stopped working. An older node rejects the TLS handshake of a client without a certificate.
 //!
-//! With TLS, `AdministerSnapshots`, `SetObject` and the condition `Completing` need the certificate of a node or an administrator. No
-//! mount token permits the queries, operations and conditions of S3.
+//! With TLS, `AdministerSnapshots`, `SetObject` and the condition `Completing` need the certificate of a node
+//! or an administrator. No mount token permits the queries, operations and conditions of S3.
 
 use std::sync::Arc;
 
@@ -91,7 +94,8 @@ pub(super) fn admit<T>(
     }
 }
 
-/// Returns the refusal of a revoked certificate. Only a leader that is up to date makes it final, because a revocation can be undone.
+/// Returns the refusal of a revoked certificate. Only a leader that is up to date makes it final, because a
+/// revocation can be undone.
 async fn refuse_revoked(node: &NodeHandle, connection: &Connection) -> Status {
     if let Some(parts) = node.parts()
         && let Some(tls) = parts.context.transport.certificates()
@@ -105,7 +109,8 @@ async fn refuse_revoked(node: &NodeHandle, connection: &Connection) -> Status {
     Status::unavailable(format!("unless this node is behind, {REVOKED}"))
 }
 
-/// Returns a refusal that ends the mounts of this cluster, but not those of another one whose address this node has taken.
+/// Returns a refusal that ends the mounts of this cluster, but not those of another one whose address this
+/// node has taken.
 fn final_refusal(parts: &Components, reason: &str) -> Status {
     mount_token::Refuser::attach(
         Status::unauthenticated(reason),
@@ -213,7 +218,8 @@ impl Confinement {
         view.is_in_scope(self.id, inode).unwrap_or(false)
     }
 
-    /// Removes from `recall` the names in directories that have left the token's directory, since a lease survives such a move.
+    /// Removes from `recall` the names in directories that have left the token's directory, since a lease
+    /// survives such a move.
     pub(super) fn hide_names(&self, parts: &Components, recall: &mut Recall) {
         let RecallScope::Inodes(inodes) = &mut recall.scope else {
             return;

@@ -125,7 +125,8 @@ pub(super) async fn answer(
                 metrics.mounts.closed(session);
             } else if let Some(statistics) = request.statistics {
                 let mut description = description_of(node, session).unwrap_or_default();
-                // Every version that is able to defer changes safely also sets this field, even on a read-only mount.
+                // Every version that is able to defer changes safely also sets this field, even on a
+                // read-only mount.
                 if !request.accepts_partial_listings {
                     description.push_str(OUTDATED_MOUNT);
                 }
@@ -142,7 +143,8 @@ pub(super) async fn answer(
     response
 }
 
-/// Checks that a mount token is still valid, and that its holder does not pose as one of the nodes' own sessions.
+/// Checks that a mount token is still valid, and that its holder does not pose as one of the nodes' own
+/// sessions.
 fn admit_confined(
     parts: &Components,
     confinement: &Confinement,
@@ -180,7 +182,8 @@ fn visible(
     view.only_in_scope(token, inodes)
 }
 
-/// Appended to the description of a mount that is not allowed to defer changes because it predates recorded write leases.
+/// Appended to the description of a mount that is not allowed to defer changes because it predates recorded
+/// write leases.
 const OUTDATED_MOUNT: &str =
     ": slow, because its version is older than the nodes'; upgrade it, then unmount and mount again";
 
@@ -308,7 +311,8 @@ impl Execution<'_> {
             }
             ClientRequest::KeepAlive { .. } => {
                 self.check_session().await?;
-                // An idle mount sends only keep-alives, so this is how a new leader learns that it need not wait for the mount's leases.
+                // An idle mount sends only keep-alives, so this is how a new leader learns that it need not
+                // wait for the mount's leases.
                 self.begin_lease_call().await?;
                 self.keep_alive(response, 1).await
             }
@@ -330,7 +334,8 @@ impl Execution<'_> {
                         held,
                     })
                     .await?;
-                // A partial page of inodes waits for the next keep-alive, so that not every unlink causes a log entry.
+                // A partial page of inodes waits for the next keep-alive, so that not every unlink causes a
+                // log entry.
                 self.keep_alive(response, UNLINKED_ASKED_MAX).await
             }
         }
@@ -344,8 +349,8 @@ impl Execution<'_> {
                 .map_err(unreadable)?
         };
         match authenticate() {
-            // A new leader may not have applied the opening of the session yet. A former leader must not report the session as
-            // unknown, because the client would then give up everything it holds.
+            // A new leader may not have applied the opening of the session yet. A former leader must not
+            // report the session as unknown, because the client would then give up everything it holds.
             Err(Refusal::UnknownSession) => {
                 self.parts.read_path.barrier().await?;
                 authenticate()
@@ -393,7 +398,8 @@ impl Execution<'_> {
             ..
         } = *self;
         parts.sessions.admit_new(session)?;
-        // Enter the term before the session exists. It has no leases from an earlier leader, so calls should not wait for it.
+        // Enter the term before the session exists. It has no leases from an earlier leader, so calls should
+        // not wait for it.
         parts.calls.enter_term().await?;
         let known = parts.context.view().session(session);
         let reply = parts
@@ -411,8 +417,8 @@ impl Execution<'_> {
         Ok(reply)
     }
 
-    /// Records a keep-alive and returns the session's state. If there are at least `asked_min` unlinked inodes to query the session
-    /// about, adds them to `response`.
+    /// Records a keep-alive and returns the session's state. If there are at least `asked_min` unlinked
+    /// inodes to query the session about, adds them to `response`.
     async fn keep_alive(
         &self,
         response: &mut wire::CallResponse,
@@ -426,7 +432,8 @@ impl Execution<'_> {
             ..
         } = *self;
         let view = parts.context.view();
-        // The session was authenticated, so a missing record also means that it has ended. Every later leader will agree.
+        // The session was authenticated, so a missing record also means that it has ended. Every later leader
+        // will agree.
         if view
             .session(session)
             .map_err(unreadable)?
@@ -454,7 +461,8 @@ impl Execution<'_> {
                 .map_err(unreadable)?
             && page.inodes.len() >= asked_min
         {
-            // The question is asked even if none of its inodes is visible, because they are freed only after every session has replied.
+            // The question is asked even if none of its inodes is visible, because they are freed only after
+            // every session has replied.
             let inodes = visible(&view, stream.token(), page.inodes).map_err(unreadable)?;
             response.unlinked = Some(wire::UnlinkedQuestion {
                 from: page.from,
@@ -466,7 +474,8 @@ impl Execution<'_> {
     }
 }
 
-/// Whether `call` may have to wait for the write leases of other mounts. Deferred changes are covered by the sender's own leases.
+/// Whether `call` may have to wait for the write leases of other mounts. Deferred changes are covered by the
+/// sender's own leases.
 fn may_wait_for_others(call: &ClientRequest) -> bool {
     match call {
         ClientRequest::Mutate(mutation) => {

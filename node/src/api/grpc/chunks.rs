@@ -1,12 +1,16 @@
-//! Serves the puts and reads of clients, and decides which chunks the holder of a mount token may read and put.
+//! Serves the puts and reads of clients, and decides which chunks the holder of a mount token may read and
+//! put.
 //!
-//! A chunk is a token's *own* if the session in its ID was opened with that token. Only own chunks may be put, because a store keeps
-//! the first bytes that arrive under an ID. Reading any other chunk needs a ticket.
+//! A chunk is a token's *own* if the session in its ID was opened with that token. Only own chunks may be
+//! put, because a store keeps the first bytes that arrive under an ID. Reading any other chunk needs a
+//! ticket.
 //!
-//! A put also needs a token that may write and a correct SHA-256, and cannot change a chunk that a file references.
+//! A put also needs a token that may write and a correct SHA-256, and cannot change a chunk that a file
+//! references.
 //!
-//! A read may ask for many ranges. The size of its response is bounded, and it covers at least the first range. A chunk that this node
-//! lacks is then reported as missing and not fetched, because the client requests it from the next node.
+//! A read may ask for many ranges. The size of its response is bounded, and it covers at least the first
+//! range. A chunk that this node lacks is then reported as missing and not fetched, because the client
+//! requests it from the next node.
 
 use super::calls::origin_of;
 use crate::node::Components;
@@ -34,8 +38,8 @@ use std::time::{Duration, Instant};
 use super::access::{Caller, Confinement};
 use super::tickets::{TicketKey, mask};
 
-/// The time after which the ranges read so far are returned. A hard disk needs seconds for all of them, and the client would take
-/// that silence for a failure.
+/// The time after which the ranges read so far are returned. A hard disk needs seconds for all of them, and
+/// the client would take that silence for a failure.
 const READ_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// The status and the detail of the response to a request that is not served.
@@ -178,7 +182,8 @@ async fn read(read_path: &ReadPath, request: &GetChunkRequest) -> GetChunkRespon
         Ok(range) => range,
         Err(malformed) => return get_error(malformed.status(), malformed.to_string()),
     };
-    // If the chunk cannot be located, fall through: the read path diagnoses the error and finds another replica.
+    // If the chunk cannot be located, fall through: the read path diagnoses the error and finds another
+    // replica.
     if request.accepts_place
         && let Some(place) = read_path.context.content.place(id).await
     {
@@ -239,7 +244,8 @@ async fn admit_put(
         .into();
     require_own(parts, confinement, &view, chunk).await?;
     if request.report.is_none() {
-        // Files elsewhere may share a committed chunk by now, and a node that lacks it would accept other bytes.
+        // Files elsewhere may share a committed chunk by now, and a node that lacks it would accept other
+        // bytes.
         let record = view.chunk(chunk).map_err(unavailable)?;
         if record.is_some_and(|record| request.sha256[..] != record.sha256.0) {
             return Err(denied("the chunk already exists with other data"));
@@ -261,7 +267,8 @@ async fn admit_put(
     Ok(())
 }
 
-/// Checks all ranges of a read. Returns for each the ticket that limits its response; `None` for an own chunk.
+/// Checks all ranges of a read. Returns for each the ticket that limits its response; `None` for an own
+/// chunk.
 async fn admit_read(
     parts: &Components,
     confinement: &Confinement,
@@ -338,7 +345,8 @@ async fn get_parts(read_path: &ReadPath, request: &GetChunkRequest) -> GetChunkR
     if let Some(at) = failed_at
         && let Ok((id, offset, length)) = requested_range(&request.parts[at].into())
     {
-        // The read path diagnoses the error and starts the repair. That takes time, so the response ends here.
+        // The read path diagnoses the error and starts the repair. That takes time, so the response ends
+        // here.
         parts.truncate(at);
         parts.push(read_path.chunk(id, offset, length).await);
     }
@@ -403,7 +411,8 @@ fn read_part(content: &ContentStore, part: ChunkPart, shares_locations: bool) ->
     get_response(content.read(id, offset, length))
 }
 
-/// Returns the bytes that `response` delivers. A location counts as the requested range, which the client then reads itself.
+/// Returns the bytes that `response` delivers. A location counts as the requested range, which the client
+/// then reads itself.
 fn served_bytes(request: &GetChunkRequest, response: &GetChunkResponse) -> u64 {
     let bytes = |length: u32, response: &GetChunkResponse| match response.place {
         Some(_) => u64::from(length),

@@ -1,7 +1,9 @@
-//! Keeps a client informed of the members and the placement, so that it can find the next leader and the holders of a chunk.
+//! Keeps a client informed of the members and the placement, so that it can find the next leader and the
+//! holders of a chunk.
 //!
-//! Invariants: groups are sent before a view that uses them, and only as far as the client lacks them. The table's plan is not sent,
-//! because planned holders may not have a chunk yet, and the node that receives a new chunk adds them itself.
+//! Invariants: groups are sent before a view that uses them, and only as far as the client lacks them. The
+//! table's plan is not sent, because planned holders may not have a chunk yet, and the node that receives a
+//! new chunk adds them itself.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,8 +14,8 @@ use quorumfs_proto::layout::{Layout, LayoutTable, Slot};
 use quorumfs_wire::{ClusterView, GroupUpdate};
 use tokio::sync::mpsc::{Sender, WeakSender};
 
-/// While this node leads, sends the view immediately and after each change. `digest` identifies the groups that the client has, if it
-/// understands groups. Returns when the `notices` stream ends.
+/// While this node leads, sends the view immediately and after each change. `digest` identifies the groups
+/// that the client has, if it understands groups. Returns when the `notices` stream ends.
 pub(super) async fn publish(
     node: NodeHandle,
     allows_stand_ins: bool,
@@ -58,12 +60,14 @@ impl ClientState {
         if table.is_some_and(|table| !self.update_groups(table, notices)) {
             return;
         }
-        // A client that does not understand groups hashes over these nodes. It often misses the holders, but still spreads its load.
+        // A client that does not understand groups hashes over these nodes. It often misses the holders, but
+        // still spreads its load.
         let nodes = placement.newest().into_iter().flat_map(Layout::nodes);
         let holders = nodes.filter(|node| table.is_none() || self.holders.contains(&node.slot));
-        // A stand-in is a holder that receives a chunk from the client in place of the leader. Stand-ins do not help if all chunks
-        // have the same holders and the leader is one of them: each link carries each byte once, whichever node heads the chain.
-        // The exception is a node's own client, whose chunks would travel to the leader and back.
+        // A stand-in is a holder that receives a chunk from the client in place of the leader. Stand-ins do
+        // not help if all chunks have the same holders and the leader is one of them: each link carries each
+        // byte once, whichever node heads the chain. The exception is a node's own client, whose chunks would
+        // travel to the leader and back.
         let allows_stand_ins = allows_stand_ins && parts.space.is_plentiful();
         let is_spread = placement.stable().is_some_and(Layout::is_spread);
         let leader_holds_nothing =
@@ -89,7 +93,8 @@ impl ClientState {
         }
     }
 
-    /// Sends the groups of `table` that the client lacks. Returns `false` if the stream has no space for them now.
+    /// Sends the groups of `table` that the client lacks. Returns `false` if the stream has no space for them
+    /// now.
     fn update_groups(&mut self, table: &Arc<LayoutTable>, notices: &Sender<Notice>) -> bool {
         if self.table.as_ref().is_some_and(|sent| sent.epoch == table.epoch) {
             return true;

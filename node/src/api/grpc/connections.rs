@@ -1,8 +1,9 @@
-//! Accepts gRPC connections and tracks each one's peer address, whether the peer has closed it, and the role in its TLS certificate.
+//! Accepts gRPC connections and tracks each one's peer address, whether the peer has closed it, and the role
+//! in its TLS certificate.
 //!
-//! A certificate's role is a URI among its subject alternative names. Only node certificates may use the peer service, because anyone
-//! who can send Raft messages can overwrite the log. A client without a certificate has no role, and loses its connection unless it
-//! soon presents a valid mount token.
+//! A certificate's role is a URI among its subject alternative names. Only node certificates may use the peer
+//! service, because anyone who can send Raft messages can overwrite the log. A client without a certificate
+//! has no role, and loses its connection unless it soon presents a valid mount token.
 
 mod slots;
 
@@ -40,9 +41,11 @@ const NODE_URI: &str = "quorumfs:node";
 /// The URI in the certificate of an administrator.
 const ADMINISTRATOR_URI: &str = "quorumfs:admin";
 
-/// Maximum time for a TLS handshake, in which either side may be short of CPU time. Stalled ones make way for new ones sooner.
+/// Maximum time for a TLS handshake, in which either side may be short of CPU time. Stalled ones make way for
+/// new ones sooner.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
-/// A connection is closed, and its resources are freed, after this much silence. The server pings idle clients every five seconds.
+/// A connection is closed, and its resources are freed, after this much silence. The server pings idle
+/// clients every five seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Time within which a client without a certificate must present a valid mount token.
 const ANONYMOUS_TIME_MAX: Duration = Duration::from_secs(15);
@@ -98,7 +101,8 @@ pub struct Connection {
     pub client: ClientConnection,
     arrivals: Activity,
     slot: Arc<Slot>,
-    /// The client's certificate, if that was revoked when it connected. The client is then anonymous, so that it can be told why.
+    /// The client's certificate, if that was revoked when it connected. The client is then anonymous, so that
+    /// it can be told why.
     revoked: Option<Arc<ClientCertificate>>,
 }
 
@@ -125,8 +129,8 @@ pub fn connection_of(extensions: &Extensions) -> Option<Connection> {
     plain.or_else(protected).cloned()
 }
 
-/// Returns the progress reports for the stream that `request` opens, if its client wants them. `work` tracks the progress of the
-/// work that the stream's calls are waiting for.
+/// Returns the progress reports for the stream that `request` opens, if its client wants them. `work` tracks
+/// the progress of the work that the stream's calls are waiting for.
 pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -> Option<Reports<A>> {
     if !wants_notices(request) {
         return None;
@@ -135,8 +139,8 @@ pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -
     Some(Reports::new(connection.arrivals, work))
 }
 
-/// Returns the role of a request's client, or `None` if it has no certificate. Without TLS nobody is authenticated, so every client has
-/// the rights of a node.
+/// Returns the role of a request's client, or `None` if it has no certificate. Without TLS nobody is
+/// authenticated, so every client has the rights of a node.
 pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
     let Some(tls) = extensions.get::<TlsConnectInfo<Connection>>() else {
         return Some(Role::Node);
@@ -224,8 +228,8 @@ async fn accept(listener: &TcpListener) -> TcpStream {
     }
 }
 
-/// Performs the TLS handshakes of `incoming` concurrently. Failures are logged, at most once a minute per peer and reason, because
-/// the peer sees only a closed connection.
+/// Performs the TLS handshakes of `incoming` concurrently. Failures are logged, at most once a minute per
+/// peer and reason, because the peer sees only a closed connection.
 pub fn protected(
     incoming: impl Stream<Item = Incoming>,
     certificates: Arc<Certificates>,
@@ -249,7 +253,8 @@ pub fn protected(
                     .certificate
                     .take_if(|shown| shown.is_revoked())
                     .map(Arc::new);
-                // The handshake may have buffered a request, which would be served before the first read fails.
+                // The handshake may have buffered a request, which would be served before the first read
+                // fails.
                 if incoming
                     .certificate
                     .as_ref()
@@ -282,7 +287,8 @@ pub fn protected(
 pub struct Incoming {
     stream: Watched,
     connection: Connection,
-    /// The deadline for a client without a certificate. It needs no timer, because the replies to pings cause reads.
+    /// The deadline for a client without a certificate. It needs no timer, because the replies to pings cause
+    /// reads.
     token_due: Option<Instant>,
     /// The connection ends when this is no longer accepted.
     certificate: Option<ClientCertificate>,

@@ -1,7 +1,8 @@
-//! The service with which a machine redeems an invitation. It needs no credential, and is on the gRPC port because clients need not
-//! reach any other.
+//! The service with which a machine redeems an invitation. It needs no credential, and is on the gRPC port
+//! because clients need not reach any other.
 //!
-//! Invariants: an invitation is used up only by a request that can be served, and each client address gets few attempts.
+//! Invariants: an invitation is used up only by a request that can be served, and each client address gets
+//! few attempts.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -170,7 +171,8 @@ fn redeem(
             public_key: key.to_vec(),
             since_unix_s: None,
         };
-        // A long invitation may be used years later. A node that runs replaces this certificate with a short one.
+        // A long invitation may be used years later. A node that runs replaces this certificate with a short
+        // one.
         reply.certificate = subject
             .certify(CERTIFICATE_DAYS, &ca.certificate, &ca.key)
             .map_err(|error| invalid(format!("{error:#}")))?;

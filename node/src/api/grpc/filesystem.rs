@@ -1,7 +1,8 @@
 //! The gRPC service for mounts: streams of calls and chunks, whose responses may be sent in any order.
 //!
-//! The service decodes a request, calls the write or read path, and encodes the response. Each stream has a limit on concurrent
-//! requests. Further requests wait in the connection's flow-control window, so a client cannot exhaust the node's memory.
+//! The service decodes a request, calls the write or read path, and encodes the response. Each stream has a
+//! limit on concurrent requests. Further requests wait in the connection's flow-control window, so a client
+//! cannot exhaust the node's memory.
 //!
 //! Every method begins with [`admit`], because the TLS handshake also accepts clients without a certificate.
 
@@ -30,7 +31,8 @@ use super::{Rpc, chunks};
 use crate::node::{Components, Node, NodeHandle};
 use quorumfs_node_leader::call_stream::{CALLS_PER_STREAM_MAX, CallStream, Notice, Occasion};
 
-/// Maximum number of concurrent chunks of one stream, within the budget of all streams ([`TRANSFER_BYTES_MAX`]).
+/// Maximum number of concurrent chunks of one stream, within the budget of all streams
+/// ([`TRANSFER_BYTES_MAX`]).
 const CHUNKS_PER_STREAM_MAX: usize = 48;
 /// Interval at which open streams notice that a token has expired, or that the free space has changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,8 +47,8 @@ pub struct FileSystemService {
 }
 
 impl FileSystemService {
-    /// Creates the service of `node`, which may not have found its cluster yet. Without `allows_stand_ins`, clients send all chunks
-    /// to this node while it leads.
+    /// Creates the service of `node`, which may not have found its cluster yet. Without `allows_stand_ins`,
+    /// clients send all chunks to this node while it leads.
     pub fn new(node: Arc<Node>, allows_stand_ins: bool) -> FileSystemService {
         node.tasks()
             .worker("client-streams", &node)
@@ -73,7 +75,8 @@ fn put_bytes(request: &wire::PutChunkRequest) -> u32 {
     request.payload.len().min(CHUNK_BYTES_MAX as usize) as u32
 }
 
-/// Returns the size of the response to a read. The rounding to whole blocks matters only if there are many ranges.
+/// Returns the size of the response to a read. The rounding to whole blocks matters only if there are many
+/// ranges.
 fn get_bytes(request: &wire::GetChunkRequest) -> u32 {
     let rounding = 2 * BLOCK_BYTES * request.parts.len().min(wire::GetChunkRequest::PARTS_MAX) as u32;
     request.bytes().min(CHUNK_BYTES_MAX.into()) as u32 + rounding
@@ -102,7 +105,8 @@ impl FileSystem for FileSystemService {
         }
         let (client, stream) = (caller.clone(), Arc::new(stream));
         let answer = move |mut request: wire::CallRequest| {
-            // Handle the hello before spawning the request's task, because the following requests depend on it.
+            // Handle the hello before spawning the request's task, because the following requests depend on
+            // it.
             if let Some(hello) = request.hello.take() {
                 stream.hello(&hello);
                 stream.comes_from(&request.local_addresses);
@@ -178,8 +182,8 @@ impl FileSystem for FileSystemService {
         };
         if let Some(Components { context, .. }) = self.node.parts() {
             let consensus = &context.consensus;
-            // Clients follow the leader that most nodes name. Members without a vote could outnumber the voters, and keep naming a
-            // deposed leader for as long as they are partitioned from the new one.
+            // Clients follow the leader that most nodes name. Members without a vote could outnumber the
+            // voters, and keep naming a deposed leader for as long as they are partitioned from the new one.
             answer.abstains = context.placement.table().is_some()
                 && !consensus.is_leader()
                 && !consensus.voter_sets().contains(&consensus.id());

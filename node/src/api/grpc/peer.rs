@@ -1,8 +1,8 @@
 //! The service for other nodes: consensus messages, chunks and administrative requests.
 //!
-//! Every request except `Hello`, `Join`, `Invite` and `MayRenounce` must name this cluster, so that data of two
-//! clusters never mixes. A request that names another cluster, another node, or an earlier incarnation of this node is
-//! refused.
+//! Every request except `Hello`, `Join`, `Invite` and `MayRenounce` must name this cluster, so that data of
+//! two clusters never mixes. A request that names another cluster, another node, or an earlier incarnation of
+//! this node is refused.
 
 use std::sync::Arc;
 
@@ -34,11 +34,13 @@ use quorumfs_node_cluster::membership::identity::Membership;
 use quorumfs_node_cluster::replication::lost::LostChunks;
 use quorumfs_node_status::metrics::links::{self, slow_links};
 
-/// The error that peers get while this node starts. It omits the reason, which might quote an error from those same peers.
+/// The error that peers get while this node starts. It omits the reason, which might quote an error from
+/// those same peers.
 const NOT_READY: &str = "the node is still starting; its /status shows the reason";
 /// Maximum number of concurrent chunks of one stream.
 const CHUNKS_PER_STREAM_MAX: usize = 64;
-/// Maximum number of concurrent `AwaitChunks` requests per stream: more than the pushes that a chain head can have in flight.
+/// Maximum number of concurrent `AwaitChunks` requests per stream: more than the pushes that a chain head can
+/// have in flight.
 const AWAITS_PER_STREAM_MAX: usize = 16 << 10;
 /// Maximum number of chunk IDs accepted in one query of held chunks.
 const HELD_IDS_MAX: usize = 100_000;
@@ -57,7 +59,8 @@ impl PeerService {
     /// Checks that the request is addressed to this cluster and node, and returns the node's components.
     fn admit<T>(&self, request: &Request<T>) -> Result<&Components, Status> {
         let parts = self.admit_to_read(request)?;
-        // The cluster must not count on the replicas of a node that will discard them, or be recovered with another history.
+        // The cluster must not count on the replicas of a node that will discard them, or be recovered with
+        // another history.
         if parts.context.consensus.has_diverged() {
             return Err(Status::failed_precondition(
                 "the node has left the cluster to keep its history",
@@ -96,7 +99,8 @@ impl PeerService {
                 "this node belongs to cluster {cluster}, not {named}"
             )));
         }
-        // The caller attributes the response to the incarnation that it addressed, so no other incarnation may respond.
+        // The caller attributes the response to the incarnation that it addressed, so no other incarnation
+        // may respond.
         let own = self.node.own().id.to_string();
         match request.metadata().get(NODE_KEY) {
             Some(meant) if meant.as_bytes() != own.as_bytes() => Err(Status::failed_precondition(format!(
@@ -129,8 +133,8 @@ fn member_of(member: Option<wire::Member>) -> Result<Member, Status> {
     Member::try_from(member).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-/// Returns whether the request must go to another leader, that leader's address (empty if unknown), and the result if this node has
-/// made the change.
+/// Returns whether the request must go to another leader, that leader's address (empty if unknown), and the
+/// result if this node has made the change.
 fn changed_here<T>(result: Result<T, ChangeError>) -> Result<(bool, String, Option<T>), Status> {
     match result {
         Ok(value) => Ok((false, String::new(), Some(value))),
@@ -227,8 +231,9 @@ impl Peer for PeerService {
         let (cluster, directory) = (parts.context.consensus.cluster(), self.node.directory());
         let is_related =
             || codec::decode(&request.lineage).is_ok_and(|theirs| self.node.lineage().is_related_to(&theirs));
-        // The caller belongs to the cluster that this node replaced in a manual recovery, or to another recovery of that cluster, so it
-        // needs no quorum. Only this node knows that, and it might not be the leader any more.
+        // The caller belongs to the cluster that this node replaced in a manual recovery, or to another
+        // recovery of that cluster, so it needs no quorum. Only this node knows that, and it might not be the
+        // leader any more.
         if of.is_some_and(|of| {
             directory.replaces(of) || (of != cluster && !directory.replaced().is_empty() && is_related())
         }) {
@@ -498,7 +503,8 @@ impl Peer for PeerService {
             )));
         }
         let declared = Vec::from_iter(chunks.iter().copied().zip(digests));
-        // This blocks while excess replicas are deleted, which can wait for the disk, so it must not run on a runtime thread.
+        // This blocks while excess replicas are deleted, which can wait for the disk, so it must not run on a
+        // runtime thread.
         let answered = quorumfs_runtime::blocking(move || {
             let holds = |id: &wire::ChunkId| content.holds(ChunkId::from(*id));
             placement.with_epoch(|| chunks.iter().map(holds).collect())

@@ -1,14 +1,17 @@
-//! Tickets, with which the holder of a mount token proves to any node that the leader has shown it a range of a chunk.
+//! Tickets, with which the holder of a mount token proves to any node that the leader has shown it a range of
+//! a chunk.
 //!
-//! Chunk IDs can be guessed, and a chunk can hold data of files in different directories. A ticket is therefore a MAC over the token,
-//! the chunk and a range of bytes, and a response reveals nothing outside that range, not even through its CRCs.
+//! Chunk IDs can be guessed, and a chunk can hold data of files in different directories. A ticket is
+//! therefore a MAC over the token, the chunk and a range of bytes, and a response reveals nothing outside
+//! that range, not even through its CRCs.
 //!
-//! A ticket covers the bytes of an extent and of the reply's extents that are adjacent in the chunk. A response has a `place` only if
-//! the ticket covers the entire chunk.
+//! A ticket covers the bytes of an extent and of the reply's extents that are adjacent in the chunk. A
+//! response has a `place` only if the ticket covers the entire chunk.
 //!
-//! The MAC is the first 16 bytes of the HMAC-SHA-256 of the chunk's session, its counter, the offset and the length, each as a
-//! big-endian 64-bit number. The key is the HMAC-SHA-256, under the cluster's signing key, of `quorumfs ticket 1` and the token's ID.
-//! Every node can therefore verify a ticket until the token ends, or a rotation after a theft replaces the signing key.
+//! The MAC is the first 16 bytes of the HMAC-SHA-256 of the chunk's session, its counter, the offset and the
+//! length, each as a big-endian 64-bit number. The key is the HMAC-SHA-256, under the cluster's signing key,
+//! of `quorumfs ticket 1` and the token's ID. Every node can therefore verify a ticket until the token ends,
+//! or a rotation after a theft replaces the signing key.
 
 use quorumfs_metadata::{ClusterKey, TokenId, View, level};
 use quorumfs_proto::chunk::block_crcs;
@@ -40,8 +43,8 @@ impl TicketKey {
         TicketKey(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
 
-    /// Returns a ticket for each of `extents`. Extents that are adjacent in their chunk get the same one, so that the client can read
-    /// them with one request.
+    /// Returns a ticket for each of `extents`. Extents that are adjacent in their chunk get the same one, so
+    /// that the client can read them with one request.
     pub(super) fn issue_for(&self, extents: &[Extent]) -> Vec<Ticket> {
         let end = |extent: &Extent| extent.chunk_offset + extent.length;
         let mut sorted = Vec::from_iter(extents.iter().enumerate());
@@ -80,7 +83,8 @@ impl TicketKey {
     }
 }
 
-/// Zeroes the bytes of `response` that lie outside `ticket`, which it has because it consists of whole blocks.
+/// Zeroes the bytes of `response` that lie outside `ticket`, which it has because it consists of whole
+/// blocks.
 pub(super) fn mask(response: &mut GetChunkResponse, ticket: Ticket) {
     let length = response.payload.len();
     let position = |offset: u32| (offset.saturating_sub(response.offset) as usize).min(length);

@@ -1,7 +1,8 @@
 //! Limits the memory used by clients' chunk transfers.
 //!
-//! Chunks in memory never exceed [`TRANSFER_BYTES_MAX`] plus one chunk per stream, even if clients do not read their responses.
-//! Streams cannot starve each other: each may always transfer one chunk, and the shared budget is granted in FIFO order.
+//! Chunks in memory never exceed [`TRANSFER_BYTES_MAX`] plus one chunk per stream, even if clients do not
+//! read their responses. Streams cannot starve each other: each may always transfer one chunk, and the shared
+//! budget is granted in FIFO order.
 //!
 //! Requests that have not been admitted stay in their connection's flow-control window.
 
@@ -27,7 +28,8 @@ pub struct StreamBudget<Q> {
 }
 
 impl<Q> StreamBudget<Q> {
-    /// Creates a budget that draws on the `shared` one; `bytes` returns the size of a request or of its response.
+    /// Creates a budget that draws on the `shared` one; `bytes` returns the size of a request or of its
+    /// response.
     pub fn new(shared: &Arc<Semaphore>, bytes: fn(&Q) -> u32) -> StreamBudget<Q> {
         StreamBudget {
             shared: shared.clone(),
@@ -62,7 +64,8 @@ pub struct PutBudget {
 impl PutBudget {
     async fn enter_outbox(&self, request: &PutChunkRequest) -> Option<OutboxPlace> {
         let parts = self.node.parts()?;
-        // A stand-in needs no outbox because it shares the load with the other nodes. A single-node cluster forwards nothing.
+        // A stand-in needs no outbox because it shares the load with the other nodes. A single-node cluster
+        // forwards nothing.
         if request.as_stand_in
             || request.payload.len() < BULK_BYTES_MIN
             || parts.context.consensus.members().len() == 1

@@ -7,7 +7,8 @@ use super::public_buckets::public_buckets;
 use crate::api::grpc::access::filesystem_id;
 use crate::node::Node;
 
-/// Returns the facts for a backup of the directory `top`, as far as this node has applied the log. This call blocks.
+/// Returns the facts for a backup of the directory `top`, as far as this node has applied the log. This call
+/// blocks.
 pub fn backup_facts(node: &Node, top: InodeNumber) -> Option<BackupFacts> {
     let view = node.parts()?.context.view();
     let quotas = view.quotas_below(top, Vec::new()).ok()?.into_iter();

@@ -1,5 +1,5 @@
-//! Metrics of all HTTP requests: endpoint, status, bytes of the body, and the time until the last byte of the response
-//! was delivered or the client disconnected.
+//! Metrics of all HTTP requests: endpoint, status, bytes of the body, and the time until the last byte of the
+//! response was delivered or the client disconnected.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The node's HTTP API for administration and monitoring, with authorization and the web pages. The gateway crate serves files.
+//! The node's HTTP API for administration and monitoring, with authorization and the web pages. The gateway
+//! crate serves files.
 
 pub mod admin;
 pub mod aliases;

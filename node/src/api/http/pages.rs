@@ -1,7 +1,8 @@
 //! `/` and `/browse/…`: the dashboard and the file browser.
 //!
-//! Both are one single-page application. Its scripts are embedded in the binary and call only this node. There is no build
-//! step: `preact.js` (rendering) and `uplot.js` (plots) are the files that those projects publish.
+//! Both are one single-page application. Its scripts are embedded in the binary and call only this node.
+//! There is no build step: `preact.js` (rendering) and `uplot.js` (plots) are the files that those projects
+//! publish.
 
 use std::sync::LazyLock;
 
@@ -18,7 +19,8 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-/// The page may load only embedded assets and the files that it previews, even if a file name contains markup.
+/// The page may load only embedded assets and the files that it previews, even if a file name contains
+/// markup.
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; \
                       img-src 'self' data:; media-src 'self'; frame-src 'self'; \
                       form-action 'none'; base-uri 'none'; frame-ancestors 'none'";

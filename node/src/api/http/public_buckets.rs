@@ -1,4 +1,5 @@
-//! Reports which public buckets are served, for the status, restores and backups. The gateway decides for each request by itself.
+//! Reports which public buckets are served, for the status, restores and backups. The gateway decides for
+//! each request by itself.
 
 use quorumfs_api::files::StatusPublicBucket;
 use quorumfs_metadata::View;
@@ -27,7 +28,8 @@ pub fn public_buckets(view: &View) -> Vec<(Vec<Name>, StatusPublicBucket)> {
     buckets
 }
 
-/// Like [`public_buckets`], once this node has applied all that is committed. Returns `None` if it cannot confirm that.
+/// Like [`public_buckets`], once this node has applied all that is committed. Returns `None` if it cannot
+/// confirm that.
 pub async fn current_public_buckets(node: &Node) -> Option<Vec<(Vec<Name>, StatusPublicBucket)>> {
     let parts = node.parts()?;
     parts.context.catch_up().await.ok()?;

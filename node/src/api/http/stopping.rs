@@ -1,4 +1,5 @@
-//! Responds with 503 during shutdown, so that clients retry instead of seeing errors caused by the node's closing session.
+//! Responds with 503 during shutdown, so that clients retry instead of seeing errors caused by the node's
+//! closing session.
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -8,8 +9,8 @@ use tokio::sync::watch;
 
 use quorumfs_node_gateway::files::error::ApiError;
 
-/// Once `stopping` is true, fails all requests with 503, including those in progress, unless their response has already begun.
-/// `Format` is the error type of the router's protocol.
+/// Once `stopping` is true, fails all requests with 503, including those in progress, unless their response
+/// has already begun. `Format` is the error type of the router's protocol.
 pub fn until_stopping<Format: From<ApiError> + IntoResponse + 'static>(
     router: Router,
     stopping: watch::Receiver<bool>,

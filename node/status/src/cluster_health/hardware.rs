@@ -1,4 +1,5 @@
-//! What the layout and the free space mean for the cluster's health: the failures that it survives, and the shortages that it has.
+//! What the layout and the free space mean for the cluster's health: the failures that it survives, and the
+//! shortages that it has.
 
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ use quorumfs_proto::layout::Zone;
 use super::problem::{Finding, Shortage};
 use crate::members::reports;
 
-/// Space is low below this part of the capacity, as in the alert rules. That is before snapshots are deleted to free space.
+/// Space is low below this part of the capacity, as in the alert rules. That is before snapshots are deleted
+/// to free space.
 const LOW_SPACE_PART: u64 = 10;
 
 /// The layout and the space of the cluster.

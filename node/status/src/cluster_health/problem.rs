@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 /// A certificate that expires within this many seconds is a severe problem.
 const SEVERE_EXPIRY_S: i64 = 24 * 3600;
 
-/// A problem with its identity. Notifiers store it and send it to each other, so its JSON is a released format.
+/// A problem with its identity. Notifiers store it and send it to each other, so its JSON is a released
+/// format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Alert {
@@ -65,7 +66,8 @@ pub(super) enum Shortage {
     WitnessFull,
 }
 
-/// A condition that needs an administrator's attention. A `&str` is the account of the component that has found it.
+/// A condition that needs an administrator's attention. A `&str` is the account of the component that has
+/// found it.
 #[derive(Clone, Debug)]
 pub(super) enum Finding<'a> {
     Starting(&'a str),

@@ -1,10 +1,10 @@
 //! `GET /metrics` for Prometheus: exposition format 0.0.4, encoded by the crate `prometheus`.
 //!
-//! Metrics use base units (seconds, bytes), and counters end in `_total`. Histograms have fixed bounds; a value within 1/32 of a
-//! bound may be counted in the next bucket.
+//! Metrics use base units (seconds, bytes), and counters end in `_total`. Histograms have fixed bounds; a
+//! value within 1/32 of a bound may be counted in the next bucket.
 //!
-//! The crate's own counters and registry are not used: the same numbers are shown as JSON with quantiles, which its histograms do not
-//! keep, so the values are converted on each scrape.
+//! The crate's own counters and registry are not used: the same numbers are shown as JSON with quantiles,
+//! which its histograms do not keep, so the values are converted on each scrape.
 
 use std::collections::BTreeSet;
 

@@ -22,8 +22,8 @@ pub fn rows(peers: &PeerChunks) -> Vec<LinkRow> {
         .collect()
 }
 
-/// Returns a sentence for each slow link of the node in `slot`, or a single sentence if all its measured links are slow. Adds up to
-/// `SLOW_MOUNTS_MAX` sentences for the slow links of its `mounts`.
+/// Returns a sentence for each slow link of the node in `slot`, or a single sentence if all its measured
+/// links are slow. Adds up to `SLOW_MOUNTS_MAX` sentences for the slow links of its `mounts`.
 pub fn slow_links(slot: u16, links: &[LinkRow], mounts: &[MountRow]) -> Vec<String> {
     let mut slow = Vec::from_iter(
         links

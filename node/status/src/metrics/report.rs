@@ -1,5 +1,6 @@
-//! A snapshot of all of a node's counters, served as JSON by `GET /metrics`. The Prometheus output, the log summary, the trade-off
-//! analysis and the status reports are derived from it, and do not read counters themselves.
+//! A snapshot of all of a node's counters, served as JSON by `GET /metrics`. The Prometheus output, the log
+//! summary, the trade-off analysis and the status reports are derived from it, and do not read counters
+//! themselves.
 
 use std::sync::atomic::Ordering;
 
@@ -272,8 +273,8 @@ fn s3_rows(metrics: &Metrics) -> Vec<S3Row> {
 
 /// Returns the memory use of this process and of its largest components.
 ///
-/// The components' numbers exclude the binary (about 45 MiB), openraft's histogram tables (25 MiB), data in transit between nodes,
-/// and the allocator's per-thread caches.
+/// The components' numbers exclude the binary (about 45 MiB), openraft's histogram tables (25 MiB), data in
+/// transit between nodes, and the allocator's per-thread caches.
 fn memory(consensus: &Consensus, content: &Disks) -> MemoryReport {
     let (resident_bytes, threads) = of_process();
     let memory = consensus.memory();

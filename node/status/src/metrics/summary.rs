@@ -46,7 +46,8 @@ pub fn log(report: &MetricsReport, interval: Duration, before: &mut [u64; 7]) {
     );
 }
 
-/// Returns the totals in the order of the log line. Keep-alives and status requests are excluded, because they also occur when idle.
+/// Returns the totals in the order of the log line. Keep-alives and status requests are excluded, because
+/// they also occur when idle.
 fn totals(operations: &[OperationRow], http: &[HttpRow], chunks: u64) -> [u64; 7] {
     let on_files = || operations.iter().filter(|row| !is_of(row, &NOT_ON_FILES));
     let bytes = |kinds| {

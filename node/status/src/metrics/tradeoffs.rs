@@ -1,11 +1,13 @@
-//! `GET /metrics/tradeoffs`: compares the current replication setting with alternatives, and suggests changes.
+//! `GET /metrics/tradeoffs`: compares the current replication setting with alternatives, and suggests
+//! changes.
 //!
-//! [`analyse`] is a pure function of the measurements. Every number states its basis, and whether it was measured, estimated or known
-//! by construction. The estimates work as follows:
+//! [`analyse`] is a pure function of the measurements. Every number states its basis, and whether it was
+//! measured, estimated or known by construction. The estimates work as follows:
 //!
-//! - **Time to a quorum.** Nodes are assumed to be independent and as fast as the measured ones. The time until a quorum has a chunk
-//!   on disk then follows from the distributions of local and remote replica writes ([`quorum_time`]). This ignores slower nodes, and
-//!   contention between nodes that share machines or a network.
+//! - **Time to a quorum.** Nodes are assumed to be independent and as fast as the measured ones. The time
+//!   until a quorum has a chunk on disk then follows from the distributions of local and remote replica
+//!   writes ([`quorum_time`]). This ignores slower nodes, and contention between nodes that share machines or
+//!   a network.
 //! - **Commit latency** scales with the time to a quorum.
 //! - **Without flushes**, a write is faster by the duration of one flush.
 
@@ -275,7 +277,8 @@ fn measured(snapshot: &HistogramSnapshot, what: &str) -> LatencyMeasurement {
     }
 }
 
-/// Derives an estimate from `figure` by applying `change(quantile, ns)` to its median and its 99th percentile.
+/// Derives an estimate from `figure` by applying `change(quantile, ns)` to its median and its 99th
+/// percentile.
 fn changed(
     figure: LatencyMeasurement,
     basis: &str,
@@ -346,8 +349,9 @@ fn without_flush(
     })
 }
 
-/// Returns the time in nanoseconds by which, with probability `quantile`, at least `quorum` of `copies` nodes have a chunk on disk,
-/// if one is this node and the others are like those measured; `None` if too few replicas were measured.
+/// Returns the time in nanoseconds by which, with probability `quantile`, at least `quorum` of `copies` nodes
+/// have a chunk on disk, if one is this node and the others are like those measured; `None` if too few
+/// replicas were measured.
 pub fn quorum_time(inputs: &Inputs, copies: usize, quorum: usize, quantile: f64) -> Option<u64> {
     let (own, peer) = (&inputs.own_replicas, &inputs.peer_replicas);
     if own.count() < SAMPLES_MIN || (copies > 1 && peer.count() < SAMPLES_MIN) {
@@ -375,7 +379,8 @@ pub fn quorum_time(inputs: &Inputs, copies: usize, quorum: usize, quantile: f64)
     Some(high)
 }
 
-/// Returns the probability that at least `wanted` of `all` independent events happen, each with probability `each`.
+/// Returns the probability that at least `wanted` of `all` independent events happen, each with probability
+/// `each`.
 fn at_least(all: usize, wanted: usize, each: f64) -> f64 {
     let mut exactly = vec![0.0; all + 1];
     exactly[0] = 1.0;

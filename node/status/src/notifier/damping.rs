@@ -1,8 +1,11 @@
-//! Decides when the difference between the current problems and the announced ones is worth a message. Counts ticks, and does no I/O.
+//! Decides when the difference between the current problems and the announced ones is worth a message. Counts
+//! ticks, and does no I/O.
 //!
 //! Invariants:
-//! - A problem causes a message once it has been present for [`SETTLE_TICKS`] longer than absent, and again if it becomes severe.
-//! - Its end is announced after an unbroken absence. Each recurrence lengthens that wait, so flapping never delays bad news.
+//! - A problem causes a message once it has been present for [`SETTLE_TICKS`] longer than absent, and again
+//!   if it becomes severe.
+//! - Its end is announced after an unbroken absence. Each recurrence lengthens that wait, so flapping never
+//!   delays bad news.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +54,8 @@ impl Damping {
         self.topics.retain(|name, topic| {
             let (now, before) = (find(&self.current, name), find(announced, name));
             topic.endings += usize::from(topic.is_announced && before.is_none());
-            // A node that returns has not seen its own absence, so only the time since it learned of a problem counts.
+            // A node that returns has not seen its own absence, so only the time since it learned of a
+            // problem counts.
             if before.is_some() && !topic.is_announced {
                 topic.absent_ticks = 0;
             }
@@ -83,7 +87,8 @@ impl Damping {
         }
         // The effects of one incident end within a few ticks, and belong in one message.
         let early_ticks = SETTLE_TICKS * 2 / 3;
-        // The message shows the current state, so it announces even the youngest causes. Otherwise their end would go unreported.
+        // The message shows the current state, so it announces even the youngest causes. Otherwise their end
+        // would go unreported.
         let mut next = self.current.clone();
         next.retain(|problem| is_news(problem, announced));
         let mut changes = Changes::default();
@@ -121,7 +126,8 @@ fn is_news(problem: &Alert, announced: &[Alert]) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns the ticks that cause a message. `severity` says whether the problem exists in a tick, and whether it is severe.
+    /// Returns the ticks that cause a message. `severity` says whether the problem exists in a tick, and
+    /// whether it is severe.
     fn messages(severity: fn(u32) -> Option<bool>, is_visible: fn(u32) -> bool) -> Vec<u32> {
         let (mut damping, mut announced) = (Damping::default(), Vec::new());
         let is_due = |tick: &u32| {

@@ -1,7 +1,8 @@
 //! The record of what a receiver has been told, and the choice of the node that tells it more. Does no I/O.
 //!
-//! Raft cannot hold this record, because it matters most when there is no majority. Instead, the nodes with the same receiver copy
-//! the newest ledger from each other, and only their sender changes it. In a partition, each side has a sender.
+//! Raft cannot hold this record, because it matters most when there is no majority. Instead, the nodes with
+//! the same receiver copy the newest ledger from each other, and only their sender changes it. In a
+//! partition, each side has a sender.
 
 use std::collections::VecDeque;
 
@@ -10,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::message::Message;
 use crate::cluster_health::Alert;
 
-/// Maximum number of messages that wait for the receiver. The oldest is dropped, because each lists the ongoing problems.
+/// Maximum number of messages that wait for the receiver. The oldest is dropped, because each lists the
+/// ongoing problems.
 const UNSENT_MAX: usize = 8;
 
 /// The notifications of one receiver.
@@ -19,8 +21,8 @@ const UNSENT_MAX: usize = 8;
 pub(super) struct Ledger {
     /// A digest of the URL.
     pub receiver: u64,
-    /// The number of deliveries, the number of changes, and the last author. Deliveries come first, so that a node that was cut off
-    /// from everything does not overrule the others when it returns.
+    /// The number of deliveries, the number of changes, and the last author. Deliveries come first, so that a
+    /// node that was cut off from everything does not overrule the others when it returns.
     pub version: (u64, u64, u16),
     pub announced: Vec<Alert>,
     pub unsent: VecDeque<Message>,
@@ -37,7 +39,8 @@ pub(super) struct Ledger {
 #[serde(default)]
 pub(super) struct Shared {
     pub rank: Rank,
-    /// The first among this node and those that it reaches. Two nodes that do not reach each other learn it from a third.
+    /// The first among this node and those that it reaches. Two nodes that do not reach each other learn it
+    /// from a third.
     pub first: Rank,
     pub ledger: Ledger,
 }

@@ -137,7 +137,8 @@ impl Message {
     /// Makes one attempt to deliver the message.
     pub async fn send(&self, webhook: &Webhook) -> Result<(), String> {
         let failed = |cause: String| format!("cannot send to the webhook at {}: {cause}", webhook.host());
-        // Look the name up outside the timeout. The request reports a failure, unless a proxy resolves the name instead.
+        // Look the name up outside the timeout. The request reports a failure, unless a proxy resolves the
+        // name instead.
         let addresses = RESOLVER.resolve_fresh(webhook.host()).await.unwrap_or_default();
         let receiver = webhook.clone();
         let client = quorumfs_runtime::blocking(move || client(&receiver, &addresses)).await;

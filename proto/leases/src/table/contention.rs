@@ -1,11 +1,13 @@
 //! Detects inodes that are recalled so often that a lease on them costs more than it saves.
 //!
-//! Such an inode is not leased for a while: its calls then cost one round trip each, and wait for no other session.
+//! Such an inode is not leased for a while: its calls then cost one round trip each, and wait for no other
+//! session.
 //!
 //! By default, eight recalls in a second suspend leases for the next second.
 //!
-//! In two cases the lease still pays. A session that alone causes the recalls keeps it. So do two sessions that take turns at a
-//! directory, because each gets the new attributes with the recall ([`LeaseTable::take_turn`]).
+//! In two cases the lease still pays. A session that alone causes the recalls keeps it. So do two sessions
+//! that take turns at a directory, because each gets the new attributes with the recall
+//! ([`LeaseTable::take_turn`]).
 
 use quorumfs_proto::{InodeNumber, SessionId};
 
@@ -17,14 +19,16 @@ const STREAK_MAX: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Conflicts {
-    /// When the counting began, or when the count last reached a multiple of [`LeaseOptions::contended_recalls`].
+    /// When the counting began, or when the count last reached a multiple of
+    /// [`LeaseOptions::contended_recalls`].
     since: Time,
     count: u32,
     /// The session that caused the last conflict.
     by: SessionId,
     /// The number of consecutive conflicts that were changes by that session.
     streak: u32,
-    /// The session that changed the directory before `by`, and the time until which a third one's change counts.
+    /// The session that changed the directory before `by`, and the time until which a third one's change
+    /// counts.
     partner: Option<SessionId>,
     crowded_until: Time,
 }
@@ -100,8 +104,8 @@ impl Contention {
         counted
     }
 
-    /// Records a change of `inode` by the session `by`. While sessions take turns at a contended inode, it stays contended,
-    /// because each of their changes would recall the lease of the other.
+    /// Records a change of `inode` by the session `by`. While sessions take turns at a contended inode, it
+    /// stays contended, because each of their changes would recall the lease of the other.
     pub(super) fn note_change(
         &mut self,
         options: &LeaseOptions,
@@ -116,11 +120,13 @@ impl Contention {
 }
 
 impl LeaseTable {
-    /// Call this before [`LeaseTable::changed`], if the session `by` changes names in `directory` at `index`. If it takes turns with
-    /// one other session that `is_near`, the directory is not contended. Returns that session if its recall may carry the new attributes.
+    /// Call this before [`LeaseTable::changed`], if the session `by` changes names in `directory` at `index`.
+    /// If it takes turns with one other session that `is_near`, the directory is not contended. Returns that
+    /// session if its recall may carry the new attributes.
     ///
-    /// The recall then reveals the change, so nobody else may serve an older state (P5). No third session has a lease or an open recall.
-    /// Neither of the two serves the attributes, or a name that it changes, until the response to its own change has arrived.
+    /// The recall then reveals the change, so nobody else may serve an older state (P5). No third session has
+    /// a lease or an open recall. Neither of the two serves the attributes, or a name that it changes, until
+    /// the response to its own change has arrived.
     pub fn take_turn(
         &mut self,
         directory: InodeNumber,
@@ -165,8 +171,8 @@ impl LeaseTable {
         Some(partner)
     }
 
-    /// Returns the index of the last change that a recall has revealed. Recalls leave before queries can see a change, and a query that
-    /// arrives afterwards must not read an earlier state.
+    /// Returns the index of the last change that a recall has revealed. Recalls leave before queries can see
+    /// a change, and a query that arrives afterwards must not read an earlier state.
     pub fn revealed_through(&self) -> u64 {
         self.revealed_through
     }

@@ -1,12 +1,14 @@
 //! Leases on inodes that a session only expects to need, and the read leases that yield to them.
 //!
-//! A session that requests write leases ahead asks the readers to *yield*, with one recall for each reader instead of one for each file.
+//! A session that requests write leases ahead asks the readers to *yield*, with one recall for each reader
+//! instead of one for each file.
 //!
 //! Invariants:
 //! - A guess never recalls a write lease, and never counts as a use.
-//! - A read lease lasts until its holder has acknowledged that it yields. Nothing has changed, so only the batch waits for that, and a
-//!   change in the meantime recalls the lease as usual.
-//! - The leader does not see reads from a cache, so it asks once. A holder that keeps the inode or comes back for it is not asked again.
+//! - A read lease lasts until its holder has acknowledged that it yields. Nothing has changed, so only the
+//!   batch waits for that, and a change in the meantime recalls the lease as usual.
+//! - The leader does not see reads from a cache, so it asks once. A holder that keeps the inode or comes back
+//!   for it is not asked again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,9 +24,11 @@ use crate::Time;
 pub(super) enum Standing {
     /// Nothing shows that the holder still uses the inode.
     Spare,
-    /// Only a change recalls the lease: its holder has been asked before, or got it while another session needed the inode.
+    /// Only a change recalls the lease: its holder has been asked before, or got it while another session
+    /// needed the inode.
     Firm,
-    /// The lease has ended. This record lasts until the inode changes, to recognize a holder that comes back before `until_s`.
+    /// The lease has ended. This record lasts until the inode changes, to recognize a holder that comes back
+    /// before `until_s`.
     Yielded { until_s: u32 },
 }
 
@@ -47,7 +51,8 @@ impl Standing {
 }
 
 impl LeaseTable {
-    /// Grants a read lease for a guess, if the state of `inode` at index `as_of` may be revealed without waiting.
+    /// Grants a read lease for a guess, if the state of `inode` at index `as_of` may be revealed without
+    /// waiting.
     pub fn grant_guess(&mut self, session: SessionId, inode: InodeNumber, as_of: u64, now: Time) -> bool {
         let inode = inode.leased_as();
         self.wait_for_inherited(session, now).is_none()
@@ -61,7 +66,8 @@ impl LeaseTable {
             && self.add_grants(session, &[inode], as_of, true, now)
     }
 
-    /// Whether `session` could get a write lease on `inode` before it changes it, once the other readers have yielded.
+    /// Whether `session` could get a write lease on `inode` before it changes it, once the other readers have
+    /// yielded.
     pub fn may_write_ahead(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
         let mut grants = self.grants.get(&inode).into_iter().flatten();
         self.may_write_file(session, inode, now)
@@ -73,11 +79,12 @@ impl LeaseTable {
             })
     }
 
-    /// Asks the other sessions to give up their read leases on `inodes`, as if the entry at `index` had changed those. Returns one
-    /// recall for each holder. A session keeps a directory that it has used.
+    /// Asks the other sessions to give up their read leases on `inodes`, as if the entry at `index` had
+    /// changed those. Returns one recall for each holder. A session keeps a directory that it has used.
     ///
-    /// A call of `session` must have needed the inodes since before that entry was proposed, which makes all later leases firm. The
-    /// replies with the others show an earlier index, so a client does not cache one that arrives after the recall.
+    /// A call of `session` must have needed the inodes since before that entry was proposed, which makes all
+    /// later leases firm. The replies with the others show an earlier index, so a client does not cache one
+    /// that arrives after the recall.
     pub fn ask_to_yield(
         &mut self,
         session: SessionId,
@@ -108,8 +115,8 @@ impl LeaseTable {
         recalls.collect()
     }
 
-    /// Returns until when a batch should wait for `reader` to acknowledge the recall `number`, if at all. The `patience` counts from
-    /// the oldest open recall of that session, so a silent one delays only one batch.
+    /// Returns until when a batch should wait for `reader` to acknowledge the recall `number`, if at all. The
+    /// `patience` counts from the oldest open recall of that session, so a silent one delays only one batch.
     pub fn awaits_yield(
         &self,
         reader: SessionId,

@@ -1,12 +1,14 @@
 //! The parts of quotas that are reserved for the holders of write leases.
 //!
-//! A deferred change must not fail for lack of quota, so its growth is admitted in advance: a session gets a write lease below a
-//! quota only together with an allowance, and never has more than that in its write-back queue.
+//! A deferred change must not fail for lack of quota, so its growth is admitted in advance: a session gets a
+//! write lease below a quota only together with an allowance, and never has more than that in its write-back
+//! queue.
 //!
-//! Invariant: the unused part of a quota covers all allowances below it and all other commands in flight. A command that would
-//! violate this invariant waits until the holders have returned their leases. If a commit of deferred changes violates it, the
-//! leader recalls the leases before it responds, so that no queue is refilled. The log does not record allowances, so a new leader
-//! assumes the maximum for each inherited holder.
+//! Invariant: the unused part of a quota covers all allowances below it and all other commands in flight. A
+//! command that would violate this invariant waits until the holders have returned their leases. If a commit
+//! of deferred changes violates it, the leader recalls the leases before it responds, so that no queue is
+//! refilled. The log does not record allowances, so a new leader assumes the maximum for each inherited
+//! holder.
 //!
 //! An unreachable mount therefore blocks growth only under a quota with less than 8 MiB or 2,048 inodes left.
 
@@ -49,7 +51,8 @@ impl From<&Quota> for QuotaSpace {
 #[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
 pub(super) struct Reserves {
     quotas: Map<InodeNumber, Reserve>,
-    /// The applied index when a command under a quota last completed. An earlier state may overstate the free space.
+    /// The applied index when a command under a quota last completed. An earlier state may overstate the free
+    /// space.
     changed_at: u64,
 }
 
@@ -84,8 +87,8 @@ impl Reserves {
         });
     }
 
-    /// Gives `session` an allowance in either all of `quota_spaces` or none, and returns whether it succeeded. `quota_spaces` were
-    /// read at log index `as_of`.
+    /// Gives `session` an allowance in either all of `quota_spaces` or none, and returns whether it
+    /// succeeded. `quota_spaces` were read at log index `as_of`.
     pub(super) fn reserve(&mut self, session: SessionId, quota_spaces: &[QuotaSpace], as_of: u64) -> bool {
         let mut new = Vec::new();
         for room in quota_spaces {
@@ -94,8 +97,8 @@ impl Reserves {
                 continue;
             }
             let taken = reserve.map(Reserve::total).unwrap_or_default();
-            // Grant half of the remainder, so that the holder can commit a full queue without being recalled, and other sessions
-            // get a share.
+            // Grant half of the remainder, so that the holder can commit a full queue without being recalled,
+            // and other sessions get a share.
             let half = room
                 .left
                 .with(taken, |left, taken| left.saturating_sub(taken) / 2);
@@ -123,8 +126,9 @@ impl LeaseTable {
         allowances.fold(Allowance::MAX, |least, one| least.with(one, u64::min))
     }
 
-    /// Reserves the maximum allowance for `session` in `quota_spaces`, the quotas above the write leases that it got from earlier leaders.
-    /// Recalls the leases if a quota does not cover that. Must follow all calls of [`LeaseTable::inherit_writes`].
+    /// Reserves the maximum allowance for `session` in `quota_spaces`, the quotas above the write leases that
+    /// it got from earlier leaders. Recalls the leases if a quota does not cover that. Must follow all calls
+    /// of [`LeaseTable::inherit_writes`].
     pub fn inherit_allowance(&mut self, session: SessionId, quota_spaces: &[QuotaSpace], now: Time) {
         if !self.has_write_leases(session) {
             return;
@@ -139,7 +143,8 @@ impl LeaseTable {
         self.recall_uncovered(quota_spaces, now, &mut Vec::new());
     }
 
-    /// Records that a command in flight may add `growth` to the quotas of these directories, until [`LeaseTable::end_claim`].
+    /// Records that a command in flight may add `growth` to the quotas of these directories, until
+    /// [`LeaseTable::end_claim`].
     pub fn begin_claim(&mut self, quotas: &[InodeNumber], growth: Allowance) {
         for directory in quotas {
             self.reserves
@@ -164,7 +169,8 @@ impl LeaseTable {
         self.reserves.release(|_| false);
     }
 
-    /// Recalls all write leases of the sessions whose allowances `quota_spaces` no longer cover. Returns whether there are such sessions.
+    /// Recalls all write leases of the sessions whose allowances `quota_spaces` no longer cover. Returns
+    /// whether there are such sessions.
     pub fn recall_uncovered(
         &mut self,
         quota_spaces: &[QuotaSpace],

@@ -1,10 +1,10 @@
 //! Tracks the directories that several sessions have used recently.
 //!
-//! Such a directory gets no write lease. A lease there would bounce between the mounts, and a holder that vanishes would block a
-//! path that the others need.
+//! Such a directory gets no write lease. A lease there would bounce between the mounts, and a holder that
+//! vanishes would block a path that the others need.
 //!
-//! By default a use counts for half a second. A repeated one adds twice the pause before it, up to 10 s, so that a consumer which polls
-//! keeps the directory, and a single pass over a tree does not.
+//! By default a use counts for half a second. A repeated one adds twice the pause before it, up to 10 s, so
+//! that a consumer which polls keeps the directory, and a single pass over a tree does not.
 //! A new file in such a directory does get a write lease.
 
 use quorumfs_proto::{InodeNumber, SessionId};
@@ -12,7 +12,8 @@ use quorumfs_proto::{InodeNumber, SessionId};
 use super::LeaseTable;
 use crate::{Map, Time};
 
-/// Maximum number of directories whose use is remembered, about 24 MiB. Further uses are ignored, which costs only speed.
+/// Maximum number of directories whose use is remembered, about 24 MiB. Further uses are ignored, which costs
+/// only speed.
 const DIRECTORIES_MAX: usize = 256 << 10;
 
 /// The recent uses of a directory by one session.
@@ -38,7 +39,8 @@ impl Sharing {
         uses.any(|used| used.session != session && used.counts_until > now)
     }
 
-    /// Forgets the uses by a session that was closed, so that a new mount on the same machine is not slowed down by them.
+    /// Forgets the uses by a session that was closed, so that a new mount on the same machine is not slowed
+    /// down by them.
     pub(super) fn forget(&mut self, session: SessionId) {
         for used in self.uses.values_mut().flatten() {
             used.take_if(|used| used.session == session);
@@ -57,7 +59,8 @@ impl LeaseTable {
         self.sharing.is_used_by_others(directory, session, now)
     }
 
-    /// Records that `session` has looked into `directory`, changed a name in it, or waited for its write lease.
+    /// Records that `session` has looked into `directory`, changed a name in it, or waited for its write
+    /// lease.
     pub fn note_use(&mut self, session: SessionId, directory: InodeNumber, now: Time) {
         let uses = &mut self.sharing.uses;
         if self.options.shared_for.is_zero()

@@ -1,13 +1,16 @@
 //! Write leases: the right of one session to defer its changes of a directory or a file.
 //!
-//! The session's applications get their responses immediately, and the cluster learns of the changes within a second. Before any
-//! other session is told about the inode, or changes it, the lease is recalled, and the holder commits its changes.
+//! The session's applications get their responses immediately, and the cluster learns of the changes within a
+//! second. Before any other session is told about the inode, or changes it, the lease is recalled, and the
+//! holder commits its changes.
 //!
 //! Invariants:
-//! - A session gets a write lease on an inode only while no other session has a lease on it, has yet to acknowledge a recall of it, or
-//!   has a call in progress that needs it. The holder's cached state of the inode is therefore current.
+//! - A session gets a write lease on an inode only while no other session has a lease on it, has yet to
+//!   acknowledge a recall of it, or has a call in progress that needs it. The holder's cached state of the
+//!   inode is therefore current.
 //! - A lease is granted only after the log has recorded it, so that it outlasts this leader.
-//! - A call of another session that needs the inode is executed after the lease has ended. A query is repeated after that.
+//! - A call of another session that needs the inode is executed after the lease has ended. A query is
+//!   repeated after that.
 //! - A lease ends only when it is returned, or when its holder is evicted or ends. It does not expire with
 //!   the read leases of its holder.
 //!
@@ -15,8 +18,9 @@
 //!
 //! The leader recalls idle leases, and measures silence so that unresponsive holders can be evicted.
 //!
-//! Each lease is checked every [`super::LeaseOptions::idle_check`], so a healthy holder is never silent for long. A holder that
-//! cannot respond yet, because it has much to commit over a slow link, shows progress with each put and command.
+//! Each lease is checked every [`super::LeaseOptions::idle_check`], so a healthy holder is never silent for
+//! long. A holder that cannot respond yet, because it has much to commit over a slow link, shows progress
+//! with each put and command.
 //!
 //! The caller advances the time only while this leader has a quorum.
 
@@ -32,8 +36,8 @@ use super::{LeaseTable, OpenRecall, QuotaSpace, is_valid};
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 
-/// A wildcard in the list of inodes that a call needs. A command that removes a tree or sets a quota uses it, because the affected
-/// inodes are not known in advance.
+/// A wildcard in the list of inodes that a call needs. A command that removes a tree or sets a quota uses it,
+/// because the affected inodes are not known in advance.
 pub const ANY_DIRECTORY: InodeNumber = InodeNumber(0);
 
 #[derive(Clone, Debug, Default)]
@@ -43,7 +47,8 @@ pub(super) struct Writes {
     owners: Map<InodeNumber, SessionId>,
     /// The sessions that have leases or open recalls of them.
     holders: Map<SessionId, Holder>,
-    /// The applied index when a write lease last ended. An earlier state may lack names that have since been committed.
+    /// The applied index when a write lease last ended. An earlier state may lack names that have since been
+    /// committed.
     ended_at: u64,
     /// Records up to this index may have been removed from the log's state, so they justify no new lease.
     trimmed_through: u64,
@@ -105,8 +110,8 @@ impl Writes {
 }
 
 impl LeaseTable {
-    /// Records that a call of `session` needs `inodes`, until [`LeaseTable::end_call`]: no other session gets a write lease on
-    /// them meanwhile.
+    /// Records that a call of `session` needs `inodes`, until [`LeaseTable::end_call`]: no other session gets
+    /// a write lease on them meanwhile.
     pub fn begin_call(&mut self, session: SessionId, inodes: &[InodeNumber]) {
         for inode in inodes {
             self.writes.needed.entry(*inode).or_default().push(session);
@@ -133,8 +138,9 @@ impl LeaseTable {
         self.writes.holder(inode)
     }
 
-    /// Whether `session` could be granted a write lease on a file after a command that changes it. Read leases are ignored, because
-    /// that command recalls them. Only a lease that could be granted is worth recording in the log.
+    /// Whether `session` could be granted a write lease on a file after a command that changes it. Read
+    /// leases are ignored, because that command recalls them. Only a lease that could be granted is worth
+    /// recording in the log.
     pub fn may_write_file(&self, session: SessionId, inode: InodeNumber, now: Time) -> bool {
         let has_room = self.writes.holders.get(&session).is_none_or(|holder| {
             let is_recalled = holder
@@ -173,11 +179,12 @@ impl LeaseTable {
         valid.map(|grant| grant.session)
     }
 
-    /// Grants `session` a write lease on `inode` if possible, and returns whether it did. The same response gives it the inode's
-    /// state at index `as_of`, and a read lease.
+    /// Grants `session` a write lease on `inode` if possible, and returns whether it did. The same response
+    /// gives it the inode's state at index `as_of`, and a read lease.
     ///
-    /// `recorded_at` is the index of the log entry that has recorded the lease; without one, only a lease that the session holds
-    /// already is granted again. `quota_spaces` are the quotas that count the inode, with the index of the state that they show.
+    /// `recorded_at` is the index of the log entry that has recorded the lease; without one, only a lease
+    /// that the session holds already is granted again. `quota_spaces` are the quotas that count the inode,
+    /// with the index of the state that they show.
     pub fn grant_write(
         &mut self,
         session: SessionId,
@@ -201,7 +208,8 @@ impl LeaseTable {
         true
     }
 
-    /// Takes over write leases that earlier leaders have recorded, oldest record first. Must follow [`LeaseTable::begin_term`].
+    /// Takes over write leases that earlier leaders have recorded, oldest record first. Must follow
+    /// [`LeaseTable::begin_term`].
     pub fn inherit_writes(&mut self, session: SessionId, inodes: &[InodeNumber]) {
         for inode in inodes {
             if let Some(earlier) = self.writer(*inode) {
@@ -247,7 +255,8 @@ impl LeaseTable {
         }
     }
 
-    /// If the recall `number` concerns write leases, records that `session` has acknowledged it and has also given up `released`.
+    /// If the recall `number` concerns write leases, records that `session` has acknowledged it and has also
+    /// given up `released`.
     pub(super) fn writes_returned(&mut self, session: SessionId, number: u64, released: &[InodeNumber]) {
         let Some(holder) = self.writes.holders.get_mut(&session) else {
             return;
@@ -271,8 +280,8 @@ impl LeaseTable {
         self.remove_writes(session, &ended);
     }
 
-    /// Whether the state at index `as_of` may lack names that were deferred when it was read and have since been committed. Call
-    /// this after [`LeaseTable::recall_writes`].
+    /// Whether the state at index `as_of` may lack names that were deferred when it was read and have since
+    /// been committed. Call this after [`LeaseTable::recall_writes`].
     pub fn may_lack_names(&self, as_of: u64) -> bool {
         as_of < self.writes.ended_at
     }
@@ -287,8 +296,8 @@ impl LeaseTable {
         self.next_recall
     }
 
-    /// Returns a recall that makes `session` commit its deferred changes but keep its leases. If the session holds write leases,
-    /// the recall stays open until it is acknowledged.
+    /// Returns a recall that makes `session` commit its deferred changes but keep its leases. If the session
+    /// holds write leases, the recall stays open until it is acknowledged.
     pub fn request_to_commit(&mut self, session: SessionId, now: Time) -> Recall {
         let scope = RecallScope::Writes(Vec::new());
         if self.has_write_leases(session) {
@@ -308,7 +317,8 @@ impl LeaseTable {
         self.writes.owners.keys().copied()
     }
 
-    /// Whether `session` still holds write leases and has not yet acknowledged the commit request with this number.
+    /// Whether `session` still holds write leases and has not yet acknowledged the commit request with this
+    /// number.
     pub fn owes_commit(&self, session: SessionId, number: u64) -> bool {
         let holder = self.writes.holders.get(&session);
         holder.is_some_and(|holder| !holder.leases.is_empty() && holder.open.contains_key(&number))
@@ -343,10 +353,12 @@ impl LeaseTable {
         recall
     }
 
-    /// Recalls the write leases of other sessions on the inodes that a call of `session` needs; adds the recalls to send to
-    /// `recalls`. Returns when to check again unless a lease is returned sooner, or `None` if no lease is in the way.
+    /// Recalls the write leases of other sessions on the inodes that a call of `session` needs; adds the
+    /// recalls to send to `recalls`. Returns when to check again unless a lease is returned sooner, or `None`
+    /// if no lease is in the way.
     ///
-    /// A leader of an earlier version did not record its write leases, so the call also waits for the leases of earlier leaders.
+    /// A leader of an earlier version did not record its write leases, so the call also waits for the leases
+    /// of earlier leaders.
     pub fn recall_writes(
         &mut self,
         session: SessionId,
@@ -403,7 +415,8 @@ impl LeaseTable {
         (!concerned.is_empty()).then(|| now + self.options.length)
     }
 
-    /// Returns the sessions that have write leases or open recalls of them, each with the length of its silence.
+    /// Returns the sessions that have write leases or open recalls of them, each with the length of its
+    /// silence.
     pub fn write_holders(&self) -> impl Iterator<Item = (SessionId, Duration)> {
         let holders = self.writes.holders.iter();
         holders.map(|(session, holder)| (*session, holder.silent_for))
@@ -415,15 +428,15 @@ impl LeaseTable {
         holder.is_some_and(|holder| !holder.leases.is_empty())
     }
 
-    /// Records that the cluster has begun to work on a put or a command of `session`. Returns whether the session is a holder. The
-    /// caller must call [`LeaseTable::end_work`] later if, and only if, it is.
+    /// Records that the cluster has begun to work on a put or a command of `session`. Returns whether the
+    /// session is a holder. The caller must call [`LeaseTable::end_work`] later if, and only if, it is.
     pub fn begin_work(&mut self, session: SessionId) -> bool {
         let holder = self.writes.holders.get_mut(&session);
         holder.map(|holder| holder.in_flight += 1).is_some()
     }
 
-    /// The counterpart of [`LeaseTable::begin_work`]. Failed work does not count as progress: a holder that cannot commit for
-    /// lack of space must not block the others forever.
+    /// The counterpart of [`LeaseTable::begin_work`]. Failed work does not count as progress: a holder that
+    /// cannot commit for lack of space must not block the others forever.
     pub fn end_work(&mut self, session: SessionId, has_succeeded: bool) {
         if let Some(holder) = self.writes.holders.get_mut(&session) {
             holder.in_flight = holder.in_flight.saturating_sub(1);
@@ -433,8 +446,9 @@ impl LeaseTable {
         }
     }
 
-    /// Adds `step` to the silence of each holder that has no put or command in progress. Returns the recalls to send: checks for
-    /// idle leases, and repeats of recalls that have been open for the length of a read lease, because a notice may be dropped.
+    /// Adds `step` to the silence of each holder that has no put or command in progress. Returns the recalls
+    /// to send: checks for idle leases, and repeats of recalls that have been open for the length of a read
+    /// lease, because a notice may be dropped.
     pub fn pass_time(&mut self, step: Duration, now: Time) -> Vec<(SessionId, Recall)> {
         if cfg!(debug_assertions) {
             self.check_writes(now);
@@ -451,8 +465,8 @@ impl LeaseTable {
                     recalls.push((*session, open.recall.clone()));
                 }
             }
-            // Committing open files may have to wait for another holder. Meanwhile, responses to idle checks show that this
-            // holder is alive.
+            // Committing open files may have to wait for another holder. Meanwhile, responses to idle checks
+            // show that this holder is alive.
             let mut scopes = holder.open.values().map(|open| &open.recall.scope);
             let may_ask = scopes.all(|scope| matches!(scope, RecallScope::Writes(none) if none.is_empty()));
             if !may_ask {
@@ -492,8 +506,8 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls all write leases of `session`, unless that was done before. It gets no new ones until it has acknowledged the
-    /// recall.
+    /// Recalls all write leases of `session`, unless that was done before. It gets no new ones until it has
+    /// acknowledged the recall.
     pub(super) fn recall_holder(&mut self, session: SessionId, now: Time) -> Option<Recall> {
         let holder = self.writes.holders.get_mut(&session)?;
         holder.is_draining = true;
@@ -502,8 +516,8 @@ impl LeaseTable {
         (!inodes.is_empty()).then(|| self.open_write_recall(session, RecallScope::Writes(inodes), now))
     }
 
-    /// Ends the write leases of `session`, whose eviction is in the state at the index `as_of`. Returns a recall of them, which tells
-    /// a holder that is still running to stop deferring.
+    /// Ends the write leases of `session`, whose eviction is in the state at the index `as_of`. Returns a
+    /// recall of them, which tells a holder that is still running to stop deferring.
     pub fn evict(&mut self, session: SessionId, as_of: u64, now: Time) -> Option<Recall> {
         self.writes.trimmed_through = self.writes.trimmed_through.max(as_of);
         let recall = self.recall_holder(session, now);
@@ -517,8 +531,8 @@ impl LeaseTable {
         self.writes.holders.remove(&session);
     }
 
-    /// Compares the leases `recorded` at index `as_of` with those still held. Returns each session whose record includes returned
-    /// leases, with the leases that its record must keep.
+    /// Compares the leases `recorded` at index `as_of` with those still held. Returns each session whose
+    /// record includes returned leases, with the leases that its record must keep.
     pub fn trim_records(
         &mut self,
         recorded: &[(SessionId, Vec<InodeNumber>)],

@@ -1,7 +1,7 @@
 //! An outgoing connection that ends when its server is no longer accepted.
 //!
-//! Invariant: nothing is written to a server after [`Certificates::set_rejections`] has rejected it. A stolen node that is still running
-//! must not receive the secrets that replace its own.
+//! Invariant: nothing is written to a server after [`Certificates::set_rejections`] has rejected it. A stolen
+//! node that is still running must not receive the secrets that replace its own.
 
 use std::io;
 use std::pin::Pin;

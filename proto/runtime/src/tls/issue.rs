@@ -1,7 +1,8 @@
-//! Creates certificate authorities (CAs), and issues certificates. The command and the nodes share this code, which does no I/O.
+//! Creates certificate authorities (CAs), and issues certificates. The command and the nodes share this code,
+//! which does no I/O.
 //!
-//! Invariants: a certificate names its holder's role in a URI, and only that of a node allows server authentication. Otherwise a client
-//! with a node's name could impersonate the node.
+//! Invariants: a certificate names its holder's role in a URI, and only that of a node allows server
+//! authentication. Otherwise a client with a node's name could impersonate the node.
 
 use std::net::IpAddr;
 
@@ -20,8 +21,8 @@ use super::material::{certificates_in, sections_of};
 pub const CERTIFICATE_DAYS: u32 = 3650;
 /// Apple's systems reject a server certificate that lasts longer.
 pub const SERVER_DAYS_MAX: u32 = 825;
-/// A certificate that a node renews by itself lasts this long. The rest of [`SERVER_DAYS_MAX`] may lie in the past. Each half exceeds a
-/// year, so that a node whose clock shows the wrong year stays a member.
+/// A certificate that a node renews by itself lasts this long. The rest of [`SERVER_DAYS_MAX`] may lie in the
+/// past. Each half exceeds a year, so that a node whose clock shows the wrong year stays a member.
 const SHORT_DAYS: u32 = 420;
 const BACKDATED_DAYS_MAX: u32 = 400;
 /// The limit of RFC 5280 for a common name.
@@ -67,7 +68,8 @@ pub struct Subject {
     pub hosts: Vec<String>,
     /// The SubjectPublicKeyInfo.
     pub public_key: Vec<u8>,
-    /// The start of an earlier certificate. A renewal keeps it, so that an issuer whose clock is ahead cannot lock the holder out.
+    /// The start of an earlier certificate. A renewal keeps it, so that an issuer whose clock is ahead cannot
+    /// lock the holder out.
     pub since_unix_s: Option<i64>,
 }
 
@@ -113,7 +115,8 @@ impl Subject {
         Ok(subject)
     }
 
-    /// Like [`Subject::certify`], for a node that renews its certificate by itself. It lasts less than [`SERVER_DAYS_MAX`].
+    /// Like [`Subject::certify`], for a node that renews its certificate by itself. It lasts less than
+    /// [`SERVER_DAYS_MAX`].
     pub fn certify_short(&self, bundle: &str, key: &str) -> anyhow::Result<String> {
         let now = OffsetDateTime::now_utc();
         let earliest = now - Duration::days(BACKDATED_DAYS_MAX.into());
@@ -127,7 +130,8 @@ impl Subject {
         subject.certify(SHORT_DAYS, bundle, key)
     }
 
-    /// Returns a certificate that lasts `days`, from the CA with this `key` in `bundle`. All are in PEM format.
+    /// Returns a certificate that lasts `days`, from the CA with this `key` in `bundle`. All are in PEM
+    /// format.
     pub fn certify(&self, days: u32, bundle: &str, key: &str) -> anyhow::Result<String> {
         ensure!(
             ["node", "admin", "mount"].contains(&self.role.as_str()),
@@ -143,8 +147,8 @@ impl Subject {
         let name = String::from_iter(self.name.chars().take(NAME_CHARACTERS_MAX));
         ensure!(!name.is_empty(), "a certificate needs a name");
         next.distinguished_name.push(DnType::CommonName, name);
-        // Strict clients, such as Python since 3.13, require the key identifiers of RFC 5280. rcgen writes the subject's only beside
-        // the basic constraints.
+        // Strict clients, such as Python since 3.13, require the key identifiers of RFC 5280. rcgen writes
+        // the subject's only beside the basic constraints.
         next.use_authority_key_identifier_extension = true;
         next.is_ca = IsCa::ExplicitNoCa;
         next.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -165,7 +169,8 @@ impl Subject {
         // The day allows for clock skew.
         next.not_before = since.min(now - Duration::days(1));
         next.not_after = since.max(now).saturating_add(Duration::days(days.into()));
-        // The default serial number is derived from the key, and browsers reject two certificates with the same one.
+        // The default serial number is derived from the key, and browsers reject two certificates with the
+        // same one.
         next.serial_number = Some(rand::random::<u64>().max(1).into());
         let public_key = SubjectPublicKeyInfo::from_der(&self.public_key).context("invalid public key")?;
         // Revocations compare the bytes of a key, so it must have only one spelling.

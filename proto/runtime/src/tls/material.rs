@@ -108,7 +108,8 @@ pub fn crypto_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-/// Sets the default cryptography provider of this process. reqwest needs one to build any client, even for plain HTTP.
+/// Sets the default cryptography provider of this process. reqwest needs one to build any client, even for
+/// plain HTTP.
 pub fn install_crypto_provider() {
     // An error only means that it is already installed.
     let _ = crypto_provider().install_default();

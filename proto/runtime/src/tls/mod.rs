@@ -1,9 +1,9 @@
 //! The TLS certificates of a node or a mount, reloaded when their files change.
 //!
-//! New connections use the most recently loaded files; servers close those whose [`ClientCertificate`] is no longer accepted.
-//! Unusable files, such as a certificate
-//! whose key has not been copied yet, are ignored. This module performs the client handshake itself, because a tonic channel
-//! keeps the certificate with which it was created.
+//! New connections use the most recently loaded files; servers close those whose [`ClientCertificate`] is no
+//! longer accepted. Unusable files, such as a certificate whose key has not been copied yet, are ignored.
+//! This module performs the client handshake itself, because a tonic channel keeps the certificate with which
+//! it was created.
 //!
 //! Authorization is up to the callers.
 
@@ -71,7 +71,8 @@ pub struct IdentityFiles {
     pub key: PathBuf,
 }
 
-/// The protocol of a listening port. On both, a client may omit its certificate, and the service must then require a token.
+/// The protocol of a listening port. On both, a client may omit its certificate, and the service must then
+/// require a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {
     /// gRPC, which needs HTTP/2.
@@ -166,8 +167,8 @@ impl Certificates {
         self.generation.fetch_add(1, SeqCst);
     }
 
-    /// Rejects the certificates that `current` returns from now on, and no others. It is called under a lock, so that a slow caller
-    /// cannot bring back an earlier state.
+    /// Rejects the certificates that `current` returns from now on, and no others. It is called under a lock,
+    /// so that a slow caller cannot bring back an earlier state.
     pub fn set_rejections(&self, current: impl FnOnce() -> Rejections) {
         let mut rejections = self.rejections.lock();
         let next = current();
@@ -279,7 +280,8 @@ impl Certificates {
                 anyhow::bail!("the new certificate lacks the role {lost}");
             }
             anyhow::ensure!(next.ends_unix_s > now_unix_s(), "the new certificate has expired");
-            // Reject only a new mismatch: a client's certificate may come from a different CA than the servers'.
+            // Reject only a new mismatch: a client's certificate may come from a different CA than the
+            // servers'.
             if let (Some(refusal), None) = (&next.refusal, &before.refusal) {
                 anyhow::bail!("the new certificate does not verify against the CA ({refusal})");
             }
@@ -293,7 +295,8 @@ impl Certificates {
         self.present.lock().clone()
     }
 
-    /// Returns the certificates of the CA in PEM format, without anything else that their file contains, such as a key.
+    /// Returns the certificates of the CA in PEM format, without anything else that their file contains, such
+    /// as a key.
     pub fn authority_pem(&self) -> String {
         self.present().texts.authority_pem()
     }
@@ -342,8 +345,8 @@ impl Certificates {
     }
 }
 
-/// The certificate of a connected client. A connection may last for months, so it is checked again whenever the CAs or the revoked
-/// keys change.
+/// The certificate of a connected client. A connection may last for months, so it is checked again whenever
+/// the CAs or the revoked keys change.
 #[derive(Debug)]
 pub struct ClientCertificate {
     /// The client's own certificate.
@@ -361,7 +364,8 @@ impl ClientCertificate {
         self.server.is_revoked(&self.certificate)
     }
 
-    /// Whether its CA is still trusted, and it is not among the [`Rejections`]. This is cheap while the answer stays yes.
+    /// Whether its CA is still trusted, and it is not among the [`Rejections`]. This is cheap while the
+    /// answer stays yes.
     pub fn is_accepted(&self) -> bool {
         let generation = self.server.generation.load(SeqCst);
         if self.accepted_in.load(SeqCst) != generation {
@@ -379,8 +383,8 @@ impl ClientCertificate {
     }
 }
 
-/// If a certificate with this expiry time is due for renewal, returns the text that follows "the certificate" in a warning, such as
-/// "has expired: renew it".
+/// If a certificate with this expiry time is due for renewal, returns the text that follows "the certificate"
+/// in a warning, such as "has expired: renew it".
 pub fn ending(ends_unix_s: i64) -> Option<String> {
     let when = match ends_unix_s.saturating_sub(now_unix_s()).div_euclid(DAY_S) {
         EXPIRES_SOON_DAYS.. => return None,

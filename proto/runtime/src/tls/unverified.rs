@@ -1,6 +1,7 @@
 //! Handshakes with a server whose CA the client does not have.
 //!
-//! Invariant: an unverified connection shares no settings and no session tickets with verified ones, and presents no certificate.
+//! Invariant: an unverified connection shares no settings and no session tickets with verified ones, and
+//! presents no certificate.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use tokio_rustls::client::TlsStream;
 use super::material::{crypto_provider, sections_of};
 use super::{Fingerprint, fingerprints_in};
 
-/// Does the client's side of a gRPC handshake with whoever responds. The caller must send no secret, and verify what it receives.
+/// Does the client's side of a gRPC handshake with whoever responds. The caller must send no secret, and
+/// verify what it receives.
 pub async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let provider = Arc::new(crypto_provider());
     let schemes = provider.signature_verification_algorithms.supported_schemes();

@@ -4,7 +4,8 @@
 //! - [`NodeCalls`]: the calls to one node, over consecutive streams.
 //! - [`answer_calls`]: serves a stream of calls, and can report progress meanwhile.
 //!
-//! The messages of openraft do not use this module: their responses arrive in order, and openraft matches them to requests.
+//! The messages of openraft do not use this module: their responses arrive in order, and openraft matches
+//! them to requests.
 //!
 //! This module does not know the meaning of messages, the leader, or how connections are made.
 

@@ -3,15 +3,15 @@
 //! Contract:
 //! - **Responses.** A call ends once: with its response or with a [`CallError`].
 //! - **Order.** Calls enter each stream in the order of submission. Responses come in any order.
-//! - **End of a stream.** [`Multiplexer::detach`] ends the calls that were sent over [`Limits::streams_max`] streams. The others
-//!   are sent over the next stream. A request may therefore arrive several times, with [`Limits::resend`] also on one stream, so
-//!   it must be idempotent.
-//! - **Cancellation.** Dropping a [`PendingCall`] withdraws the call: it is not sent again. If it was sent on the current stream,
-//!   what it holds (`H`, for example a permit) is released with its response or with the end of the stream, because until then
-//!   its bytes may be in a queue.
-//! - **Backpressure.** [`Multiplexer::submit`] never waits. The callers bound the number of calls. The queue to the stream has a
-//!   separate bound; a call that does not fit is sent by [`Multiplexer::resend_due`], or ends as [`CallError::QueueFull`] if
-//!   nothing is resent.
+//! - **End of a stream.** [`Multiplexer::detach`] ends the calls that were sent over [`Limits::streams_max`]
+//!   streams. The others are sent over the next stream. A request may therefore arrive several times, with
+//!   [`Limits::resend`] also on one stream, so it must be idempotent.
+//! - **Cancellation.** Dropping a [`PendingCall`] withdraws the call: it is not sent again. If it was sent on
+//!   the current stream, what it holds (`H`, for example a permit) is released with its response or with the
+//!   end of the stream, because until then its bytes may be in a queue.
+//! - **Backpressure.** [`Multiplexer::submit`] never waits. The callers bound the number of calls. The queue
+//!   to the stream has a separate bound; a call that does not fit is sent by [`Multiplexer::resend_due`], or
+//!   ends as [`CallError::QueueFull`] if nothing is resent.
 //!
 //! A call costs one queue entry and one oneshot channel, and no task. The lock is never held across an await.
 
@@ -54,9 +54,11 @@ impl From<&Status> for CallError {
     }
 }
 
-/// Returns the message of `status` with the messages of its sources, which name the cause of a "transport error".
+/// Returns the message of `status` with the messages of its sources, which name the cause of a "transport
+/// error".
 pub fn describe(status: &Status) -> String {
-    // tonic's error messages for a response that is not gRPC, such as one from a node's REST port or from another server.
+    // tonic's error messages for a response that is not gRPC, such as one from a node's REST port or from
+    // another server.
     let foreign = ["grpc-status header missing", "invalid compression flag"];
     if foreign.iter().any(|words| status.message().contains(words)) {
         return String::from("it speaks HTTP, not gRPC; use the gRPC port of the node, such as 3030");
@@ -106,7 +108,8 @@ pub struct Limits {
     pub resend: Option<Resend>,
 }
 
-/// Fills in requests of type `Q` just before they are sent. `H` is the value that each call holds, such as a permit.
+/// Fills in requests of type `Q` just before they are sent. `H` is the value that each call holds, such as a
+/// permit.
 pub trait OnSend<Q, H>: Send {
     /// Called when a new stream begins; later requests are sent over it.
     fn begin_stream(&mut self) {}
@@ -118,8 +121,8 @@ pub trait OnSend<Q, H>: Send {
 /// Sends requests unchanged.
 impl<Q, H> OnSend<Q, H> for () {}
 
-/// Concurrent calls with requests `Q` and responses `A`. Each call holds an `H` while it is outstanding; `S` fills in requests
-/// just before they are sent. The module documentation has the contract.
+/// Concurrent calls with requests `Q` and responses `A`. Each call holds an `H` while it is outstanding; `S`
+/// fills in requests just before they are sent. The module documentation has the contract.
 pub struct Multiplexer<Q, A, H = (), S = ()> {
     limits: Limits,
     state: Mutex<State<Q, A, H, S>>,
@@ -234,8 +237,8 @@ where
         }
     }
 
-    /// Submits `request`: it is sent immediately if there is a stream, otherwise over the next one. `held` is kept until the call
-    /// ends.
+    /// Submits `request`: it is sent immediately if there is a stream, otherwise over the next one. `held` is
+    /// kept until the call ends.
     pub fn submit(&self, mut request: Q, held: H) -> PendingCall<'_, Q, A, H, S> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state.lock();
@@ -292,8 +295,8 @@ where
         }
     }
 
-    /// Begins a stream and returns its requests: all outstanding calls in the order of submission, then later calls. The stream
-    /// ends with [`Multiplexer::detach`].
+    /// Begins a stream and returns its requests: all outstanding calls in the order of submission, then later
+    /// calls. The stream ends with [`Multiplexer::detach`].
     pub fn attach(&self) -> ReceiverStream<Q> {
         let (outbound, requests) = mpsc::channel(self.limits.queue_max);
         let mut state = self.state.lock();
@@ -323,8 +326,8 @@ where
         self.state.lock().last_reply = Instant::now();
     }
 
-    /// Ends the stream. Calls that reached [`Limits::streams_max`] end as `error`. Returns when the oldest remaining
-    /// call was submitted.
+    /// Ends the stream. Calls that reached [`Limits::streams_max`] end as `error`. Returns when the oldest
+    /// remaining call was submitted.
     pub fn detach(&self, error: &CallError) -> Option<Instant> {
         let mut state = self.state.lock();
         state.outbound = None;
@@ -371,8 +374,8 @@ where
         }
     }
 
-    /// Records that a response to a call arrived, without ending the call. Returns a copy of what the call holds, if it is
-    /// outstanding.
+    /// Records that a response to a call arrived, without ending the call. Returns a copy of what the call
+    /// holds, if it is outstanding.
     pub fn note_reply(&self, call_id: u64) -> Option<H>
     where
         H: Clone,
@@ -382,8 +385,8 @@ where
         state.outstanding.get(&call_id).map(|call| call.held.clone())
     }
 
-    /// Records a progress report: the calls from `pending_from` on are in transit or being processed. They are resent only after
-    /// the longest delay, or when a later report shows that their response is lost.
+    /// Records a progress report: the calls from `pending_from` on are in transit or being processed. They
+    /// are resent only after the longest delay, or when a later report shows that their response is lost.
     pub fn note_progress(&self, pending_from: u64) {
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -425,7 +428,8 @@ where
         }
     }
 
-    /// Start of the current silence: calls are outstanding and no response has arrived since. `None` if no call is outstanding.
+    /// Start of the current silence: calls are outstanding and no response has arrived since. `None` if no
+    /// call is outstanding.
     pub fn silent_since(&self) -> Option<Instant> {
         let state = self.state.lock();
         let (_, oldest) = state.outstanding.first_key_value()?;
@@ -436,8 +440,8 @@ where
         self.limits.resend.map_or(Duration::MAX, |resend| resend.after)
     }
 
-    /// Whether a call must end because the queue is full. If the reader of the queue is gone, the call waits: the end
-    /// of the stream is about to be noticed.
+    /// Whether a call must end because the queue is full. If the reader of the queue is gone, the call waits:
+    /// the end of the stream is about to be noticed.
     fn has_no_space(&self, sent: &Result<(), TrySendError<()>>) -> bool {
         matches!(sent, Err(TrySendError::Full(()))) && self.limits.resend.is_none()
     }

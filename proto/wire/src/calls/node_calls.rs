@@ -1,9 +1,10 @@
 //! The calls of one kind to one node, over consecutive streams.
 //!
-//! A stream is opened for the first call. After a stream ends, the next call opens another, not before [`NodeLimits::pause`] has
-//! passed. If calls are outstanding and nothing arrives for [`NodeLimits::silence_max`] (including the time to open the stream),
-//! the stream is closed and its calls end as [`CallError::Timeout`]; they are not sent over another stream. Responses, progress
-//! reports and the bytes of a large response all end a silence.
+//! A stream is opened for the first call. After a stream ends, the next call opens another, not before
+//! [`NodeLimits::pause`] has passed. If calls are outstanding and nothing arrives for
+//! [`NodeLimits::silence_max`] (including the time to open the stream), the stream is closed and its calls
+//! end as [`CallError::Timeout`]; they are not sent over another stream. Responses, progress reports and the
+//! bytes of a large response all end a silence.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,8 +27,8 @@ pub struct NodeLimits {
     pub streams_max: u32,
     /// Time without a response, while calls are outstanding, after which the node is considered unreachable.
     pub silence_max: Duration,
-    /// Time between the end of a stream and the start of the next, so that a node that is down is not called in a
-    /// tight loop.
+    /// Time between the end of a stream and the start of the next, so that a node that is down is not called
+    /// in a tight loop.
     pub pause: Duration,
 }
 
@@ -49,8 +50,9 @@ where
     R: Numbered + Send + 'static,
     H: Send + 'static,
 {
-    /// Creates the client; `open` opens a stream for the given requests. Must be called in a tokio runtime, which runs the task
-    /// that reads the responses. `arrivals` tracks when the connection last received bytes.
+    /// Creates the client; `open` opens a stream for the given requests. Must be called in a tokio runtime,
+    /// which runs the task that reads the responses. `arrivals` tracks when the connection last received
+    /// bytes.
     pub fn new<Open, Opening, Replies>(
         limits: NodeLimits,
         arrivals: Activity,

@@ -1,8 +1,9 @@
 //! Progress reports: how a server shows that it is slow and not stuck.
 //!
-//! A client cannot see how far a large request has got, or what the server does with it. So the server sends a report every
-//! [`INTERVAL`] in which bytes have arrived or its work has advanced. An idle or stuck server sends none, and the client's
-//! timeouts measure the time since the last response or report. Reports are sent only to clients that opt in.
+//! A client cannot see how far a large request has got, or what the server does with it. So the server sends
+//! a report every [`INTERVAL`] in which bytes have arrived or its work has advanced. An idle or stuck server
+//! sends none, and the client's timeouts measure the time since the last response or report. Reports are sent
+//! only to clients that opt in.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use tonic::metadata::MetadataValue;
 
 use crate::messages::{CallResponse, PutChunkResponse};
 
-/// The metadata key with which a client opts in to unsolicited notices. Older clients would mistake them for responses.
+/// The metadata key with which a client opts in to unsolicited notices. Older clients would mistake them for
+/// responses.
 const NOTICES_KEY: &str = "quorumfs-notices";
 /// The time between reports: well below the shortest silence that a client acts on.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -71,7 +73,8 @@ pub struct Reports<A> {
 }
 
 impl<A: ProgressReport> Reports<A> {
-    /// Reports the bytes that arrive on the connection, and the progress of `work` while calls are being processed.
+    /// Reports the bytes that arrive on the connection, and the progress of `work` while calls are being
+    /// processed.
     pub fn new(arrivals: Activity, work: Activity) -> Reports<A> {
         Reports {
             seen: (0, work.steps()),

@@ -1,14 +1,16 @@
 //! The server side: processes a stream of requests, and sends each response as soon as it is ready.
 //!
 //! Contract:
-//! - At most `at_once_max` requests are processed concurrently, and at most that number of responses wait to be sent. Further
-//!   requests stay in the flow-control window of the stream, so a client cannot fill memory.
-//! - `answer` is called in the order of the requests; the future that it returns is polled by the task that reads the stream, so
-//!   it must move work of more than about 100 µs to other threads. The response gets the call id of its request.
-//! - An admitted request is processed even if the client disconnects. A request that waits for admission at that time is dropped.
+//! - At most `at_once_max` requests are processed concurrently, and at most that number of responses wait to
+//!   be sent. Further requests stay in the flow-control window of the stream, so a client cannot fill memory.
+//! - `answer` is called in the order of the requests; the future that it returns is polled by the task that
+//!   reads the stream, so it must move work of more than about 100 µs to other threads. The response gets the
+//!   call id of its request.
+//! - An admitted request is processed even if the client disconnects. A request that waits for admission at
+//!   that time is dropped.
 //!
-//! A stream costs one task, and a call costs one entry in the response queue. A task per call would add a task switch to every
-//! call. A panic in a call ends that call without a response.
+//! A stream costs one task, and a call costs one entry in the response queue. A task per call would add a
+//! task switch to every call. A panic in a call ends that call without a response.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -42,8 +44,8 @@ impl<Q: Sync> Admission<Q> for () {
     async fn admit(&self, _request: &Q) {}
 }
 
-/// Handles each request of a stream with `answer`, at most `at_once_max` at a time. The module documentation has the
-/// contract. Sends `reports` between the responses.
+/// Handles each request of a stream with `answer`, at most `at_once_max` at a time. The module documentation
+/// has the contract. Sends `reports` between the responses.
 pub fn answer_calls<Q, A, F, Fut>(
     requests: impl Stream<Item = Result<Q, Status>> + Send + Unpin + 'static,
     at_once_max: usize,
@@ -80,7 +82,8 @@ where
                         if let Some(reports) = &mut reports {
                             reports.begun(call_id);
                         }
-                        // After a panic the future is dropped without another poll. The panic hook has logged it.
+                        // After a panic the future is dropped without another poll. The panic hook has logged
+                        // it.
                         let answer = AssertUnwindSafe(answer(request)).catch_unwind();
                         in_work.push(async move {
                             if let Ok(mut answer) = answer.await {

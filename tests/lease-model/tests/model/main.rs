@@ -1,9 +1,9 @@
 //! An exhaustively checked model of the read lease protocol (<https://www.stateright.rs>).
 //!
-//! Two clients read and change two inodes, the leader changes once, and messages are lost or delayed. The code of `quorumfs-leases`
-//! makes every decision: [`LeaseTable`] for the nodes, [`SessionLease`] and [`RecentChanges`] for the clients. A call must never
-//! see an older state of an inode than a call that finished before it started. If any one [`Rule`] is left out, the checker finds a
-//! violation.
+//! Two clients read and change two inodes, the leader changes once, and messages are lost or delayed. The
+//! code of `quorumfs-leases` makes every decision: [`LeaseTable`] for the nodes, [`SessionLease`] and
+//! [`RecentChanges`] for the clients. A call must never see an older state of an inode than a call that
+//! finished before it started. If any one [`Rule`] is left out, the checker finds a violation.
 //!
 //! A smaller search adds a batch of guessed write leases, to which a read lease yields.
 //!
@@ -52,7 +52,8 @@ enum Rule {
     OvertakenIsNotKept,
     /// A client's cached state expires with its lease.
     LeaseExpiry,
-    /// A client does not serve an inode from its cache while it is changing that inode, because others may see the change already.
+    /// A client does not serve an inode from its cache while it is changing that inode, because others may
+    /// see the change already.
     OwnChangesCount,
     /// A quorum confirms the leader for each query of a client that holds no lease from that leader.
     OthersAreConfirmed,
@@ -68,7 +69,8 @@ struct Protocol {
     changes_max: usize,
     queries_max: usize,
     ticks_max: u32,
-    /// Whether the first client requests a write lease ahead on the first inode. This takes the place of the change of leader.
+    /// Whether the first client requests a write lease ahead on the first inode. This takes the place of the
+    /// change of leader.
     has_batch: bool,
 }
 
@@ -84,7 +86,8 @@ enum Batch {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     ticks: u32,
-    /// The inode that each entry of the log changed, if any. The version of an inode is the index of its last change.
+    /// The inode that each entry of the log changed, if any. The version of an inode is the index of its last
+    /// change.
     log: Vec<Option<usize>>,
     batch: Batch,
     nodes: [LeaseTable; 2],
@@ -121,7 +124,8 @@ struct Query {
     sent_at: Time,
     /// The minimum version that the response must show.
     least: u64,
-    /// Set if no quorum confirms the leader for this query: what was left of the client's lease when it was sent.
+    /// Set if no quorum confirms the leader for this query: what was left of the client's lease when it was
+    /// sent.
     unconfirmed_for: Option<Time>,
     stage: Stage,
 }
@@ -129,7 +133,8 @@ struct Query {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Stage {
     Sent,
-    /// The node has read its state, after a quorum's confirmation if that is needed. From now on it may be deposed.
+    /// The node has read its state, after a quorum's confirmation if that is needed. From now on it may be
+    /// deposed.
     Read {
         arrived: Time,
         as_of: u64,
@@ -176,7 +181,8 @@ enum Step {
     Finish(usize),
     Deliver(usize),
     Return(usize),
-    /// A client's stream closes, losing all messages in flight, and the client connects to the current leader.
+    /// A client's stream closes, losing all messages in flight, and the client connects to the current
+    /// leader.
     Reconnect(usize),
     /// The batch takes its next step.
     Batch,

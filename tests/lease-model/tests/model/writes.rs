@@ -1,12 +1,15 @@
-//! The protocol of write leases as a model that is checked exhaustively, like that of read leases in [`super`].
+//! The protocol of write leases as a model that is checked exhaustively, like that of read leases in
+//! [`super`].
 //!
-//! Two clients create names in one directory and list it. A name that is created under a write lease is committed later.
-//! A listing must show every name whose creation had returned before the listing began. The only exception is a name that was still
-//! deferred when its creator was evicted; an expired read lease or a change of leader is no excuse. With any one of the [`Rule`]s
-//! left out, the checker finds a listing that lacks a name.
+//! Two clients create names in one directory and list it. A name that is created under a write lease is
+//! committed later. A listing must show every name whose creation had returned before the listing began. The
+//! only exception is a name that was still deferred when its creator was evicted; an expired read lease or a
+//! change of leader is no excuse. With any one of the [`Rule`]s left out, the checker finds a listing that
+//! lacks a name.
 //!
-//! The clients send no keep-alives, so a client that makes no progress also loses its read lease. A new leader does not wait for the
-//! read leases of the earlier one, which shows that the record in the log suffices.
+//! The clients send no keep-alives, so a client that makes no progress also loses its read lease. A new
+//! leader does not wait for the read leases of the earlier one, which shows that the record in the log
+//! suffices.
 
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::Recall;
@@ -20,7 +23,8 @@ use quorumfs_leases_model::table::LeaseTable;
 mod steps;
 
 const DIRECTORY: InodeNumber = InodeNumber(1);
-/// The shortest silence after which a leader evicts a holder: it applies to a mount whose connection was closed.
+/// The shortest silence after which a leader evicts a holder: it applies to a mount whose connection was
+/// closed.
 const EVICTION_TIME: Time = OPTIONS.length;
 const TICKS_MAX: u32 = 2;
 const IS_COMPLETE: &str = "a listing shows all names";
@@ -186,8 +190,8 @@ impl Model for Protocol {
         }
         for (number, client) in state.clients.iter().enumerate() {
             let is_connected = client.node == state.leader;
-            // The clients are symmetric, so the first client creates the first name. Creations after the deferred one cannot miss a
-            // name, nor can listings that precede it or come from its creator.
+            // The clients are symmetric, so the first client creates the first name. Creations after the
+            // deferred one cannot miss a name, nor can listings that precede it or come from its creator.
             let may_create = state.deferrer.is_none() && (state.names > 0 || number == 0);
             let lists = state.deferrer.is_some_and(|deferrer| deferrer != number);
             let has_read = lists && state.listing.is_some_and(|listing| listing.read.is_some());
@@ -231,7 +235,8 @@ impl Model for Protocol {
     fn next_state(&self, last: &State, step: Step) -> Option<State> {
         let mut state = last.clone();
         match step {
-            // A call that must wait has sent the recall, and is tried again later. A creation beyond the maximum only recalls.
+            // A call that must wait has sent the recall, and is tried again later. A creation beyond the
+            // maximum only recalls.
             Step::Create(client) => {
                 if !state.must_wait(client) && state.names < self.creations_max {
                     state.create(self.without, client);

@@ -1,8 +1,8 @@
-//! Replacements for the libc functions that nodes and clients use for waiting, clocks, random bytes, the network and the disk. `nm
-//! -Du quorumfs-node` lists the functions in use.
+//! Replacements for the libc functions that nodes and clients use for waiting, clocks, random bytes, the
+//! network and the disk. `nm -Du quorumfs-node` lists the functions in use.
 //!
-//! The replacements only decode arguments and encode results; the simulated world does the work. The kernel does not know simulated
-//! descriptors, so a function that is missing here fails with EBADF.
+//! The replacements only decode arguments and encode results; the simulated world does the work. The kernel
+//! does not know simulated descriptors, so a function that is missing here fails with EBADF.
 //!
 //! Safety: each replacement has the same requirements on its arguments as the libc function.
 
@@ -24,9 +24,11 @@ macro_rules! real {
     }};
 }
 
-/// Defines replacements for libc functions. The closure handles calls from simulated threads for which the condition holds.
+/// Defines replacements for libc functions. The closure handles calls from simulated threads for which the
+/// condition holds.
 ///
-/// A variadic function is declared with its longest argument list, because Linux passes integers the same way in both cases.
+/// A variadic function is declared with its longest argument list, because Linux passes integers the same way
+/// in both cases.
 macro_rules! replace {
     ($(fn $name:ident($($argument:ident: $type:ty),*) -> $returned:ty $(where $condition:expr)? => $answer:expr;)*) => {$(
         #[unsafe(no_mangle)]

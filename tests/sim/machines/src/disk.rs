@@ -1,8 +1,8 @@
 //! An in-memory filesystem that models the loss of unflushed data in a power failure.
 //!
-//! Each sector written since a file's last flush ends up either old or new, and so does the file's length. A prefix of the
-//! namespace changes since the last directory flush survives, as in a journaling filesystem. There are no links, owners or
-//! timestamps.
+//! Each sector written since a file's last flush ends up either old or new, and so does the file's length. A
+//! prefix of the namespace changes since the last directory flush survives, as in a journaling filesystem.
+//! There are no links, owners or timestamps.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsString, c_int};
@@ -107,7 +107,8 @@ fn pages_of(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / PAGE..bytes.end.div_ceil(PAGE)
 }
 
-/// Returns the part of `bytes` within a page twice: relative to the start of the page, and relative to the start of `bytes`.
+/// Returns the part of `bytes` within a page twice: relative to the start of the page, and relative to the
+/// start of `bytes`.
 fn overlap(page: u64, bytes: &Range<u64>) -> (Range<usize>, Range<usize>) {
     let (start, end) = (bytes.start.max(page * PAGE), bytes.end.min((page + 1) * PAGE));
     let from = |origin| (start - origin) as usize..(end - origin) as usize;

@@ -40,12 +40,13 @@ impl Default for Hardware {
     }
 }
 
-/// A machine with one address, a root filesystem and at most one process. Only threads of its simulation may use it.
+/// A machine with one address, a root filesystem and at most one process. Only threads of its simulation may
+/// use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Machine(pub(crate) usize);
 
-/// Runs `test` on the first machine of a new world, and then freezes the world. Libraries keep process-wide state, so a seed
-/// reproduces a run only if each run has its own process.
+/// Runs `test` on the first machine of a new world, and then freezes the world. Libraries keep process-wide
+/// state, so a seed reproduces a run only if each run has its own process.
 pub fn simulate<T: Send + 'static>(seed: u64, test: impl FnOnce() -> T + Send + 'static) -> T {
     // A new thread has drawn no random number yet.
     spawn(move || simulate_here(seed, test))
@@ -173,15 +174,15 @@ impl Machine {
         address_of(self.0)
     }
 
-    /// Starts a process in place of the current one. It ends, with all its threads, when `main` returns. A process may replace itself
-    /// as its last step.
+    /// Starts a process in place of the current one. It ends, with all its threads, when `main` returns. A
+    /// process may replace itself as its last step.
     pub fn start(self, main: impl FnOnce() + Send + 'static) {
         self.kill();
         let mut call = call();
         call.hosts[self.0].activity = Activity::Running;
         let caller = call.add_caller(self.0);
-        // A starting thread takes locks in std that simulated threads also use. A real wait would miss a simulated wake-up, so the
-        // world pauses until the thread has started.
+        // A starting thread takes locks in std that simulated threads also use. A real wait would miss a
+        // simulated wake-up, so the world pauses until the thread has started.
         let begun = Arc::new(Barrier::new(2));
         let has_begun = begun.clone();
         spawn(move || {
@@ -220,7 +221,8 @@ impl Machine {
         world.hosts[self.0].activity = Activity::Idle;
     }
 
-    /// Simulates a power failure: peers are not notified, and unflushed data is lost or torn. Starting a process restores power.
+    /// Simulates a power failure: peers are not notified, and unflushed data is lost or torn. Starting a
+    /// process restores power.
     pub fn cut_power(self) {
         self.kill();
         let world = &mut *call();

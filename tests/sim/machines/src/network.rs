@@ -1,12 +1,14 @@
-//! TCP as applications see it: the bytes of one connection arrive in order or not at all, and connections overtake each other.
+//! TCP as applications see it: the bytes of one connection arrive in order or not at all, and connections
+//! overtake each other.
 //!
-//! A lost packet is retransmitted with exponential backoff. Acknowledgements are not simulated, so over a link that is cut in one
-//! direction requests arrive and their replies do not.
+//! A lost packet is retransmitted with exponential backoff. Acknowledgements are not simulated, so over a
+//! link that is cut in one direction requests arrive and their replies do not.
 //!
-//! A machine's uplink and downlink may have a limited bandwidth. The queue of each then holds one segment of each connection, so
-//! connections share the bandwidth fairly, and a small message waits behind the earlier bytes of its own connection. Small packets
-//! that wait together share a segment; otherwise a connection would get one of them through for each full segment of the others. On
-//! such a link a socket honours `TCP_NOTSENT_LOWAT`, by which a sender sees its progress.
+//! A machine's uplink and downlink may have a limited bandwidth. The queue of each then holds one segment of
+//! each connection, so connections share the bandwidth fairly, and a small message waits behind the earlier
+//! bytes of its own connection. Small packets that wait together share a segment; otherwise a connection
+//! would get one of them through for each full segment of the others. On such a link a socket honours
+//! `TCP_NOTSENT_LOWAT`, by which a sender sees its progress.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
@@ -84,8 +86,8 @@ impl Wire {
 }
 
 impl Flight {
-    /// Merges into the first packet the following data that fits into its segment and can arrive by `time`. Returns the number of
-    /// packets merged.
+    /// Merges into the first packet the following data that fits into its segment and can arrive by `time`.
+    /// Returns the number of packets merged.
     fn join_waiting(&mut self, time: Duration) -> usize {
         let mut joined = 0;
         while let Some((arrival, _, Packet::Data(next))) = self.packets.get(1)
@@ -155,7 +157,8 @@ impl World {
         Ok(length)
     }
 
-    /// Returns the bandwidth-delay product between two sockets in bytes, or `None` if the bandwidth is unlimited.
+    /// Returns the bandwidth-delay product between two sockets in bytes, or `None` if the bandwidth is
+    /// unlimited.
     fn bytes_in_transit_max(&self, from: c_int, to: c_int) -> Option<usize> {
         let sender = self.descriptors[&from].host;
         let receiver = self.descriptors.get(&to).map(|peer| peer.host);
@@ -247,7 +250,8 @@ impl World {
         }
     }
 
-    /// Queues the first packet of a socket on the links of both machines, and schedules its arrival for `earliest` or later.
+    /// Queues the first packet of a socket on the links of both machines, and schedules its arrival for
+    /// `earliest` or later.
     fn transmit(&mut self, from: c_int, earliest: Duration) {
         let flight = self.flights.get_mut(&from).expect("a packet waits");
         let ((sender, receiver), mut time) = (flight.hosts, earliest.max(flight.packets[0].0));

@@ -1,5 +1,6 @@
-//! The runtime behind `#[tokio::test(crate = "quorumfs_machines")]`. The test runs on one simulated machine with loopback sockets
-//! and a temporary directory, so its timeouts do not depend on the load of the real machine.
+//! The runtime behind `#[tokio::test(crate = "quorumfs_machines")]`. The test runs on one simulated machine
+//! with loopback sockets and a temporary directory, so its timeouts do not depend on the load of the real
+//! machine.
 
 use std::convert::Infallible;
 

@@ -1,6 +1,8 @@
-//! Lets one thread of a world run at a time. When a thread blocks, the seed picks the next one; if none is runnable, time advances.
+//! Lets one thread of a world run at a time. When a thread blocks, the seed picks the next one; if none is
+//! runnable, time advances.
 //!
-//! A thread that was killed is never chosen again. It runs no destructor, and what it has allocated stays until the process ends.
+//! A thread that was killed is never chosen again. It runs no destructor, and what it has allocated stays
+//! until the process ends.
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -29,7 +31,8 @@ pub struct Caller {
 }
 
 thread_local! {
-    /// `None` in threads that are not simulated, and during a call, so that the simulator's own libc calls are real.
+    /// `None` in threads that are not simulated, and during a call, so that the simulator's own libc calls
+    /// are real.
     static CALLER: Cell<Option<Caller>> = const { Cell::new(None) };
     static EXIT: Exit = const { Exit };
 }
@@ -202,7 +205,8 @@ pub fn enter(caller: Caller) {
 
 /// Makes this thread, whose turn it is, a simulated one.
 pub fn adopt(caller: Caller) {
-    // The destructors of thread-local values run in reverse order, so all others still run in this thread's turn.
+    // The destructors of thread-local values run in reverse order, so all others still run in this thread's
+    // turn.
     EXIT.with(|_| ());
     CALLER.set(Some(caller));
 }

@@ -1,12 +1,13 @@
 //! Context switches between the threads of a world. Scheduling decisions are made elsewhere.
 //!
-//! In the portable method, one thread wakes the next and goes to sleep, which takes a fifth of a run's time. Where the CPU allows
-//! it, each thread instead lends its stack and thread-local storage to the first thread of its world, and sleeps until its work
-//! ends. The first thread then switches between the stacks in user space. Coroutine crates cannot be used, because they do not
-//! switch thread-local storage, which tokio and std rely on.
+//! In the portable method, one thread wakes the next and goes to sleep, which takes a fifth of a run's time.
+//! Where the CPU allows it, each thread instead lends its stack and thread-local storage to the first thread
+//! of its world, and sleeps until its work ends. The first thread then switches between the stacks in user
+//! space. Coroutine crates cannot be used, because they do not switch thread-local storage, which tokio and
+//! std rely on.
 //!
-//! Both methods produce the same run. With lending, a debugger shows only the running thread's stack, and signal handlers are not
-//! allowed.
+//! Both methods produce the same run. With lending, a debugger shows only the running thread's stack, and
+//! signal handlers are not allowed.
 
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
@@ -85,7 +86,8 @@ impl Turn {
 
 /// Speeds up the portable method: no other core is woken, and the yielding thread can go to sleep first.
 fn stay_on_one_core() {
-    // SAFETY: both are plain data for which zeros are valid, and live longer than the calls. A refusal costs only time.
+    // SAFETY: both are plain data for which zeros are valid, and live longer than the calls. A refusal costs
+    // only time.
     unsafe {
         let mut cores = std::mem::zeroed();
         libc::CPU_SET(libc::sched_getcpu().max(0) as usize, &mut cores);
@@ -109,8 +111,9 @@ mod lending {
         unsafe { libc::getauxval(libc::AT_HWCAP2) & HWCAP2_FSGSBASE != 0 }
     }
 
-    /// Pushes the callee-saved registers and stores the stack pointer in the turn at `rdi`. Then runs the given instructions, which
-    /// must not touch that stack, and returns on the stack that they leave in `rsp`.
+    /// Pushes the callee-saved registers and stores the stack pointer in the turn at `rdi`. Then runs the
+    /// given instructions, which must not touch that stack, and returns on the stack that they leave in
+    /// `rsp`.
     macro_rules! with_registers_saved {
         ($($line:literal,)* ; $($operand:tt)*) => {
             std::arch::naked_asm!(
@@ -124,8 +127,8 @@ mod lending {
         };
     }
 
-    /// Returns on the world's first thread when that thread switches to `own`. The calling thread sleeps until [`give_back`] is
-    /// called, and resumes by returning from that call.
+    /// Returns on the world's first thread when that thread switches to `own`. The calling thread sleeps
+    /// until [`give_back`] is called, and resumes by returning from that call.
     #[unsafe(naked)]
     pub unsafe extern "C" fn lend(own: &'static Turn) {
         with_registers_saved!(

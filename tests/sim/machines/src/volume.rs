@@ -1,6 +1,8 @@
-//! The interface for tests to the filesystems of a machine: mounts them, makes them fail, and shows what is durable on them.
+//! The interface for tests to the filesystems of a machine: mounts them, makes them fail, and shows what is
+//! durable on them.
 //!
-//! Inspecting a volume takes no simulated time and works whatever its health, so a checker does not disturb a run.
+//! Inspecting a volume takes no simulated time and works whatever its health, so a checker does not disturb a
+//! run.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -94,7 +96,8 @@ impl Volume {
         copy
     }
 
-    /// Mounts it, or detaches it as `umount -l` does: open files keep working, and its path leads to the root filesystem.
+    /// Mounts it, or detaches it as `umount -l` does: open files keep working, and its path leads to the root
+    /// filesystem.
     pub fn set_mounted(&self, is_mounted: bool) {
         let mut world = call();
         let root = world.disk(self.machine.0);
@@ -174,7 +177,8 @@ impl Volume {
         call().disks[self.disk].restore(&image.0);
     }
 
-    /// Returns a value that changes whenever [`Volume::inspect`] would see other files or [versions](DurableFile::version).
+    /// Returns a value that changes whenever [`Volume::inspect`] would see other files or
+    /// [versions](DurableFile::version).
     pub fn version(&self) -> [u64; 3] {
         call().disks[self.disk].version()
     }

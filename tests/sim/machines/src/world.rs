@@ -169,7 +169,8 @@ pub enum Packet {
     Reset,
 }
 
-/// Packets of one socket on their way, in order, each with the earliest time of its arrival. They outlive their socket.
+/// Packets of one socket on their way, in order, each with the earliest time of its arrival. They outlive
+/// their socket.
 pub struct Flight {
     pub hosts: (usize, usize),
     pub packets: VecDeque<(Duration, Option<c_int>, Packet)>,

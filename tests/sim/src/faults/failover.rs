@@ -1,8 +1,8 @@
 //! Moves the [`Service`] to another mount while its own is away, and then lets that mount return.
 //!
-//! The service moves only after the old tenure must have ended, and the old mount returns only after the new server has synced a write.
-//! A mount that returned sooner would find no conflict, and rightly go on. Faults of links and mounts could end the absence early, so
-//! only faults of nodes strike meanwhile.
+//! The service moves only after the old tenure must have ended, and the old mount returns only after the new
+//! server has synced a write. A mount that returned sooner would find no conflict, and rightly go on. Faults
+//! of links and mounts could end the absence early, so only faults of nodes strike meanwhile.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ use crate::risk::EVICTION_TIME;
 use crate::time::{sleep_ms, wait_until};
 use crate::trace::tell_fault;
 
-/// Covers the mount's last packets, the interval of the leader's checks, its clock rate, and the commit that ends the tenure.
+/// Covers the mount's last packets, the interval of the leader's checks, its clock rate, and the commit that
+/// ends the tenure.
 const MARGIN: Duration = Duration::from_secs(6);
 /// A server that announces no change in this time has failed, or finds no room for one.
 const CHANGE_TIME: Duration = Duration::from_secs(20);
@@ -102,7 +103,8 @@ async fn evict(nodes: &Nodes, owner: Owner) {
     .await;
 }
 
-/// Waits for the eviction time under one leader. It does not ask whether the tenure has ended, because that rule is under test.
+/// Waits for the eviction time under one leader. It does not ask whether the tenure has ended, because that
+/// rule is under test.
 async fn outlast_tenure(faults: &Faults<'_>) {
     // A mount is not silent while its last request waits for the write leases of a crashed one.
     let evictions = if faults.mounts.has_any_crashed() { 2 } else { 1 };

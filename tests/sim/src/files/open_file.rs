@@ -1,4 +1,5 @@
-//! The calls on an open file. Each successful `fsync` is checked: the file must still extend to the end of the data that was written.
+//! The calls on an open file. Each successful `fsync` is checked: the file must still extend to the end of
+//! the data that was written.
 
 use std::cell::Cell;
 use std::fmt::Display;

@@ -1,4 +1,5 @@
-//! Corrupts replicas, makes others unreadable for a while, and restarts nodes before they can repair the damage.
+//! Corrupts replicas, makes others unreadable for a while, and restarts nodes before they can repair the
+//! damage.
 //!
 //! Invariant: each of the user's files keeps an intact replica, although it may be unreadable.
 
@@ -50,7 +51,8 @@ pub async fn fail_reads_of_node(site: &Site, host: &Host) {
     volumes.iter().for_each(|volume| volume.end_read_errors());
 }
 
-/// Harms the replicas of a few files, lets the nodes notice, and restarts them. Returns when the read errors have ended.
+/// Harms the replicas of a few files, lets the nodes notice, and restarts them. Returns when the read errors
+/// have ended.
 pub async fn endanger_files(site: &Site, restarts: usize, loses_file: bool) -> Outcome {
     let (mount, doomed) = (
         Mount::new(site.addresses(), Durability::Close).await,
@@ -176,7 +178,8 @@ async fn expose(site: &Site, values: &[u32]) {
     }
 }
 
-/// Restarts some or all members. Their scrubs become as rare as with much data, so that they do not find the damage again by chance.
+/// Restarts some or all members. Their scrubs become as rare as with much data, so that they do not find the
+/// damage again by chance.
 async fn restart_some(site: &Site) {
     let stops_cleanly = random_bool(0.3);
     let how = one_of::<fn(Machine)>(&[Machine::kill, Machine::kill, Machine::cut_power]);

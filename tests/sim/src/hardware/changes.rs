@@ -1,4 +1,5 @@
-//! The administrator of a run on unequal hardware. It uses only flags and REST, and repeats a request until it has taken effect.
+//! The administrator of a run on unequal hardware. It uses only flags and REST, and repeats a request until
+//! it has taken effect.
 //!
 //! It takes a disk or a machine away as soon as the cluster says that this is safe.
 

@@ -1,6 +1,7 @@
 //! Loses the logs of a majority, and follows the disaster recovery of `node/docs/operations.md`.
 //!
-//! The cluster is idle, and fewer machines are destroyed than each chunk has replicas. The recovery must therefore lose nothing.
+//! The cluster is idle, and fewer machines are destroyed than each chunk has replicas. The recovery must
+//! therefore lose nothing.
 
 use anyhow::{Context as _, ensure};
 use quorumfs_node_cluster::membership::recover::{Consent, recover};

@@ -1,8 +1,8 @@
 //! Restores nodes from old images of their disks, and reacts as the status advises.
 //!
-//! A restored node has forgotten what it acknowledged. That is harmless while the others run. If it forms a majority with lagging
-//! voters instead, the history forks, and only the members that were off have the newer files. Those must stay until the administrator
-//! has chosen a side.
+//! A restored node has forgotten what it acknowledged. That is harmless while the others run. If it forms a
+//! majority with lagging voters instead, the history forks, and only the members that were off have the newer
+//! files. Those must stay until the administrator has chosen a side.
 
 use anyhow::{Context as _, ensure};
 use quorumfs_fs::Durability;
@@ -128,7 +128,8 @@ fn switch(site: &Site, hosts: &[&Host], is_on: bool) {
     }
 }
 
-/// Writes files in one to three terms, so that either side of a fork may have the higher term or the longer log.
+/// Writes files in one to three terms, so that either side of a fork may have the higher term or the longer
+/// log.
 async fn make_history(site: &Site, purges_log: bool) -> Outcome {
     site.wait_for_view().await;
     let mount = Mount::new(site.addresses(), Durability::Close).await;
@@ -167,7 +168,8 @@ async fn purge_log(site: &Site, mount: &Mount) -> Outcome {
     Ok(())
 }
 
-/// Waits until each of the `newer` members names itself, and the `majority` names them all and accepts writes.
+/// Waits until each of the `newer` members names itself, and the `majority` names them all and accepts
+/// writes.
 async fn wait_until_reported(site: &Site, majority: &[&Host], newer: &[&Host]) {
     let names = async |host: &Host, named: &Host, is_writable: bool| {
         let status = site.nodes.get(host.node, "/status").await?;

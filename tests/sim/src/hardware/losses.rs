@@ -1,6 +1,7 @@
 //! Destroys disks, nodes and zones permanently, and reacts as an administrator would.
 //!
-//! A round has at most one loss, and only one that the cluster must survive before, during and after the round's change.
+//! A round has at most one loss, and only one that the cluster must survive before, during and after the
+//! round's change.
 
 use std::collections::BTreeSet;
 
@@ -155,7 +156,8 @@ async fn corrupt_duplicate(site: &Site, host: &Host) {
         if duplicates().is_empty() {
             continue;
         }
-        // A start verifies the newest records and seals their segment. Only corruption after that is left for the mover to find.
+        // A start verifies the newest records and seals their segment. Only corruption after that is left for
+        // the mover to find.
         let machine = host.node.machine;
         machine.kill();
         site.nodes.revive(host.node);
@@ -182,7 +184,8 @@ async fn corrupt_duplicate(site: &Site, host: &Host) {
     }
 }
 
-/// Replaces a home disk while all replicas of one file are corrupt. That file is lost, but must not hold up the repair of the rest.
+/// Replaces a home disk while all replicas of one file are corrupt. That file is lost, but must not hold up
+/// the repair of the rest.
 pub async fn rebuild_with_bad_block(site: &Site) -> Outcome {
     if site.wait_for_view().await.f == 0 {
         return Ok(());
@@ -207,7 +210,8 @@ pub async fn rebuild_with_bad_block(site: &Site) -> Outcome {
     Ok(())
 }
 
-/// Nodes whose other disks hold the last replicas must not bootstrap a new cluster, which would sweep them away.
+/// Nodes whose other disks hold the last replicas must not bootstrap a new cluster, which would sweep them
+/// away.
 pub async fn lose_all_homes(site: &Site) {
     if site
         .choose(|host| host.node.is_founder && host.some_disk().is_some())

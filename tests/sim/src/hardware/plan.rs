@@ -1,14 +1,18 @@
 //! The parameters of a run on unequal hardware, drawn from its seed before it starts.
 //!
-//! A run has one to seven members with up to three disks each, weights, zones and perhaps a witness, and one to three rounds. The
-//! events of a round overlap. In two rounds out of three, a silent member is rebuilt after one or two seconds.
+//! A run has one to seven members with up to three disks each, weights, zones and perhaps a witness, and one
+//! to three rounds. The events of a round overlap. In two rounds out of three, a silent member is rebuilt
+//! after one or two seconds.
 //!
-//! - One change: the table is enabled; a member joins, is removed, or both; a weight, a zone or the number of replicas changes; a
-//!   disk is added or drained, or a wrong one is offered; or a member is stopped for maintenance.
-//! - At most one loss: a node or a zone is destroyed; a home disk is replaced; another disk fails, hangs, or is unmounted or erased;
-//!   a node cannot read its replicas for a while; or one of a node's two replicas is corrupted during a move.
-//! - Up to three outages: crashes, power failures, pauses, partitions of nodes and zones, leadership transfers, and slow, hung or full
-//!   disks. Losses and outages prefer the node that took the last step of the change.
+//! - One change: the table is enabled; a member joins, is removed, or both; a weight, a zone or the number of
+//!   replicas changes; a disk is added or drained, or a wrong one is offered; or a member is stopped for
+//!   maintenance.
+//! - At most one loss: a node or a zone is destroyed; a home disk is replaced; another disk fails, hangs, or
+//!   is unmounted or erased; a node cannot read its replicas for a while; or one of a node's two replicas is
+//!   corrupted during a move.
+//! - Up to three outages: crashes, power failures, pauses, partitions of nodes and zones, leadership
+//!   transfers, and slow, hung or full disks. Losses and outages prefer the node that took the last step of
+//!   the change.
 //!
 //! One run in five also has a [`Mishap`] after its rounds.
 
@@ -61,7 +65,8 @@ pub enum Loss {
     UnmountedDisk,
     /// The files on a disk are deleted.
     ErasedDisk,
-    /// A node cannot read its replicas for a while. It may replace them meanwhile, so they count as destroyed.
+    /// A node cannot read its replicas for a while. It may replace them meanwhile, so they count as
+    /// destroyed.
     UnreadableNode,
     /// A node is killed while it has a chunk on two disks, and one of the two is corrupted.
     BadDuplicate,

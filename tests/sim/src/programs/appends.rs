@@ -1,5 +1,6 @@
-//! Mounts append to one shared file, and in bursts to logs that usually have a sole writer, who may defer the appends. Each piece is there
-//! once, intact and in order. Only a crash of its mount before an `fsync` may lose it, and then all later pieces of that mount too (P1, P4).
+//! Mounts append to one shared file, and in bursts to logs that usually have a sole writer, who may defer the
+//! appends. Each piece is there once, intact and in order. Only a crash of its mount before an `fsync` may
+//! lose it, and then all later pieces of that mount too (P1, P4).
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,8 @@ const SHARED: &str = "/appended/shared";
 struct Piece {
     mount: u32,
     began: u64,
-    /// Taken when the piece had to be visible: after its `write` with `durability=close`, otherwise after `fsync` or `close`.
+    /// Taken when the piece had to be visible: after its `write` with `durability=close`, otherwise after
+    /// `fsync` or `close`.
     receipt: Option<Receipt>,
     is_synced: bool,
 }

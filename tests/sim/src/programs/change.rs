@@ -1,8 +1,8 @@
 //! The record of a call that changes something, from which checkers derive when it may have taken effect.
 //!
-//! A change is *in doubt* unless it has returned successfully with a binding receipt. It may then take effect at any later time or
-//! never, and its own mount may see a state that the cluster never has. Faults put changes in doubt after they have returned, so
-//! checkers keep the records and not their conclusions.
+//! A change is *in doubt* unless it has returned successfully with a binding receipt. It may then take effect
+//! at any later time or never, and its own mount may see a state that the cluster never has. Faults put
+//! changes in doubt after they have returned, so checkers keep the records and not their conclusions.
 
 use std::time::Duration;
 
@@ -71,8 +71,8 @@ impl Look {
     }
 }
 
-/// Excuses the failure of a removal or truncation that waited while another program's entry was rejected. That happens in both
-/// durability modes.
+/// Excuses the failure of a removal or truncation that waited while another program's entry was rejected.
+/// That happens in both durability modes.
 pub fn excuse_rejection(mount: &Mount, outcome: Outcome) -> Outcome {
     match outcome {
         Err(FsError::Io) if mount.risk.may_be_evicted() => Ok(()),

@@ -1,5 +1,5 @@
-//! Mounts increment a counter file under a lock. No value is issued twice and the counter never decreases, even if a lock holder's
-//! session ends (P5).
+//! Mounts increment a counter file under a lock. No value is issued twice and the counter never decreases,
+//! even if a lock holder's session ends (P5).
 
 use std::collections::BTreeSet;
 

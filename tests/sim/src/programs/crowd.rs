@@ -1,5 +1,6 @@
-//! All mounts keep the same 200 files open, and write to alternating halves of them while they also defer other changes. More
-//! commits then wait for write leases than a session has lanes, and the recalls must still be answered (P6).
+//! All mounts keep the same 200 files open, and write to alternating halves of them while they also defer
+//! other changes. More commits then wait for write leases than a session has lanes, and the recalls must
+//! still be answered (P6).
 
 use super::{Program, Work};
 use crate::content::{self, unique};

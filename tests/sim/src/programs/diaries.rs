@@ -1,6 +1,6 @@
-//! Each mount changes its own directory (its *diary*), where it can defer changes, while other mounts read it and quotas are set
-//! and removed. Every mount sees exactly the owner's changes. A crash leaves a prefix that includes everything synced, and an
-//! eviction loses no file (P1, P5).
+//! Each mount changes its own directory (its *diary*), where it can defer changes, while other mounts read it
+//! and quotas are set and removed. Every mount sees exactly the owner's changes. A crash leaves a prefix that
+//! includes everything synced, and an eviction loses no file (P1, P5).
 
 use std::collections::BTreeMap;
 
@@ -49,8 +49,8 @@ impl Diary {
 }
 
 pub struct Diaries {
-    /// Whether this is the only workload. Nothing conflicts with a diary, so in that case no entry is rejected, even after an
-    /// eviction.
+    /// Whether this is the only workload. Nothing conflicts with a diary, so in that case no entry is
+    /// rejected, even after an eviction.
     is_alone: bool,
     has_visitors: bool,
     has_quotas: bool,
@@ -75,7 +75,8 @@ impl Diaries {
         look(self.by_mount.lock().get_mut(&owner).expect("it was begun"))
     }
 
-    /// Whether a rejected entry of another program may have stopped the diary's later removals and overwrites.
+    /// Whether a rejected entry of another program may have stopped the diary's later removals and
+    /// overwrites.
     fn may_have_gaps(&self, risk: &Risk) -> bool {
         risk.may_be_evicted() && risk.defers() && !self.is_alone
     }
@@ -168,7 +169,8 @@ impl Diaries {
         Ok(())
     }
 
-    /// Reads a file of a diary. Every mount sees all changes that have returned, unless the owner has crashed or may be evicted.
+    /// Reads a file of a diary. Every mount sees all changes that have returned, unless the owner has crashed
+    /// or may be evicted.
     async fn visit(&self, mount: &Mount, owner: u32) -> Outcome {
         let began = next_sequence();
         let path = some_path(owner);

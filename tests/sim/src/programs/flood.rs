@@ -1,4 +1,5 @@
-//! Writes enough inline data to rotate and purge the log, so that a new or lagging node needs a Raft snapshot (P7, P8).
+//! Writes enough inline data to rotate and purge the log, so that a new or lagging node needs a Raft snapshot
+//! (P7, P8).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI32, Ordering::Relaxed};

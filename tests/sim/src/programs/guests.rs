@@ -1,5 +1,6 @@
-//! Each mount has a disk image, to whose blocks it sends concurrent direct writes, as a guest does. Every write learns its fate: a
-//! block has the last write that succeeded, or a later one whose outcome is unknown, but never one that was refused (P1).
+//! Each mount has a disk image, to whose blocks it sends concurrent direct writes, as a guest does. Every
+//! write learns its fate: a block has the last write that succeeded, or a later one whose outcome is unknown,
+//! but never one that was refused (P1).
 
 use std::collections::BTreeMap;
 

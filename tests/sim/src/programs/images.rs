@@ -1,6 +1,8 @@
-//! Mounts overwrite scattered blocks of an image that has a clone and a snapshot, which keeps compaction busy during the faults.
+//! Mounts overwrite scattered blocks of an image that has a clone and a snapshot, which keeps compaction busy
+//! during the faults.
 //!
-//! Each block is always written with the same bytes. Whichever writes survive, every read must therefore return the original image.
+//! Each block is always written with the same bytes. Whichever writes survive, every read must therefore
+//! return the original image.
 
 use bytes::Bytes;
 use quorumfs_proto::Name;

@@ -1,4 +1,5 @@
-//! One mount links a new file into a directory of its own while the others unlink that file: a link that succeeds keeps the data (P1, P5).
+//! One mount links a new file into a directory of its own while the others unlink that file: a link that
+//! succeeds keeps the data (P1, P5).
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,10 @@
-//! Moves files in bursts while other mounts make conflicting changes. No fault may lose a file or destroy fsynced data (P1, P5).
+//! Moves files in bursts while other mounts make conflicting changes. No fault may lose a file or destroy
+//! fsynced data (P1, P5).
 //!
-//! A *job* has a fresh directory, so its owner can defer its operations. The owner writes and syncs the source files, runs one burst
-//! without `fsync`, and never returns to the directory. Later one other mount, the *rival*, may do conflicting work there, preferably
-//! while the owner is away. Since the rival starts after the burst has returned, the burst never removes the rival's data deliberately.
+//! A *job* has a fresh directory, so its owner can defer its operations. The owner writes and syncs the
+//! source files, runs one burst without `fsync`, and never returns to the directory. Later one other mount,
+//! the *rival*, may do conflicting work there, preferably while the owner is away. Since the rival starts
+//! after the burst has returned, the burst never removes the rival's data deliberately.
 
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -84,7 +86,8 @@ pub struct Moves {
     /// Jobs whose burst has returned and that have had no rival, oldest first.
     finished: Mutex<Vec<(Job, Receipt)>>,
     survivors: Survivors,
-    /// The directory and the sources of each job that copies. A source must stay unless its copy has taken its place.
+    /// The directory and the sources of each job that copies. A source must stay unless its copy has taken
+    /// its place.
     copied: Mutex<Vec<(String, Vec<u32>)>>,
 }
 
@@ -151,7 +154,8 @@ impl Moves {
                     .lock()
                     .push((job.directory.clone(), job.sources.clone()));
                 mount.mkdir_if_missing(&job.path("out")).await?;
-                // Unlike a copy, this file has no source that could stand in for it. It is small, so that it starts no commit.
+                // Unlike a copy, this file has no source that could stand in for it. It is small, so that it
+                // starts no commit.
                 mount.create(&job.path("out/log"), new, 100).await?;
                 self.survivors
                     .closed(&job.path("out/log"), new, mount.risk.receipt());
@@ -241,7 +245,8 @@ impl Moves {
         Ok(())
     }
 
-    /// Takes the latest jobs of mounts that are away. If there are none, occasionally takes a job of any other mount.
+    /// Takes the latest jobs of mounts that are away. If there are none, occasionally takes a job of any
+    /// other mount.
     fn take_jobs_of_others(&self, mount: &Mount) -> Vec<(Job, Receipt)> {
         let mut finished = self.finished.lock();
         let mut take_latest = |must_be_away: bool| {
@@ -292,7 +297,8 @@ impl Moves {
                 open.fsync().await
             })
             .await?;
-        // A late unlink or rename between the open and the fsync leaves the data in a file without a name, as on any filesystem.
+        // A late unlink or rename between the open and the fsync leaves the data in a file without a name, as
+        // on any filesystem.
         if mount.read(&file).await? == [value] {
             self.survivors.synced(&file, value);
         } else {
@@ -323,8 +329,8 @@ impl Moves {
                 }
             }
             Burst::Unlink if random_bool(0.4) => {
-                // Link by inode number, as the kernel does after a lookup that preceded the unlink. The two calls overlap then, so
-                // either may come first; a link that succeeds must keep the data.
+                // Link by inode number, as the kernel does after a lookup that preceded the unlink. The two
+                // calls overlap then, so either may come first; a link that succeeds must keep the data.
                 let link = format!("{}.link", job.directory);
                 match mount.link(job.inode, &link).await {
                     Err(FsError::NotFound | FsError::Stale) => return Ok(()),
@@ -384,7 +390,8 @@ impl Program for Moves {
         if jobs.is_empty() {
             return Box::pin(self.own_jobs(mount, 1));
         }
-        // Run the rivals concurrently, because each may block until the owner is evicted, and the owner returns soon after that.
+        // Run the rivals concurrently, because each may block until the owner is evicted, and the owner
+        // returns soon after that.
         let rivals = jobs
             .into_iter()
             .map(|(job, burst)| Process::start().run(self.be_rival(mount, job, burst)));

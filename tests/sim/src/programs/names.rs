@@ -1,7 +1,7 @@
 //! Creates and removes numbered names in one directory, and checks its lookups, listings and size (P1, P5).
 //!
-//! A name is created once, and removed at most once, by the same mount. A call must see every change that has returned before it
-//! began, or that an earlier call has seen. Each mount makes one call at a time here.
+//! A name is created once, and removed at most once, by the same mount. A call must see every change that has
+//! returned before it began, or that an earlier call has seen. Each mount makes one call at a time here.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! All mounts write below one tight quota: it is never exceeded without an eviction, and a successful close is never dropped (P1).
+//! All mounts write below one tight quota: it is never exceeded without an eviction, and a successful close
+//! is never dropped (P1).
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! Mounts race to create the same name with `mkdir` or O_EXCL. One of them wins, sees success and keeps the name (P4, P5).
+//! Mounts race to create the same name with `mkdir` or O_EXCL. One of them wins, sees success and keeps the
+//! name (P4, P5).
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,8 @@ const ROUND_MS: u64 = 300;
 struct Round {
     /// Mounts that have begun, and were not told that the name is taken.
     runners: Vec<u32>,
-    /// Mounts whose creation of the name succeeded. There can be more than one only after a crash or an eviction.
+    /// Mounts whose creation of the name succeeded. There can be more than one only after a crash or an
+    /// eviction.
     winners: Vec<(u32, Receipt)>,
 }
 

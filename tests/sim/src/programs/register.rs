@@ -1,5 +1,5 @@
-//! A register that all mounts write and read. It checks that attributes, data, names and snapshot creation are linearizable (P1,
-//! P5).
+//! A register that all mounts write and read. It checks that attributes, data, names and snapshot creation
+//! are linearizable (P1, P5).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +42,8 @@ struct Write {
     began: Duration,
     /// Set if the write has returned without an `fsync`.
     unsynced: Option<Receipt>,
-    /// Whether its `close` has failed. Its bytes may still wait on its mount, where other mounts need not see them.
+    /// Whether its `close` has failed. Its bytes may still wait on its mount, where other mounts need not see
+    /// them.
     is_unclosed: bool,
 }
 
@@ -79,8 +80,9 @@ impl Calls {
         outcome.or_else(|_| self.rebuild_history())
     }
 
-    /// A deferred write may be lost or late once its mount has crashed or may be evicted. It then counts as a write that never returned,
-    /// and its own mount's reads of the value prove nothing. All other calls must still be linearizable.
+    /// A deferred write may be lost or late once its mount has crashed or may be evicted. It then counts as a
+    /// write that never returned, and its own mount's reads of the value prove nothing. All other calls must
+    /// still be linearizable.
     fn rebuild_history(&mut self) -> Result<(), String> {
         self.history = History::default();
         for (value, write) in &self.writes {

@@ -1,5 +1,5 @@
-//! Editors save documents by rename, below a quota that some versions exceed. Either a call fails, or the new version is in place,
-//! and a version that has lost data never replaces an intact one (P1).
+//! Editors save documents by rename, below a quota that some versions exceed. Either a call fails, or the new
+//! version is in place, and a version that has lost data never replaces an intact one (P1).
 
 use futures::FutureExt as _;
 use quorumfs_proto::FsError;

@@ -1,8 +1,10 @@
-//! A service like a database: one [`server`] at a time keeps several files open below a quota that it often reaches. Nothing that the
-//! present owner has synced is ever undone, and no accepted write is dropped without a crash or a conflict (P1).
+//! A service like a database: one [`server`] at a time keeps several files open below a quota that it often
+//! reaches. Nothing that the present owner has synced is ever undone, and no accepted write is dropped
+//! without a crash or a conflict (P1).
 //!
-//! The service stays on its first mount until [`Service::move_away`]. Nobody else writes its files until then, so no absence may cause
-//! an error. A server that has been replaced keeps using its handles, and each of them must fail. The [`ledger`] judges the contents.
+//! The service stays on its first mount until [`Service::move_away`]. Nobody else writes its files until
+//! then, so no absence may cause an error. A server that has been replaced keeps using its handles, and each
+//! of them must fail. The [`ledger`] judges the contents.
 
 mod ledger;
 mod server;
@@ -90,8 +92,8 @@ pub struct Script {
     pub spare_bytes: usize,
     /// Whether a server locks one of its files.
     pub locks: bool,
-    /// Whether a new server rewrites all files, and then rests until the old one has ended, so that no later write hides damage.
-    /// Otherwise it starts with one file, and works on.
+    /// Whether a new server rewrites all files, and then rests until the old one has ended, so that no later
+    /// write hides damage. Otherwise it starts with one file, and works on.
     pub rewrites_all: bool,
     /// Whether the old mount is stopped rather than cut off.
     pub freezes: bool,
@@ -198,7 +200,8 @@ impl Service {
         receiver
     }
 
-    /// Lets another mount start a server. The owner's tenure must have ended, and it must stay away until that server is serving.
+    /// Lets another mount start a server. The owner's tenure must have ended, and it must stay away until
+    /// that server is serving.
     pub fn move_away(&self) {
         let mut state = self.state.lock();
         let running = state.owner.take().filter(|owner| !owner.risk.has_crashed());
@@ -208,7 +211,8 @@ impl Service {
         state.log.change_owner();
     }
 
-    /// Makes `mount` the owner if there is none. Returns the generation of the server that it should start, if any.
+    /// Makes `mount` the owner if there is none. Returns the generation of the server that it should start,
+    /// if any.
     fn claim(&self, mount: &Mount) -> Option<u32> {
         let mut state = self.state.lock();
         if state.former == Some(mount.number) {
@@ -224,8 +228,8 @@ impl Service {
         (owner.mount == mount.number && owner.phase == Phase::Starting).then_some(state.generation)
     }
 
-    /// Whether the owner's changes may fail although nobody else has written its files. A conflict of another program rejects the
-    /// overwrites that are queued behind it.
+    /// Whether the owner's changes may fail although nobody else has written its files. A conflict of another
+    /// program rejects the overwrites that are queued behind it.
     fn may_fail(&self, risk: &Risk) -> bool {
         (risk.may_be_evicted() && !self.is_alone) || risk.was_away_for_a_day()
     }

@@ -1,8 +1,9 @@
-//! The invariant of every run: acknowledged data exists intact in at least one place, unless a later operation deliberately removed it (P1).
+//! The invariant of every run: acknowledged data exists intact in at least one place, unless a later
+//! operation deliberately removed it (P1).
 //!
-//! Even with evictions and full disks, the source of a copy stays unless the copy has taken its place. A closed file, a successful
-//! link and an append are lost only if their mount crashes before an `fsync`. Writing and syncing a new file in a new directory never
-//! fails with EIO because of another file.
+//! Even with evictions and full disks, the source of a copy stays unless the copy has taken its place. A
+//! closed file, a successful link and an append are lost only if their mount crashes before an `fsync`.
+//! Writing and syncing a new file in a new directory never fails with EIO because of another file.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,8 @@ pub async fn values_in_trees(mount: &Mount, mut pending: Vec<String>) -> Outcome
                 let names = mount.list(&path).await?;
                 pending.extend(names.iter().map(|name| format!("{path}/{name}")));
             }
-            // An image has no values. Its rejected writes are completed from the current version, so it must equal the original.
+            // An image has no values. Its rejected writes are completed from the current version, so it must
+            // equal the original.
             Ok(_) if path.contains(images::PATH) => Images::new().check(mount, &path).await?,
             Ok(_) if service::has_file(&path) => {}
             Ok(_) => values.extend(mount.read(&path).await?),
@@ -68,7 +70,8 @@ impl Survivors {
         self.claim(&[value], None, format!("fsynced data is lost: {path}"));
     }
 
-    /// Records that the fsynced file `path` is about to be moved or replaced, which must leave one of `values`.
+    /// Records that the fsynced file `path` is about to be moved or replaced, which must leave one of
+    /// `values`.
     pub fn moving(&self, path: &str, values: &[u32]) {
         self.claim(values, None, format!("a moved file is in no place: {path}"));
     }

@@ -1,5 +1,5 @@
-//! Each mount saves files as Samba does, below a default ACL, and looks at those of the others. Every file has the ACL that goes with
-//! its mode, and the label that its writer set before that mode (P5).
+//! Each mount saves files as Samba does, below a default ACL, and looks at those of the others. Every file
+//! has the ACL that goes with its mode, and the label that its writer set before that mode (P5).
 //!
 //! The default ACL is on the root, so the other workloads of the run inherit it too.
 

@@ -1,4 +1,5 @@
-//! Two mounts take turns creating names in one directory. They and any third mount check its size and its names meanwhile (P5).
+//! Two mounts take turns creating names in one directory. They and any third mount check its size and its
+//! names meanwhile (P5).
 
 use parking_lot::Mutex;
 use rand::{random_bool, random_range};
@@ -21,7 +22,8 @@ const NAMES_MAX: usize = 100;
 pub struct Turns {
     names: Names,
     creators: Mutex<Vec<(u32, &'static Risk)>>,
-    /// The share of the rounds in which a third mount looks. The leader treats a directory with only two users differently.
+    /// The share of the rounds in which a third mount looks. The leader treats a directory with only two
+    /// users differently.
     visit_probability: f64,
     /// A removal can hide an old size, so most runs have none.
     removal_probability: f64,

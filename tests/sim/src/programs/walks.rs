@@ -1,5 +1,6 @@
-//! Mounts walk a small tree in order, as `ls -lR`, `grep -r`, `chmod -R` and `cp -r` do. That makes them prefetch, take leases in
-//! batches and defer rewrites. No walk may see a stale name, mode, size or content (P1, P5).
+//! Mounts walk a small tree in order, as `ls -lR`, `grep -r`, `chmod -R` and `cp -r` do. That makes them
+//! prefetch, take leases in batches and defer rewrites. No walk may see a stale name, mode, size or content
+//! (P1, P5).
 
 mod record;
 
@@ -28,7 +29,8 @@ const FIRST_MODE: u32 = 0o644;
 const SMALL_PIECE_BYTES: usize = 300;
 /// One such piece is inlined in a command, and two are not.
 const LARGE_PIECE_BYTES: usize = 17_000;
-/// Bounds the CPU time of a long run: after so many changes of a directory's files, only a waiting fault gets more.
+/// Bounds the CPU time of a long run: after so many changes of a directory's files, only a waiting fault gets
+/// more.
 const CHANGED_DIRECTORIES_MAX: usize = 30;
 
 #[derive(Clone, Copy)]
@@ -43,12 +45,14 @@ pub struct Walks {
     directories: BTreeMap<String, Names>,
     /// By path.
     files: BTreeMap<String, Mutex<Record>>,
-    /// The share of the walks that cover the whole tree. The others stay in one directory per mount, where it gets write leases.
+    /// The share of the walks that cover the whole tree. The others stay in one directory per mount, where it
+    /// gets write leases.
     roaming_probability: f64,
     changed_directories: AtomicUsize,
 }
 
-/// Sometimes waits for so long that other mounts change what was prefetched, or that buffered changes are committed.
+/// Sometimes waits for so long that other mounts change what was prefetched, or that buffered changes are
+/// committed.
 async fn hesitate() {
     if random_bool(0.02) {
         sleep_up_to(2_500).await;

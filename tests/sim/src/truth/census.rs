@@ -1,7 +1,8 @@
 //! Finds the replicas on a simulated disk that would survive a power failure at this moment.
 //!
-//! It reads segments as `node/docs/internals/formats.md` describes them, and must not use the node's code or ask a node. It finds the
-//! chunks that consist of one [value](crate::content), as each file of the [user](super::user) does.
+//! It reads segments as `node/docs/internals/formats.md` describes them, and must not use the node's code or
+//! ask a node. It finds the chunks that consist of one [value](crate::content), as each file of the
+//! [user](super::user) does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,7 +114,8 @@ impl Census {
         replicas.map(|replica| replica.value).chain(self.logged_values())
     }
 
-    /// Returns a place in each replica of `value`, unless it is so short that it shares that page with other records.
+    /// Returns a place in each replica of `value`, unless it is so short that it shares that page with other
+    /// records.
     pub fn places(&self, value: u32) -> Vec<Place> {
         let replicas = self
             .replicas()
@@ -124,7 +126,8 @@ impl Census {
         }))
     }
 
-    /// Returns the inline data that the log keeps for the chunk store. Once a node has stored it, the log entry no longer counts.
+    /// Returns the inline data that the log keeps for the chunk store. Once a node has stored it, the log
+    /// entry no longer counts.
     pub fn logged_values(&self) -> impl Iterator<Item = u32> {
         let values = self.logs.values().flat_map(|log| &log.values).copied();
         values.filter(|value| !self.ever_stored.contains(value))

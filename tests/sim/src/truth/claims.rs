@@ -14,7 +14,8 @@ const LOSS_DELAY: Duration = Duration::from_secs(8);
 /// A claim that has stood for this long must be true, whatever keeps a member from working.
 const OUTAGE_DELAY: Duration = Duration::from_secs(30);
 
-/// Fails if a status claims to survive a failure that would stop the cluster or lose a file. Only `working` members count.
+/// Fails if a status claims to survive a failure that would stop the cluster or lose a file. Only `working`
+/// members count.
 pub fn check(site: &Site, status: &Value, working: &Slots) -> anyhow::Result<()> {
     let claim = &status["health"]["survives"];
     let count = |name: &str| {

@@ -1,6 +1,7 @@
 //! Checks that no node reports a healthy cluster while damage that a node has seen is unrepaired.
 //!
-//! The simulated disk tells whether a node has read a bad byte, and the census whether the replica has been replaced.
+//! The simulated disk tells whether a node has read a bad byte, and the census whether the replica has been
+//! replaced.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,8 @@ const CODES: [&str; 4] = [
     "replicas_missing",
 ];
 
-/// Records which flaws have been read. No node may have started since they were made, because a start reads without verifying.
+/// Records which flaws have been read. No node may have started since they were made, because a start reads
+/// without verifying.
 pub fn note_reads(site: &Site) {
     for flaw in site.flaws.borrow_mut().iter_mut() {
         flaw.is_seen = flaw.volume.was_flaw_read(flaw.place.file, flaw.place.offset);

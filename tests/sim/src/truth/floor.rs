@@ -1,7 +1,8 @@
-//! Checks that no node deletes an intact replica unless the floor remains: min(max(replicas, f + 1), data members).
+//! Checks that no node deletes an intact replica unless the floor remains: min(max(replicas, f + 1), data
+//! members).
 //!
-//! A deletion may have been confirmed just before a change or a loss. The floor is therefore the lowest since the cluster last
-//! converged, and the replicas that were destroyed since then still count.
+//! A deletion may have been confirmed just before a change or a loss. The floor is therefore the lowest since
+//! the cluster last converged, and the replicas that were destroyed since then still count.
 
 use std::collections::BTreeMap;
 

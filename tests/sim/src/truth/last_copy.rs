@@ -1,7 +1,9 @@
-//! Checks that the last intact replica of an acknowledged, undeleted file is never freed without the administrator's consent.
+//! Checks that the last intact replica of an acknowledged, undeleted file is never freed without the
+//! administrator's consent.
 //!
-//! No fault destroys the last replica, so there is no excuse: the check also applies during a recovery, to replicas that cannot be read
-//! at the moment, and to files that the running cluster has forgotten. Consent takes a file off the lists of the [`Site`].
+//! No fault destroys the last replica, so there is no excuse: the check also applies during a recovery, to
+//! replicas that cannot be read at the moment, and to files that the running cluster has forgotten. Consent
+//! takes a file off the lists of the [`Site`].
 
 use std::collections::BTreeSet;
 

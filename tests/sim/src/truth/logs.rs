@@ -1,6 +1,7 @@
 //! Finds the inline data in a file of the Raft log that would survive a power failure at this moment.
 //!
-//! It follows the batches as `node/docs/internals/formats.md` describes them, and recognizes the data by its bytes.
+//! It follows the batches as `node/docs/internals/formats.md` describes them, and recognizes the data by its
+//! bytes.
 
 use quorumfs_machines::DurableFile;
 

@@ -1,19 +1,20 @@
-//! Judges a run by what is on the disks: whether P2 holds at every moment, the cluster converges, and the status tells the truth.
+//! Judges a run by what is on the disks: whether P2 holds at every moment, the cluster converges, and the
+//! status tells the truth.
 //!
-//! It must not use the product's rules, its table or its counts. It takes only Raft's members and voters from the nodes, and asks them
-//! whether they are still rebalancing.
+//! It must not use the product's rules, its table or its counts. It takes only Raft's members and voters from
+//! the nodes, and asks them whether they are still rebalancing.
 //!
 //! A run fails unless all of this holds:
 //!
-//! - At each acknowledgement, and at each later census, each file is on f + 1 members, and not only in a zone whose loss the voters
-//!   would survive. The replicas that the current round has destroyed still count. So does inline data in a node's log, until that
-//!   node has stored it.
+//! - At each acknowledgement, and at each later census, each file is on f + 1 members, and not only in a zone
+//!   whose loss the voters would survive. The replicas that the current round has destroyed still count. So
+//!   does inline data in a node's log, until that node has stored it.
 //! - Every read returns the right data, and a write fails only with ENOSPC after a disk was full.
-//! - After each round, every file has all its replicas, in two zones if there are two, and enough members vote. One run in four also
-//!   waits until no excess replica is left.
+//! - After each round, every file has all its replicas, in two zones if there are two, and enough members
+//!   vote. One run in four also waits until no excess replica is left.
 //! - After a round, no node claims that the cluster survives a failure that it would not.
-//! - No data is stored below the mount point of an unmounted disk. Nodes that have all lost their home disks do not bootstrap a new
-//!   cluster.
+//! - No data is stored below the mount point of an unmounted disk. Nodes that have all lost their home disks
+//!   do not bootstrap a new cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -196,7 +197,8 @@ pub async fn wait_until_safe(site: &Site) {
     }
 }
 
-/// Waits until a member with a new home disk has taken its old place, even if the cluster has lost a file that is not counted.
+/// Waits until a member with a new home disk has taken its old place, even if the cluster has lost a file
+/// that is not counted.
 pub async fn wait_until_rebuilt(site: &Site, host: &Host) {
     wait_until("a member is rebuilt (P7)", async || {
         // A new incarnation has no view before it has joined.

@@ -1,4 +1,5 @@
-//! The true state of a run: its machines and disks, the files that were acknowledged, and what has been destroyed.
+//! The true state of a run: its machines and disks, the files that were acknowledged, and what has been
+//! destroyed.
 //!
 //! Only the [`View`] comes from the nodes. No borrow is held across an await.
 
@@ -67,7 +68,8 @@ pub struct Disk {
 pub enum Erasure {
     /// The disk is in the node's disk list, so it must stay out of service.
     Listed,
-    /// The node has not recorded the disk yet, or has lost its list, so it initializes the disk like any new one.
+    /// The node has not recorded the disk yet, or has lost its list, so it initializes the disk like any new
+    /// one.
     Unlisted,
 }
 
@@ -184,11 +186,13 @@ pub struct Site {
     pub hosts: Vec<Host>,
     pub view: RefCell<View>,
     pub files: RefCell<BTreeMap<u32, Acknowledged>>,
-    /// The acknowledged files that the running cluster has forgotten, because one of its nodes was restored from an image.
+    /// The acknowledged files that the running cluster has forgotten, because one of its nodes was restored
+    /// from an image.
     pub stranded: RefCell<BTreeMap<u32, Acknowledged>>,
     /// The replicas that were made corrupt or unreadable, until the cluster has converged.
     pub flaws: RefCell<Vec<Flaw>>,
-    /// The replicas that this round has destroyed, as value and slot. They count for P2, which promises nothing beyond f losses.
+    /// The replicas that this round has destroyed, as value and slot. They count for P2, which promises
+    /// nothing beyond f losses.
     pub destroyed: RefCell<BTreeSet<(u32, usize)>>,
     /// The disks, the files or the view have changed since the last check.
     pub needs_check: Cell<bool>,

@@ -1,6 +1,7 @@
 //! Checks that no snapshot is deleted early while the real disks have space.
 //!
-//! No snapshot expires during a run, and only a fault can fill a disk. Absent, new and lost disks are not a shortage.
+//! No snapshot expires during a run, and only a fault can fill a disk. Absent, new and lost disks are not a
+//! shortage.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! A model of the files and snapshots, which decides what must fit and which snapshots must exist.
 //!
-//! The model learns only the IDs, names and kinds of snapshots from the cluster. It derives their contents, ages, sizes and
-//! protection from the calls that were made and from the true time, by the rules in `node/docs/space.md`. It does no I/O.
+//! The model learns only the IDs, names and kinds of snapshots from the cluster. It derives their contents,
+//! ages, sizes and protection from the calls that were made and from the true time, by the rules in
+//! `node/docs/space.md`. It does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +13,12 @@ pub const MINUTE_S: i64 = 60;
 pub const HOUR_S: i64 = 3600;
 pub const DAY_S: i64 = 86_400;
 pub const BLOCK_BYTES: usize = 64 << 10;
-/// The cluster judges ages once a minute, and a failover costs it some seconds. The oracle therefore relies on a result only if it
-/// also holds this many seconds earlier and later.
+/// The cluster judges ages once a minute, and a failover costs it some seconds. The oracle therefore relies
+/// on a result only if it also holds this many seconds earlier and later.
 const SLACK_S: i64 = 2 * MINUTE_S;
 
-/// The content of a file: a number for each block, which is unique to the write that produced it. A hole is 0.
+/// The content of a file: a number for each block, which is unique to the write that produced it. A hole
+/// is 0.
 pub type Blocks = Vec<u32>;
 /// Files by path.
 pub type Tree = BTreeMap<String, Blocks>;
@@ -34,7 +36,8 @@ pub struct Known {
 pub struct Oracle {
     pub live: Tree,
     pub snapshots: BTreeMap<SnapshotId, Known>,
-    /// The times at which a shortage that still lasts may have begun. During a shortage, ages count from its beginning.
+    /// The times at which a shortage that still lasts may have begun. During a shortage, ages count from its
+    /// beginning.
     pub short_since_s: Vec<i64>,
 }
 
@@ -81,7 +84,8 @@ impl Oracle {
         by_age.chain(by_choice).map(|known| known.id).collect()
     }
 
-    /// Returns the automatic snapshots that show the start of a minute, hour or day that the default schedule keeps.
+    /// Returns the automatic snapshots that show the start of a minute, hour or day that the default schedule
+    /// keeps.
     pub fn unexpired(&self, now_s: i64) -> Vec<&Known> {
         let Schedule {
             minutes, hours, days, ..

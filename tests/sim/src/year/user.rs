@@ -1,7 +1,7 @@
 //! Makes calls on a mount, mirrors them in the [`Oracle`], and checks the cluster against it after each call.
 //!
-//! Only one file changes between two listings of the snapshots. A new snapshot therefore equals the model, except that each block of
-//! that file may be old or new.
+//! Only one file changes between two listings of the snapshots. A new snapshot therefore equals the model,
+//! except that each block of that file may be old or new.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -17,7 +17,8 @@ use crate::files::{Mount, Outcome};
 use crate::trace::tell;
 
 pub const DISK_BYTES: u64 = 256 << 20;
-/// The data that must fit. The rest of a disk is for the log, the metadata, the reserves, and dead bytes that await compaction.
+/// The data that must fit. The rest of a disk is for the log, the metadata, the reserves, and dead bytes that
+/// await compaction.
 pub const FITTING_BYTES: u64 = 192 << 20;
 pub const DIRECTORIES: [&str; 4] = ["/documents", "/images", "/scratch", "/flood"];
 /// Maximum time that a change may wait for space.
@@ -55,7 +56,8 @@ pub struct User {
 }
 
 impl User {
-    /// Writes and syncs new data in some ranges of blocks, creating the file if necessary. Returns whether there was space.
+    /// Writes and syncs new data in some ranges of blocks, creating the file if necessary. Returns whether
+    /// there was space.
     pub async fn write(&mut self, path: &str, ranges: impl IntoIterator<Item = Range<usize>>) -> bool {
         let old = self.oracle.live.get(path).cloned();
         let (mut new, ranges) = (old.clone().unwrap_or_default(), Vec::from_iter(ranges));
@@ -140,8 +142,8 @@ impl User {
         self.follow_snapshots(None).await;
     }
 
-    /// Call this right after a suspension that began at `from_s`. The leader may have proposed one deletion just before it, and cannot
-    /// take that back, so this one deletion is judged by the time of its proposal.
+    /// Call this right after a suspension that began at `from_s`. The leader may have proposed one deletion
+    /// just before it, and cannot take that back, so this one deletion is judged by the time of its proposal.
     pub async fn note_deletion_in_flight(&mut self, from_s: i64) {
         let (listed, oracle) = (self.mount.snapshots().await, &mut self.oracle);
         let overtaken = oracle.snapshots.keys().copied().find(|id| {
@@ -243,7 +245,8 @@ impl User {
         Ok(bytes.chunks(BLOCK_BYTES).map(value).collect())
     }
 
-    /// Compares all names and up to `files_max` files of a snapshot, or of the live filesystem, with the model.
+    /// Compares all names and up to `files_max` files of a snapshot, or of the live filesystem, with the
+    /// model.
     pub async fn compare(&mut self, id: Option<SnapshotId>, files_max: usize) {
         let (root, files) = match id.map(|id| &self.oracle.snapshots[&id]) {
             Some(known) => (format!("/.snapshots/{}", known.name), &known.files),

@@ -1,8 +1,8 @@
 //! Reads a thread's pending signals from `/proc`, and determines their effect.
 //!
-//! A page fault on this mount, or a fork, can hold the lock of the caller's address space while it waits for this process.
-//! `/proc/TID/status` can be read without that lock. `/proc/TID/stat` cannot, so it is read only for exiting threads that no
-//! longer have an address space.
+//! A page fault on this mount, or a fork, can hold the lock of the caller's address space while it waits for
+//! this process. `/proc/TID/status` can be read without that lock. `/proc/TID/stat` cannot, so it is read
+//! only for exiting threads that no longer have an address space.
 
 use std::fs;
 
@@ -21,8 +21,8 @@ const NON_TERMINATING: SignalSet = set(&[
     libc::SIGTTOU,
 ]);
 
-/// Signals with which a person or a service manager requests termination. A handler for one of them should run soon.
-/// Other signals have other uses (timers, children, profilers, reloads).
+/// Signals with which a person or a service manager requests termination. A handler for one of them should
+/// run soon. Other signals have other uses (timers, children, profilers, reloads).
 const TERMINATION_REQUESTS: SignalSet = set(&[libc::SIGINT, libc::SIGQUIT, libc::SIGTERM]);
 
 /// PF_EXITING of linux/sched.h.
@@ -49,8 +49,8 @@ pub(super) enum SignalState {
     Fatal,
 }
 
-/// Returns the effect of the pending signals of `thread`; [`SignalState::None`] if the thread does not exist or its status cannot
-/// be read.
+/// Returns the effect of the pending signals of `thread`; [`SignalState::None`] if the thread does not exist
+/// or its status cannot be read.
 pub(super) fn signal_state(thread: u32) -> SignalState {
     // Both files contain the thread's name, which the kernel may have truncated in the middle of a character.
     let read = |file: &str| {
@@ -68,7 +68,8 @@ pub(super) fn signal_state(thread: u32) -> SignalState {
     }
 }
 
-/// Whether `/proc/TID/status` shows an address space. An exiting thread releases its address space before it closes its files.
+/// Whether `/proc/TID/status` shows an address space. An exiting thread releases its address space before it
+/// closes its files.
 fn has_address_space(status: &str) -> bool {
     status.lines().any(|line| line.starts_with("VmSize:"))
 }
@@ -100,8 +101,8 @@ fn parse_status(status: &str) -> Option<SignalState> {
     })
 }
 
-/// Whether `/proc/TID/stat` shows a thread that exits because of a signal and is closing its files. (An application that
-/// exits by itself waits until its files are written, as close(2) does.)
+/// Whether `/proc/TID/stat` shows a thread that exits because of a signal and is closing its files. (An
+/// application that exits by itself waits until its files are written, as close(2) does.)
 fn is_being_killed(stat: &str) -> bool {
     // The name, in parentheses, may contain anything. Field 3 follows it.
     let Some((_, fields)) = stat.rsplit_once(") ") else {

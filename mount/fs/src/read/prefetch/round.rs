@@ -1,6 +1,8 @@
-//! Selects the guesses of one round: whatever is missing from the caches within the windows of the walks. This module does no I/O.
+//! Selects the guesses of one round: whatever is missing from the caches within the windows of the walks.
+//! This module does no I/O.
 //!
-//! A window covers the rest of the application's directory with its subdirectories, and then the rest of the directories above.
+//! A window covers the rest of the application's directory with its subdirectories, and then the rest of the
+//! directories above.
 
 use quorumfs_proto::query::{GUESSES_MAX, Guess};
 use quorumfs_proto::{Extent, FileKind, InodeNumber};
@@ -57,7 +59,8 @@ pub(super) fn head_of(extents: &[Extent], end: u64) -> Vec<Extent> {
         .collect()
 }
 
-/// Adds the guesses of one walk to a round. Its methods return `None` once the window, the credit or the round is used up.
+/// Adds the guesses of one walk to a round. Its methods return `None` once the window, the credit or the
+/// round is used up.
 pub(super) struct Selection<'a, C: Cluster> {
     pub(super) mount: &'a Mount<C>,
     pub(super) leased: &'a Leased<C>,
@@ -74,14 +77,16 @@ impl<'a, C: Cluster> Selection<'a, C> {
     pub(super) fn select(mut self) {
         self.walk.is_due = false;
         let path = self.walk.path.clone();
-        // The trees below the root tend to have different users, whom a write lease blocks if this mount vanishes.
+        // The trees below the root tend to have different users, whom a write lease blocks if this mount
+        // vanishes.
         let takes_write_leases = matches!(self.kind, Kind::DirectoryLeases | Kind::FileLeases);
         path.into_iter()
             .filter(|directory| !takes_write_leases || *directory != InodeNumber::ROOT)
             .try_for_each(|directory| self.add_entries(directory, 0));
     }
 
-    /// Adds the entries of `directory` that the application may still use, or the listing that will show them.
+    /// Adds the entries of `directory` that the application may still use, or the listing that will show
+    /// them.
     fn add_entries(&mut self, directory: InodeNumber, depth: usize) -> Option<()> {
         let names = self
             .leased
@@ -144,7 +149,8 @@ impl<'a, C: Cluster> Selection<'a, C> {
             .map_or(USUAL_ENTRIES, |directory| directory.size)
     }
 
-    /// Returns whether the listing was added. One that exceeds a round is left to the application, whose own query then matters little.
+    /// Returns whether the listing was added. One that exceeds a round is left to the application, whose own
+    /// query then matters little.
     fn add_listing(&mut self, directory: InodeNumber, depth: usize) -> Option<bool> {
         let entries = self.entries_of(directory);
         let bytes = (entries + 1) * ENTRY_BYTES;
@@ -222,7 +228,8 @@ impl<'a, C: Cluster> Selection<'a, C> {
         Some(())
     }
 
-    /// Records that `inode` is within the window. Returns whether this round must request it, with `bytes` of data.
+    /// Records that `inode` is within the window. Returns whether this round must request it, with `bytes` of
+    /// data.
     fn expect(&mut self, inode: InodeNumber, cost: u64, is_missing: bool, bytes: u64) -> Option<bool> {
         let paid = self.walk.expected.get(&inode).map_or(0, |expected| expected.cost);
         let is_needed = is_missing && paid < cost;

@@ -1,14 +1,17 @@
 //! Follows an application through a tree, and decides how much to guess around it. This module does no I/O.
 //!
-//! The candidates are the entries that the application has not used, nearest first. Once it has used enough files of a directory, in
-//! any order, that directory is *dense*, and so is one with enough dense subdirectories. A miss there *opens* it: all its unused
-//! entries become candidates, and not only those ahead. An order thus matters only where the candidates exceed the window.
+//! The candidates are the entries that the application has not used, nearest first. Once it has used enough
+//! files of a directory, in any order, that directory is *dense*, and so is one with enough dense
+//! subdirectories. A miss there *opens* it: all its unused entries become candidates, and not only those
+//! ahead. An order thus matters only where the candidates exceed the window.
 //!
 //! Invariants:
 //! - Guesses stay below the highest directory in which two different entries were used.
-//! - The *window* limits the cost of the candidates. A hit widens it by twice its cost, and a miss outside open directories halves it.
-//!   Consecutive misses open a closed window ever more rarely, so random accesses fetch little that they do not need.
-//! - Data and leases are paid from a *credit* that grows with the window. Only a hit refunds a guess, so skipped ones use it up.
+//! - The *window* limits the cost of the candidates. A hit widens it by twice its cost, and a miss outside
+//!   open directories halves it. Consecutive misses open a closed window ever more rarely, so random accesses
+//!   fetch little that they do not need.
+//! - Data and leases are paid from a *credit* that grows with the window. Only a hit refunds a guess, so
+//!   skipped ones use it up.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -28,12 +31,14 @@ const WINDOW_MIN: u64 = 64 << 10;
 const MISSES_PER_ATTEMPT_MAX: u32 = 32;
 /// This many misses in visited directories mean that another pass has begun.
 const RETURNS_MAX: u32 = 8;
-/// A directory is dense when this many of its files have been used, and one in this many. Opening it multiplies their cost by that.
+/// A directory is dense when this many of its files have been used, and one in this many. Opening it
+/// multiplies their cost by that.
 const DENSE_USES_MIN: u64 = 4;
 const SPARSENESS_MAX: u64 = 24;
 /// A dense subdirectory counts as this many files.
 const SUBDIRECTORY_USES: u64 = 2;
-/// The calls for one file are one use, unless this many other files were used between them, as by other threads.
+/// The calls for one file are one use, unless this many other files were used between them, as by other
+/// threads.
 const RECENT_FILES_MAX: usize = 16;
 /// A file's data is guessed only if it costs at most this many times as much as a file that was read.
 const SIZE_RATIO_MAX: u64 = 4;
@@ -85,14 +90,16 @@ struct Entry {
     name: Name,
 }
 
-/// The measures of which entries are near each other: by inode number, by name, and as they are listed. The last one wins a tie.
+/// The measures of which entries are near each other: by inode number, by name, and as they are listed. The
+/// last one wins a tie.
 const ORDERS: [fn(&Entry, &Entry) -> Ordering; 3] = [
     |a, b| a.inode.cmp(&b.inode),
     |a, b| a.name.cmp(&b.name),
     |a, b| a.cookie.cmp(&b.cookie),
 ];
 
-/// One value for the subdirectories of a directory, and one for its files. Some applications visit the files first.
+/// One value for the subdirectories of a directory, and one for its files. Some applications visit the files
+/// first.
 #[derive(Debug, Default)]
 struct ByKind<T> {
     directories: T,
@@ -126,7 +133,8 @@ pub(super) struct Expected {
 pub(super) struct Walk {
     pub(super) window: u64,
     pub(super) credit: u64,
-    /// The most data that is guessed of one file. It is zero until the application reads, because some only open files.
+    /// The most data that is guessed of one file. It is zero until the application reads, because some only
+    /// open files.
     pub(super) head_bytes_max: u64,
     /// The directory of the latest use, and those above it in which guesses are made.
     pub(super) path: Vec<InodeNumber>,
@@ -142,7 +150,8 @@ pub(super) struct Walk {
     visits: HashMap<InodeNumber, Visit, RandomState>,
     /// The misses since the last hit.
     misses: u32,
-    /// Those in directories that were visited before. They are counted apart, because an application returns to the ones above it.
+    /// Those in directories that were visited before. They are counted apart, because an application returns
+    /// to the ones above it.
     returns: u32,
     /// The cost of the hits since the walk was last due.
     consumed: u64,
@@ -167,7 +176,8 @@ impl Walk {
         self.head_bytes_max = self.head_bytes_max.max(similar.min(SMALL_FILE_BYTES_MAX));
     }
 
-    /// Whether one of the next rounds will probably bring the file `inode`, wherever it lies in its directory.
+    /// Whether one of the next rounds will probably bring the file `inode`, wherever it lies in its
+    /// directory.
     pub(super) fn is_about_to_guess(&self, inode: InodeNumber, places: &Places) -> bool {
         let above = std::iter::successors(Some(inode), |at| Some(places.peek(at)?.0));
         self.is_due
@@ -267,7 +277,8 @@ impl Walk {
         }
     }
 
-    /// Opens the dense directories above a miss. Returns the cost of the guesses that this permits, which each directory does once.
+    /// Opens the dense directories above a miss. Returns the cost of the guesses that this permits, which
+    /// each directory does once.
     fn open_dense(&mut self) -> u64 {
         let mut granted = 0;
         for directory in &self.path {
@@ -281,7 +292,8 @@ impl Walk {
         granted
     }
 
-    /// Sets the path to all directories above `inode`. Returns whether this use has extended the walk to a higher one.
+    /// Sets the path to all directories above `inode`. Returns whether this use has extended the walk to a
+    /// higher one.
     fn move_to(&mut self, kind: Kind, inode: InodeNumber, places: &Places) -> bool {
         self.recent.push_front(inode);
         self.recent.truncate(if kind.concerns_files() {
@@ -329,7 +341,8 @@ impl Walk {
         is_extended
     }
 
-    /// Returns the entries of `directory` that lie ahead of the application, and then, if it is open, those behind.
+    /// Returns the entries of `directory` that lie ahead of the application, and then, if it is open, those
+    /// behind.
     pub(super) fn entries(
         &mut self,
         kind: Kind,

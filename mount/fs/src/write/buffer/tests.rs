@@ -111,7 +111,8 @@ proptest! {
             prop_assert_eq!(active, buffer.active_bytes);
             prop_assert_eq!(buffer.cells.values().sum::<u64>(), active);
         }
-        // The dirty bytes, overlaid on the committed ones, must match the model both in the window and at the end.
+        // The dirty bytes, overlaid on the committed ones, must match the model both in the window and at the
+        // end.
         let (from, length) = window;
         let mut seen = vec![None; length as usize];
         for (at, byte) in seen.iter_mut().enumerate() {

@@ -1,7 +1,8 @@
 //! Decides whether a write at an offset is accepted into the buffer, or committed before it returns.
 //!
-//! Invariant: a write is buffered only if space is ample ([`crate::write::space`]), if it needs no quota, or if the allowance of a write
-//! lease covers it. Any other write bypasses the buffer, so its failure affects no accepted data and leaves no error behind.
+//! Invariant: a write is buffered only if space is ample ([`crate::write::space`]), if it needs no quota, or
+//! if the allowance of a write lease covers it. Any other write bypasses the buffer, so its failure affects
+//! no accepted data and leaves no error behind.
 
 use std::sync::Arc;
 
@@ -68,7 +69,8 @@ impl<C: Cluster> Committer<C> {
         Ok(())
     }
 
-    /// Buffers pages of a shared mapping. The application has stored to them long ago, so they cannot be refused.
+    /// Buffers pages of a shared mapping. The application has stored to them long ago, so they cannot be
+    /// refused.
     pub(crate) async fn write_pages(
         self: &Arc<Self>,
         file: &Arc<OpenFile<Put<C>>>,

@@ -1,16 +1,20 @@
 //! Appends that wait for their commit.
 //!
-//! The cluster determines their offset at the commit. A sole writer may defer short appends instead ([`crate::write_back`]).
+//! The cluster determines their offset at the commit. A sole writer may defer short appends instead
+//! ([`crate::write_back`]).
 //!
-//! An append is one command, so its bytes are contiguous. But a kernel request carries at most 1 MiB and 256 pages, so a write of up
-//! to 1 MiB may arrive in two parts if its buffer is unaligned or it has several buffers. The kernel holds the inode lock meanwhile,
-//! so the second part is this mount's next append to the file. The total length is known for write(2), but not for other calls.
+//! An append is one command, so its bytes are contiguous. But a kernel request carries at most 1 MiB and 256
+//! pages, so a write of up to 1 MiB may arrive in two parts if its buffer is unaligned or it has several
+//! buffers. The kernel holds the inode lock meanwhile, so the second part is this mount's next append to the
+//! file. The total length is known for write(2), but not for other calls.
 //!
-//! - An append that may be a first part ([`may_continue`]) is acknowledged and held. If the next append fits, both share a command,
-//!   which is harmless if they were separate writes. Held bytes are dirty data: they are committed before all later writes, by the
-//!   next commit or read of the file or by age, and a failure is recorded for the file's handles.
-//! - A second part is joined to the first before it waits for anything. A commit can therefore wait for it while holding the commit
-//!   lock, and a queued close that the second part waits for commits both parts together.
+//! - An append that may be a first part ([`may_continue`]) is acknowledged and held. If the next append fits,
+//!   both share a command, which is harmless if they were separate writes. Held bytes are dirty data: they
+//!   are committed before all later writes, by the next commit or read of the file or by age, and a failure
+//!   is recorded for the file's handles.
+//! - A second part is joined to the first before it waits for anything. A commit can therefore wait for it
+//!   while holding the commit lock, and a queued close that the second part waits for commits both parts
+//!   together.
 
 use std::sync::Arc;
 
@@ -26,8 +30,8 @@ use crate::write::send::{Requester, Source};
 use crate::write::space::Space;
 use crate::{Cluster, OpenInode, Put};
 
-/// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight buffers. With 64 KiB pages,
-/// this covers only a single buffer.
+/// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight
+/// buffers. With 64 KiB pages, this covers only a single buffer.
 const SECOND_PART_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of bytes per command.
@@ -96,7 +100,8 @@ impl<C: Cluster> Committer<C> {
         Ok(())
     }
 
-    /// Whether a whole append to `open_inode` fits its quotas. Holding its first part accepts it, and sending that alone would split it.
+    /// Whether a whole append to `open_inode` fits its quotas. Holding its first part accepts it, and sending
+    /// that alone would split it.
     async fn quotas_fit_append(&self, open_inode: &OpenInode<C>) -> Result<bool, FsError> {
         if self.write_back.space_for(open_inode.inode) == Space::Ample {
             return Ok(true);
@@ -121,8 +126,8 @@ impl<C: Cluster> Committer<C> {
     }
 }
 
-/// Whether an append of `bytes` may be the first part of a write of at most [`APPEND_BYTES_MAX`]. `more_bytes` is the
-/// length of the rest, if known.
+/// Whether an append of `bytes` may be the first part of a write of at most [`APPEND_BYTES_MAX`].
+/// `more_bytes` is the length of the rest, if known.
 fn may_continue(bytes: usize, more_bytes: Option<u64>) -> bool {
     may_be_first_part(bytes)
         && more_bytes.is_none_or(|more| more > 0 && bytes as u64 + more <= APPEND_BYTES_MAX as u64)

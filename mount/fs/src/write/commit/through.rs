@@ -1,8 +1,8 @@
-//! Commits the writes that bypass the buffer. Those that arrive while a command is in flight share the next one
-//! ([`crate::write::group`]).
+//! Commits the writes that bypass the buffer. Those that arrive while a command is in flight share the next
+//! one ([`crate::write::group`]).
 //!
-//! If the cluster rejects a group, for example at a quota, each member is sent again alone, so only those fail that do not fit. If the
-//! outcome is unknown, all of them fail.
+//! If the cluster rejects a group, for example at a quota, each member is sent again alone, so only those
+//! fail that do not fit. If the outcome is unknown, all of them fail.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,10 +1,11 @@
 //! Records which worker may use a single-node volume, and fences a worker that is detached.
 //!
-//! The record is the directory `csi/attachments/KEY` with one subdirectory, `on-WORKER` or `leaving-WORKER`. It has no file data, so that
-//! a volume can be detached and deleted on full disks.
+//! The record is the directory `csi/attachments/KEY` with one subdirectory, `on-WORKER` or `leaving-WORKER`.
+//! It has no file data, so that a volume can be detached and deleted on full disks.
 //!
-//! Invariant: no other worker is attached while one still has a token. A worker checks the record *after* it has obtained its token, and
-//! a detach changes the record *before* it lists the tokens to revoke, so one of the two notices the other.
+//! Invariant: no other worker is attached while one still has a token. A worker checks the record *after* it
+//! has obtained its token, and a detach changes the record *before* it lists the tokens to revoke, so one of
+//! the two notices the other.
 
 use anyhow::{bail, ensure};
 use tonic::Status;
@@ -84,7 +85,8 @@ impl Attachment<'_> {
         Ok(())
     }
 
-    /// Ends the access of `worker`, or of all workers. Afterwards, nothing that its mounts write reaches the volume.
+    /// Ends the access of `worker`, or of all workers. Afterwards, nothing that its mounts write reaches the
+    /// volume.
     pub fn detach(&self, worker: Option<&str>) -> anyhow::Result<()> {
         let is_meant = |holder: &&str| worker.is_none_or(|worker| worker == *holder);
         if let Some(name) = self.entry()? {

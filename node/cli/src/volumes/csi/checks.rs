@@ -1,4 +1,5 @@
-//! Validates the fields of requests. Nothing that a user has asked for is ignored: what the driver cannot do is an error.
+//! Validates the fields of requests. Nothing that a user has asked for is ignored: what the driver cannot do
+//! is an error.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use tonic::Status;
 use super::NAME;
 use super::ids::VolumeId;
 
-/// The mount options that a class or volume may have. Those that name local files are missing, as are `suid` and `dev`.
+/// The mount options that a class or volume may have. Those that name local files are missing, as are `suid`
+/// and `dev`.
 const FLAGS: &str = "ro rw sync async dirsync exec noexec nosuid nodev nosymfollow noatime nodiratime relatime strictatime lazytime \
     nosnapdir allow_idmap defaults";
 const SETTINGS: &str = "durability timeout cache_ms extent-cache snapdir";

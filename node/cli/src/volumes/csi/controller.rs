@@ -1,6 +1,8 @@
-//! The controller service: creates, copies, expands, attaches and deletes volumes. A snapshot is a copy that is kept aside.
+//! The controller service: creates, copies, expands, attaches and deletes volumes. A snapshot is a copy that
+//! is kept aside.
 //!
-//! Invariants: a volume never appears without its quota, its mode and all its files. A static volume is never deleted.
+//! Invariants: a volume never appears without its quota, its mode and all its files. A static volume is never
+//! deleted.
 
 use std::sync::Arc;
 
@@ -301,7 +303,8 @@ impl Controller {
     }
 }
 
-/// Returns the volume or snapshot `name` in `parent`. If there is none, it publishes the draft that `prepare` returns.
+/// Returns the volume or snapshot `name` in `parent`. If there is none, it publishes the draft that `prepare`
+/// returns.
 fn find_or_create<'a>(
     cluster: &Cluster,
     parent: &str,
@@ -328,7 +331,8 @@ fn find_or_create<'a>(
     Ok((handle, Description::read(cluster, &format!("{parent}/{name}"))?))
 }
 
-/// Copies `source` into `draft`, and returns the size. Fails if the draft was swept and created again meanwhile.
+/// Copies `source` into `draft`, and returns the size. Fails if the draft was swept and created again
+/// meanwhile.
 fn copy(cluster: &Cluster, draft: &Draft<'_>, source: &str) -> anyhow::Result<u64> {
     let before = store::inode_of(cluster, &draft.path())?;
     let bytes = draft.copy(source)?;

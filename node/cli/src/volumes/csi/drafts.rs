@@ -1,7 +1,9 @@
-//! Drafts: the directories in which volumes, snapshots and attachments are prepared, so that each appears whole, by a rename.
+//! Drafts: the directories in which volumes, snapshots and attachments are prepared, so that each appears
+//! whole, by a rename.
 //!
-//! Invariants: the temporary snapshot of a clone exists only while its draft does, so listing the drafts finds all leftovers. A draft
-//! that this process is working on is never swept, and one of another worker only after a day.
+//! Invariants: the temporary snapshot of a clone exists only while its draft does, so listing the drafts
+//! finds all leftovers. A draft that this process is working on is never swept, and one of another worker
+//! only after a day.
 
 use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
@@ -155,7 +157,8 @@ impl Draft<'_> {
         format!("{}/{name}", self.path())
     }
 
-    /// Closes the draft to all users but root. With `files`, it also sets the owner and mode of an empty volume.
+    /// Closes the draft to all users but root. With `files`, it also sets the owner and mode of an empty
+    /// volume.
     ///
     /// The HTTP API cannot set a mode, so this mounts the cluster for a moment.
     pub fn set_permissions(&self, files: Option<Parameters>) -> anyhow::Result<()> {
@@ -195,7 +198,8 @@ impl Draft<'_> {
         self.drafts.end_mount(self.cluster, &self.name)
     }
 
-    /// Fills the draft with the files of `source` as they are at one moment, sharing their data. Returns their size in bytes.
+    /// Fills the draft with the files of `source` as they are at one moment, sharing their data. Returns
+    /// their size in bytes.
     ///
     /// The snapshot is deleted again, because it retains the old data of the entire cluster.
     pub fn copy(&self, source: &str) -> anyhow::Result<u64> {

@@ -1,7 +1,8 @@
 //! The IDs of volumes and snapshots, and their directories in the cluster.
 //!
-//! The driver's own directories lie outside those of Docker, where pruning could reach them. Their IDs are `NAME@INODE`, so a late call
-//! cannot hit a successor of the same name. The ID of a static volume is the path of any directory.
+//! The driver's own directories lie outside those of Docker, where pruning could reach them. Their IDs are
+//! `NAME@INODE`, so a late call cannot hit a successor of the same name. The ID of a static volume is the
+//! path of any directory.
 
 use std::fmt;
 

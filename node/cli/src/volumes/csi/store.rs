@@ -1,4 +1,5 @@
-//! Finds the driver's volumes and snapshots in the cluster. Each is a directory with its files and a description, which never changes.
+//! Finds the driver's volumes and snapshots in the cluster. Each is a directory with its files and a
+//! description, which never changes.
 
 use anyhow::{Context as _, bail};
 use quorumfs_api::files::FileEntry;

@@ -1,9 +1,11 @@
-//! The node service: staging mounts a volume in the state directory, and publishing binds that mount to a pod's directory.
+//! The node service: staging mounts a volume in the state directory, and publishing binds that mount to a
+//! pod's directory.
 //!
 //! The staging path only names a user of the mount, so a volume with several such paths still has one mount.
 //!
-//! Invariants: publishing succeeds only when the mount table shows the volume's live mount on the target, so no pod writes to the bare
-//! directory. Unpublishing needs neither the cluster nor a live mount, and removes only an empty directory.
+//! Invariants: publishing succeeds only when the mount table shows the volume's live mount on the target, so
+//! no pod writes to the bare directory. Unpublishing needs neither the cluster nor a live mount, and removes
+//! only an empty directory.
 
 use std::fs;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
@@ -30,7 +32,8 @@ use crate::volumes::contact::Contact;
 use crate::volumes::host::{Host, Unmount};
 use crate::volumes::probes::Condition;
 
-/// The prefixes of the two kinds of paths in a volume's list of users. A target is listed once it is complete.
+/// The prefixes of the two kinds of paths in a volume's list of users. A target is listed once it is
+/// complete.
 const STAGED: &str = "staged at ";
 const PUBLISHED: &str = "published at ";
 
@@ -54,7 +57,8 @@ impl Worker {
         self.acquire(&id, staging, &access).map(|_| Empty {})
     }
 
-    /// Returns the volume's live mount. The kubelet does not stage again after a crash or a reboot, so publishing also calls this.
+    /// Returns the volume's live mount. The kubelet does not stage again after a crash or a reboot, so
+    /// publishing also calls this.
     fn acquire(&self, id: &VolumeId, staging: &str, access: &Access) -> anyhow::Result<Mount> {
         let key = id.key();
         self.host.acquire(&key, Some(&format!("{STAGED}{staging}")), || {
@@ -227,7 +231,8 @@ impl Worker {
     }
 }
 
-/// Returns the spelling of `path` in the mount table. The last name is not looked up, because it may be a mount that hangs.
+/// Returns the spelling of `path` in the mount table. The last name is not looked up, because it may be a
+/// mount that hangs.
 fn resolved(path: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new(path);
     let (true, Some(parent), Some(name)) = (path.is_absolute(), path.parent(), path.file_name()) else {
@@ -279,7 +284,8 @@ fn bind(source: &Mount, target: &Path, attributes: u64) -> anyhow::Result<()> {
         .or_cannot("mount the volume on", target)
 }
 
-/// Sets the flags before the bind mount appears, because a later remount would not reach its copies in other namespaces.
+/// Sets the flags before the bind mount appears, because a later remount would not reach its copies in other
+/// namespaces.
 fn bind_restricted(source: &Path, target: &Path, attributes: u64) -> nix::Result<()> {
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
     // SAFETY: the path ends with NUL.

@@ -1,7 +1,7 @@
 //! The volumes of Docker and Podman in a cluster: the subdirectories of one directory.
 //!
-//! Invariants: a volume never appears without its quota, and every step can be repeated after a failure. The token of a deleted
-//! directory neither protects a later volume of the same name, nor permits deleting it.
+//! Invariants: a volume never appears without its quota, and every step can be repeated after a failure. The
+//! token of a deleted directory neither protects a later volume of the same name, nor permits deleting it.
 
 use std::path::Path;
 
@@ -96,9 +96,11 @@ impl Catalog {
         self.cluster.renew_token(&own_token_name()?, &path, store)
     }
 
-    /// Gives up this machine's token for a volume that is not mounted anywhere, and deletes the files if it was the last one.
+    /// Gives up this machine's token for a volume that is not mounted anywhere, and deletes the files if it
+    /// was the last one.
     ///
-    /// An engine prunes every volume that its own containers do not need, so its request cannot speak for other machines.
+    /// An engine prunes every volume that its own containers do not need, so its request cannot speak for
+    /// other machines.
     pub fn remove(&self, name: &VolumeName) -> anyhow::Result<()> {
         let (path, own_name) = (self.path(name), own_token_name()?);
         let (exists, tokens) = retry(SESSION_TIMEOUT, || {

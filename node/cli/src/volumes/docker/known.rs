@@ -1,11 +1,11 @@
 //! Remembers which volumes the cluster has, for the time when it is unavailable.
 //!
-//! Docker takes any error or timeout for "no such volume", and gives the container an empty local one. The plugin cannot claim all
-//! names instead: Docker queries every plugin for new local volumes too, and both engines would report a `volume create` as done
-//! without sending it.
+//! Docker takes any error or timeout for "no such volume", and gives the container an empty local one. The
+//! plugin cannot claim all names instead: Docker queries every plugin for new local volumes too, and both
+//! engines would report a `volume create` as done without sending it.
 //!
-//! Invariants: a name is forgotten only if the cluster says that it is gone, in a response to a query that began after the last
-//! change. The file is replaced atomically and durably, and only when it is out of date.
+//! Invariants: a name is forgotten only if the cluster says that it is gone, in a response to a query that
+//! began after the last change. The file is replaced atomically and durably, and only when it is out of date.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,7 +1,8 @@
 //! Restarts the containers that hold a dead or replaced mount, which an engine still counts as running.
 //!
 //! Invariants:
-//! - A slow mount restarts nothing, nor does a revoked one that is still in place. Containers without a restart policy are left alone.
+//! - A slow mount restarts nothing, nor does a revoked one that is still in place. Containers without a
+//!   restart policy are left alone.
 //! - All affected containers stop before any starts, so no running process is given the new mount.
 //! - Their list is stored before the first one stops, so a plugin that was killed starts them later.
 //! - No engine is called under a volume's lock, because the engine calls the plugin.
@@ -25,7 +26,8 @@ use crate::volumes::request::VolumeName;
 
 /// No volume can have this name.
 const FILE: &str = ".restarts.json";
-/// The pause before the next restart for a volume. It doubles with each, until the volume has worked for longer than the maximum.
+/// The pause before the next restart for a volume. It doubles with each, until the volume has worked for
+/// longer than the maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// After this time, an engine's command is repeated later.
@@ -49,7 +51,8 @@ pub struct Restarts {
     pending: BTreeMap<VolumeName, BTreeSet<Container>>,
     /// The time of each volume's last attempt, and the pause that follows it.
     attempts: HashMap<VolumeName, (Instant, Duration)>,
-    /// The outdated bind mounts of containers that are not restarted, so that the engines are not asked about them again.
+    /// The outdated bind mounts of containers that are not restarted, so that the engines are not asked about
+    /// them again.
     tolerated: HashMap<VolumeName, BTreeSet<(String, PathBuf)>>,
 }
 
@@ -152,7 +155,8 @@ impl Engine {
             .with_context(|| format!("`{self} {}` failed", arguments[0]))
     }
 
-    /// Returns the running containers of a volume that have a restart policy, and one of the devices in `binds`.
+    /// Returns the running containers of a volume that have a restart policy, and one of the devices in
+    /// `binds`.
     fn affected(
         self,
         name: &VolumeName,

@@ -1,15 +1,15 @@
 //! Decides when to run an audit. This module does no I/O and reads no clock.
 //!
-//! The leader starts audits, and other nodes request them from it. Besides the regular interval, an audit is due when a new leader
-//! or a recently started node has not been audited yet, and when a node finds inconsistent rows. Audits are spaced out, because
-//! each one reads all metadata.
+//! The leader starts audits, and other nodes request them from it. Besides the regular interval, an audit is
+//! due when a new leader or a recently started node has not been audited yet, and when a node finds
+//! inconsistent rows. Audits are spaced out, because each one reads all metadata.
 
 use std::time::{Duration, Instant};
 
 /// The delay before a new leader is audited. [`SPACING`] limits the rate if leaders change frequently.
 const AFTER_CHANGE: Duration = Duration::from_secs(30);
-/// The delay before a started node requests an audit. It is longer than a new leader's delay, because the leader's audit covers
-/// all nodes.
+/// The delay before a started node requests an audit. It is longer than a new leader's delay, because the
+/// leader's audit covers all nodes.
 const AFTER_START: Duration = Duration::from_secs(60);
 /// Minimum time between audits, unless the configured interval is shorter.
 const SPACING: Duration = Duration::from_secs(60);

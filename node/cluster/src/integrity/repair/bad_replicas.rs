@@ -1,12 +1,14 @@
 //! Follows each bad replica of this node until it is repaired or no longer needed.
 //!
 //! Invariants:
-//! - Unreadable is not corrupt. A quarantined replica is read again with growing pauses, and returns to service if it verifies.
-//! - It is freed here only when an intact replica has just been verified, on this node or another. The sweep frees those of dead
-//!   chunks.
-//! - No replica is reported as intact while it may be freed on another member's word. Two nodes with flapping disks could otherwise
-//!   each free theirs because of the other's.
-//! - A replica counts as repaired only after a check, also if it is held again because the node has restarted or a disk has returned.
+//! - Unreadable is not corrupt. A quarantined replica is read again with growing pauses, and returns to
+//!   service if it verifies.
+//! - It is freed here only when an intact replica has just been verified, on this node or another. The sweep
+//!   frees those of dead chunks.
+//! - No replica is reported as intact while it may be freed on another member's word. Two nodes with flapping
+//!   disks could otherwise each free theirs because of the other's.
+//! - A replica counts as repaired only after a check, also if it is held again because the node has restarted
+//!   or a disk has returned.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +36,8 @@ const REST_FACTOR: u32 = 4;
 /// The first pause before something that could not be read is tried again. It doubles with each attempt.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_mins(10);
-/// Maximum number of bad replicas that are stored. The scrub finds the others again, because their disk counts as failing.
+/// Maximum number of bad replicas that are stored. The scrub finds the others again, because their disk
+/// counts as failing.
 const STORED_MAX: usize = 64 << 10;
 /// Maximum number of bad replicas in one round. A disk that fails all reads can have millions.
 const ROUND_REPLICAS_MAX: usize = 4096;
@@ -74,7 +77,8 @@ pub(super) struct BadReplica {
 struct Round {
     /// An intact replica is held here.
     repaired: Vec<ChunkId>,
-    /// Those of `repaired` that were in quarantine before the check. Any other record of the chunk is the intact one itself.
+    /// Those of `repaired` that were in quarantine before the check. Any other record of the chunk is the
+    /// intact one itself.
     replaced: Vec<ChunkId>,
     /// The replica is gone, and this node needs no other.
     obsolete: Vec<ChunkId>,

@@ -1,8 +1,8 @@
-//! The file `damage` in the data directory: the known bad replicas, and the errors of each disk. Without it, a restart would make a
-//! damaged node look healthy until its next scrub pass.
+//! The file `damage` in the data directory: the known bad replicas, and the errors of each disk. Without it,
+//! a restart would make a damaged node look healthy until its next scrub pass.
 //!
-//! The file exists only while there is something to remember. It is a hint: a node checks each listed replica again. All functions
-//! block.
+//! The file exists only while there is something to remember. It is a hint: a node checks each listed replica
+//! again. All functions block.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;

@@ -1,15 +1,17 @@
 //! Finds corrupt replicas, quarantines them, and replaces them with intact ones.
 //!
-//! The scrub ([`Repair::start`]) regularly reads all local chunks at a limited rate, and checks their CRCs and SHA-256. Corruption
-//! is also detected by reads from clients and peers ([`Repair::report_corrupt`]), and by requests to verify a file ([`verify`]).
+//! The scrub ([`Repair::start`]) regularly reads all local chunks at a limited rate, and checks their CRCs
+//! and SHA-256. Corruption is also detected by reads from clients and peers ([`Repair::report_corrupt`]), and
+//! by requests to verify a file ([`verify`]).
 //!
-//! A reported replica is checked again. If it is corrupt, it immediately stops counting as held, and recovery fetches a replacement.
-//! `bad_replicas` follows it from then on, and `damage_file` remembers it across restarts. Each is counted once, however it was found,
-//! and is in exactly one state: repaired, obsolete (dead or intact on its assigned nodes), or under repair. A chunk under repair
-//! is reported as unrepairable if every node has responded and none has an intact replica.
+//! A reported replica is checked again. If it is corrupt, it immediately stops counting as held, and recovery
+//! fetches a replacement. `bad_replicas` follows it from then on, and `damage_file` remembers it across
+//! restarts. Each is counted once, however it was found, and is in exactly one state: repaired, obsolete
+//! (dead or intact on its assigned nodes), or under repair. A chunk under repair is reported as unrepairable
+//! if every node has responded and none has an intact replica.
 //!
-//! The metadata is scrubbed at startup and then hourly, at the same rate. The aim is to find corruption before a query does, so that
-//! the node can be rebuilt while its peers are still intact.
+//! The metadata is scrubbed at startup and then hourly, at the same rate. The aim is to find corruption
+//! before a query does, so that the node can be rebuilt while its peers are still intact.
 
 mod bad_replicas;
 mod damage_file;
@@ -49,8 +51,8 @@ use quorumfs_runtime::wall_clock::unix_ms;
 const READ_ATTEMPTS_MAX: u32 = 3;
 /// The number of chunks that fill a slice however small they are.
 const SLICE_CHUNKS_MAX: usize = (SLICE_BYTES / CHUNK_COST_BYTES) as usize;
-/// Fixed cost per chunk for rate limiting, which covers a disk read and a metadata lookup. Without it, a million small files would
-/// keep a CPU and the disk permanently busy.
+/// Fixed cost per chunk for rate limiting, which covers a disk read and a metadata lookup. Without it, a
+/// million small files would keep a CPU and the disk permanently busy.
 const CHUNK_COST_BYTES: u64 = 16 << 10;
 /// Bytes verified between two checks of the rate.
 const SLICE_BYTES: u64 = 4 << 20;
@@ -58,11 +60,13 @@ const SLICE_BYTES: u64 = 4 << 20;
 const SAVE_INTERVAL_MS: u64 = 5_000;
 /// The factor by which the scrub slows down while this node transfers bulk data for clients.
 const BUSY_SLOWDOWN: u64 = 4;
-/// Maximum interval between scrub passes while a disk keeps producing errors, so that its damage is found and its recovery is seen.
+/// Maximum interval between scrub passes while a disk keeps producing errors, so that its damage is found and
+/// its recovery is seen.
 const FAILING_DISK_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks for lost chunks that quarantined files may have.
 const SALVAGE_INTERVAL: Duration = Duration::from_secs(10);
-/// A failing disk stays a problem for this many probe intervals, so that the webhook reports it even if scrub passes are short.
+/// A failing disk stays a problem for this many probe intervals, so that the webhook reports it even if scrub
+/// passes are short.
 const CALM_PROBES: u64 = 12;
 /// Maximum time until a change of the disks' errors is stored.
 const RECORD_INTERVAL: Duration = Duration::from_secs(10);
@@ -208,8 +212,8 @@ impl Repair {
         repair
     }
 
-    /// Reports that this node's replica of `id` is corrupt. The replica is checked again. If it is corrupt, it is no longer served
-    /// when this returns, and a replacement has been requested.
+    /// Reports that this node's replica of `id` is corrupt. The replica is checked again. If it is corrupt,
+    /// it is no longer served when this returns, and a replacement has been requested.
     pub async fn report_corrupt(self: &Arc<Self>, id: ChunkId, reason: String) {
         let repair = Arc::clone(self);
         let handled = quorumfs_runtime::blocking(move || repair.quarantine(id, &reason)).await;
@@ -279,7 +283,8 @@ impl Repair {
         self.save().await;
         *saved_at = Some(Instant::now());
         outcome.context("the scrub pass is interrupted")?;
-        // The wait has steps, because the interval changes with the data, and a restart must find the time that has passed.
+        // The wait has steps, because the interval changes with the data, and a restart must find the time
+        // that has passed.
         Ok(Step::IdleFor(self.due_in().min(ScrubPolicy::SHORT_INTERVAL)))
     }
 
@@ -313,7 +318,8 @@ impl Repair {
         }
     }
 
-    /// Verifies the first of `ids`, up to about [`SLICE_BYTES`] or 0.1 s at the rate limit. Returns their [`cost_bytes`]. Blocking.
+    /// Verifies the first of `ids`, up to about [`SLICE_BYTES`] or 0.1 s at the rate limit. Returns their
+    /// [`cost_bytes`]. Blocking.
     fn scrub_slice(&self, ids: Vec<ChunkId>) -> anyhow::Result<u64> {
         let most = SLICE_BYTES.min(self.bytes_per_s() / 10);
         let mut bytes = 0;
@@ -325,7 +331,8 @@ impl Repair {
                 _ => 0,
             };
             self.state.lock().pass.examined(id, verified);
-            // Charge for corrupt replicas too, so that a failing disk is not loaded more heavily than a healthy one.
+            // Charge for corrupt replicas too, so that a failing disk is not loaded more heavily than a
+            // healthy one.
             bytes += cost_bytes(1, length.into());
             if bytes >= most {
                 break;
@@ -334,7 +341,8 @@ impl Repair {
         Ok(bytes)
     }
 
-    /// Records a failed read, and returns whether to skip the replica. If not, the scrub pauses and then retries it.
+    /// Records a failed read, and returns whether to skip the replica. If not, the scrub pauses and then
+    /// retries it.
     fn should_skip(&self, id: ChunkId, reason: &str) -> bool {
         let mut state = self.state.lock();
         let attempts = match state.unreadable {
@@ -350,7 +358,8 @@ impl Repair {
     fn check_replica(&self, id: ChunkId) -> ReplicaCheck {
         let named = self.named(id).map(|record| (record.sha256, record.length));
         let reason = match self.context.content.verify(id) {
-            // This is not a disk error: different data was stored under the same ID, and this node cannot tell which is right.
+            // This is not a disk error: different data was stored under the same ID, and this node cannot
+            // tell which is right.
             Ok(found) if named.is_some_and(|named| named != found) => {
                 "its checksums are valid, but its SHA-256 differs from that in the metadata".to_string()
             }
@@ -464,7 +473,8 @@ impl Repair {
         }
     }
 
-    /// Returns how many replicas on this node were found to be corrupt since it started, and how many of them were replaced.
+    /// Returns how many replicas on this node were found to be corrupt since it started, and how many of them
+    /// were replaced.
     pub fn bad_and_repaired(&self) -> (u64, u64) {
         let state = self.state.lock();
         (state.found_corrupt, state.repaired)

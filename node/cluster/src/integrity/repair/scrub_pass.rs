@@ -1,7 +1,9 @@
-//! Scrub progress. A scrub pass visits all local chunks in ID order. Its progress and its age are saved periodically, so that a
-//! restart neither repeats a pass nor postpones the next one. The date is used only to estimate how long the node was down.
+//! Scrub progress. A scrub pass visits all local chunks in ID order. Its progress and its age are saved
+//! periodically, so that a restart neither repeats a pass nor postpones the next one. The date is used only
+//! to estimate how long the node was down.
 //!
-//! The file has 112 bytes: a magic number, the counters, and a CRC-32C. A corrupt file only restarts the pass.
+//! The file has 112 bytes: a magic number, the counters, and a CRC-32C. A corrupt file only restarts the
+//! pass.
 //!
 //! All numbers are little-endian and have 8 bytes:
 //!
@@ -85,7 +87,8 @@ impl ScrubPass {
         self.bytes += u64::from(length);
     }
 
-    /// Completes the scrub pass: no chunk follows the cursor, and the next scrub pass starts at the beginning.
+    /// Completes the scrub pass: no chunk follows the cursor, and the next scrub pass starts at the
+    /// beginning.
     pub fn complete(&mut self, now_unix_ms: u64) {
         *self = ScrubPass {
             completed: self.completed + 1,

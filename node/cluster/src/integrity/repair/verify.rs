@@ -1,5 +1,5 @@
-//! Verifies one file on demand. Every node reads its replicas of the file's chunks from disk, and the request waits for corrupt or
-//! missing replicas to be repaired.
+//! Verifies one file on demand. Every node reads its replicas of the file's chunks from disk, and the request
+//! waits for corrupt or missing replicas to be repaired.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::replication::ReplicaCheck;
 use crate::replication::peers::{VERIFY_IDS_MAX, confirmed};
 use quorumfs_metadata::{Failure, StorageFault};
 
-/// Maximum number of chunks per request, which cover up to 2 GiB. For a file with more chunks, the response says where to continue.
+/// Maximum number of chunks per request, which cover up to 2 GiB. For a file with more chunks, the response
+/// says where to continue.
 const CHUNKS_MAX: usize = 2048;
 /// Extents looked up per query.
 const EXTENTS_PAGE: u32 = 1024;
@@ -57,8 +58,8 @@ struct Wanted {
 }
 
 impl Repair {
-    /// Makes every member verify its replicas of the file at `path`, starting at offset `from`, and waits for any repairs. `shown` is
-    /// the path to display in the result.
+    /// Makes every member verify its replicas of the file at `path`, starting at offset `from`, and waits for
+    /// any repairs. `shown` is the path to display in the result.
     pub async fn verify_file(
         self: &Arc<Self>,
         path: Vec<Name>,
@@ -91,8 +92,8 @@ impl Repair {
         Ok(file_result(shown, &wanted, &members, &said, &repaired, belongs))
     }
 
-    /// Verifies this node's replicas, quarantines corrupt ones, and requests replacements for corrupt and missing ones. Blocking
-    /// work runs on other threads.
+    /// Verifies this node's replicas, quarantines corrupt ones, and requests replacements for corrupt and
+    /// missing ones. Blocking work runs on other threads.
     pub async fn verify_own(self: &Arc<Self>, ids: Vec<ChunkId>) -> Vec<ReplicaCheck> {
         let count = ids.len();
         let repair = Arc::clone(self);
@@ -131,7 +132,8 @@ impl Repair {
         verdicts
     }
 
-    /// Waits a limited time for `member` to repair its corrupt or missing replicas. Returns those that were repaired.
+    /// Waits a limited time for `member` to repair its corrupt or missing replicas. Returns those that were
+    /// repaired.
     async fn wait_for_repairs(
         self: &Arc<Self>,
         member: &Member,
@@ -152,7 +154,8 @@ impl Repair {
                     }
                 }
             };
-            // A corrupt replica no longer counts as held, so a held replica must be its replacement, which was verified on arrival.
+            // A corrupt replica no longer counts as held, so a held replica must be its replacement, which
+            // was verified on arrival.
             repaired.extend(confirmed(&open, held));
             open.retain(|id| !repaired.contains(id));
             let lost = self.recovery.lost();
@@ -243,7 +246,8 @@ fn file_result(
             };
             let is_good = state == ReplicaState::Healthy || repaired;
             node.repaired += u64::from(repaired);
-            // If the chunk is assigned to other nodes, its corrupt replica has been removed and needs no replacement.
+            // If the chunk is assigned to other nodes, its corrupt replica has been removed and needs no
+            // replacement.
             not_healthy |= repaired || matches!(state, ReplicaState::Missing | ReplicaState::Corrupt);
             not_repaired |= belongs && !is_good;
             good |= is_good;

@@ -1,12 +1,13 @@
 //! Carries out the [requested](super::removal) removals of members.
 //!
 //! 1. The member loses its vote ([`voting`](super::voting)). So far, only the leader knows of the request.
-//! 2. The table marks the member as leaving. From now on the removal survives elections and restarts, the member's replicas do not
-//!    count for new commands, and the rebalancer moves its groups.
+//! 2. The table marks the member as leaving. From now on the removal survives elections and restarts, the
+//!    member's replicas do not count for new commands, and the rebalancer moves its groups.
 //! 3. The member leaves the Raft membership.
 //!
-//! Invariants: a leaving member does not vote. A member is removed only when it has no groups, and the others hold enough replicas of
-//! everything, including the chunks of commands that still counted on it. Only an administrator can waive that.
+//! Invariants: a leaving member does not vote. A member is removed only when it has no groups, and the others
+//! hold enough replicas of everything, including the chunks of commands that still counted on it. Only an
+//! administrator can waive that.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,8 @@ pub(super) struct Departures {
     pub requested: BTreeSet<Slot>,
     /// The members that are removed without waiting for their data.
     pub lost: BTreeSet<Slot>,
-    /// The members that did not respond when their removal was requested, or since. Other silent members may just be restarting.
+    /// The members that did not respond when their removal was requested, or since. Other silent members may
+    /// just be restarting.
     pub dead: BTreeSet<Slot>,
     /// Why the last round could not proceed.
     pub obstacle: Option<String>,
@@ -103,8 +105,8 @@ impl MembershipChanges {
         &slots & &self.member_slots()
     }
 
-    /// Marks one of the `requested` members as out if it does not respond. Its successor as a voter may need replicas that exist only
-    /// after its data has been rebuilt, and it cannot start leaving while it votes.
+    /// Marks one of the `requested` members as out if it does not respond. Its successor as a voter may need
+    /// replicas that exist only after its data has been rebuilt, and it cannot start leaving while it votes.
     async fn rebuild_dead(&self, table: &LayoutTable, requested: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         let goal = || Goal {
             copies: self.copies_in(table),
@@ -171,8 +173,8 @@ impl MembershipChanges {
         Ok(())
     }
 
-    /// Checks that others have verified every chunk of the members in `drained`, which may have its only intact replica. A dead
-    /// member cannot take part in that.
+    /// Checks that others have verified every chunk of the members in `drained`, which may have its only
+    /// intact replica. A dead member cannot take part in that.
     async fn require_handed_over(
         &self,
         table: &LayoutTable,
@@ -200,7 +202,8 @@ impl MembershipChanges {
         Ok(())
     }
 
-    /// A sole voter's replica is enough for a write, but running members in `drained` must not take the only other one with them.
+    /// A sole voter's replica is enough for a write, but running members in `drained` must not take the only
+    /// other one with them.
     async fn require_second_replica(
         &self,
         table: &LayoutTable,
@@ -222,11 +225,13 @@ impl MembershipChanges {
         }
     }
 
-    /// Removes the members that were declared lost, and retires the records of slots without a member. The members from before a
-    /// disaster recovery are only out: their data is rebuilt where possible, but they are awaited.
+    /// Removes the members that were declared lost, and retires the records of slots without a member. The
+    /// members from before a disaster recovery are only out: their data is rebuilt where possible, but they
+    /// are awaited.
     async fn forget_lost(&self, table: &LayoutTable) -> Result<(), ChangeError> {
         let _turn = self.turn().await;
-        // A member that has returned is neither lost nor dead, even if it misses a later request for its status.
+        // A member that has returned is neither lost nor dead, even if it misses a later request for its
+        // status.
         for slot in self.member_slots().iter().filter(|slot| self.responds(**slot)) {
             let mut departures = self.departures.lock();
             departures.lost.remove(slot);

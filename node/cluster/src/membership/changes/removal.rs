@@ -1,4 +1,5 @@
-//! Handles requests to remove members: refuses impossible ones, and reports the progress. [`departure`](super::departure) does the work.
+//! Handles requests to remove members: refuses impossible ones, and reports the progress.
+//! [`departure`](super::departure) does the work.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,7 +37,8 @@ pub enum DataLoss {
 }
 
 impl MembershipChanges {
-    /// Removes the members in `slots`. If that takes long, it continues in the background, and the result is what it waits for.
+    /// Removes the members in `slots`. If that takes long, it continues in the background, and the result is
+    /// what it waits for.
     pub async fn remove(
         &self,
         slots: &BTreeSet<Slot>,
@@ -81,7 +83,8 @@ impl MembershipChanges {
         if table.is_some() {
             return self.depart(&slots, data_loss, deadline).await;
         }
-        // A dead member keeps the feature level from rising, so there must be a way to get rid of it without a table.
+        // A dead member keeps the feature level from rising, so there must be a way to get rid of it without
+        // a table.
         let _turn = self.turn().await;
         if data_loss == DataLoss::Accept && !slots.iter().any(|slot| self.votes(*slot)) {
             return self.release_lost(slots).await.map(|()| None);
@@ -122,7 +125,8 @@ impl MembershipChanges {
         }
     }
 
-    /// While the planner is paused, only voters store data, so no removal may cost a remaining member its vote.
+    /// While the planner is paused, only voters store data, so no removal may cost a remaining member its
+    /// vote.
     fn require_odd_voters(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         let voters = self.voter_slots();
         let staying = &(&self.member_slots() - slots) - &self.departing();
@@ -136,7 +140,8 @@ impl MembershipChanges {
         Ok(())
     }
 
-    /// Starts the removal of `slots` unless it is impossible, and waits until `deadline`. Returns what it still waits for.
+    /// Starts the removal of `slots` unless it is impossible, and waits until `deadline`. Returns what it
+    /// still waits for.
     async fn depart(
         &self,
         slots: &BTreeSet<Slot>,
@@ -153,7 +158,8 @@ impl MembershipChanges {
                 && !slots.is_subset(&self.departing())
             {
                 let departing = slots | &self.departing();
-                // A replacement that has just joined would be overlooked, and the cluster would give up votes and replicas.
+                // A replacement that has just joined would be overlooked, and the cluster would give up votes
+                // and replicas.
                 let staying = &self.member_slots() - &departing;
                 if let Some(slot) = staying.iter().find(|slot| !table.members.contains_key(slot)) {
                     return Err(unavailable(format!(
@@ -204,7 +210,8 @@ impl MembershipChanges {
         }
         let copies = self.copies_in(after);
         let claims = self.space.claims();
-        // Removing dead members is a repair, which may use more space than a planned move. A brief silence costs no snapshot.
+        // Removing dead members is a repair, which may use more space than a planned move. A brief silence
+        // costs no snapshot.
         let is_dead = |slot: &Slot| self.is_unreachable(*slot);
         let is_out = |slot: &Slot| is_dead(slot) && !takes_groups(table, *slot);
         let free_percent = if departing.iter().all(is_dead) {

@@ -1,11 +1,13 @@
 //! Moves the votes to the members that [`voters`] chooses.
 //!
 //! Invariants:
-//! - Voters that need more or other replicas than the current ones are proposed only after the data has those replicas.
+//! - Voters that need more or other replicas than the current ones are proposed only after the data has those
+//!   replicas.
 //! - The leader never proposes voters without itself, or without a reachable majority.
 //! - A member that is leaving gains no vote.
 //!
-//! Each round makes at most one change, and derives it from the table and the membership, so a new leader simply continues.
+//! Each round makes at most one change, and derives it from the table and the membership, so a new leader
+//! simply continues.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -53,7 +55,8 @@ impl MembershipChanges {
                 && next == Voters::from([self.context.consensus.id()])
                 && !groups_allow(table, &current, &next)
             {
-                // The departing voter keeps its groups for as long as it votes, so a member that stays must take the second vote.
+                // The departing voter keeps its groups for as long as it votes, so a member that stays must
+                // take the second vote.
                 next.extend(
                     ready
                         .iter()
@@ -137,7 +140,8 @@ impl MembershipChanges {
             }
             next.insert(own);
         } else if next.len() == 1 && current.len() > 2 && !groups_allow(table, current, &next) {
-            // A sole voter must hold everything, and gets it only once the other members have lost their votes and are leaving.
+            // A sole voter must hold everything, and gets it only once the other members have lost their
+            // votes and are leaving.
             next.extend(ready.iter().find(|node| **node != own && current.contains(node)));
         }
         if !groups_allow(table, current, &next) {
@@ -148,7 +152,8 @@ impl MembershipChanges {
         } else {
             None
         };
-        // The reports may be seconds old, and a joint configuration without a majority would stop the cluster.
+        // The reports may be seconds old, and a joint configuration without a majority would stop the
+        // cluster.
         self.health.refresh().await;
         let _turn = self.turn().await;
         require_majority(&next, &self.able_to_vote())?;
@@ -175,7 +180,8 @@ fn improvements(table: &LayoutTable, current: &Voters, ready: &[NodeId]) -> Vec<
     let wanted = voters::wanted_count(table, current.len());
     let mut sets = vec![nodes_in(slots_of(current), current, ready)];
     if wanted < current.len() {
-        // Votes that are given up to survive the loss of a zone are kept until the members for that are ready.
+        // Votes that are given up to survive the loss of a zone are kept until the members for that are
+        // ready.
         let ideal = Vec::from_iter(voters::wanted(table, &BTreeSet::from_iter(slots_of(current))));
         let is_as_good =
             |next: &Voters| has_dominant_zone(table, &ideal) || !has_dominant_zone(table, &slots_of(next));
@@ -218,8 +224,8 @@ fn require_majority(voters: &Voters, ready: &[NodeId]) -> Result<(), ChangeError
     )))
 }
 
-/// Whether `next` promises to survive a failure that replicas which are enough for `current` might not survive. Two voters are only
-/// a step on the way to one, and promise nothing.
+/// Whether `next` promises to survive a failure that replicas which are enough for `current` might not
+/// survive. Two voters are only a step on the way to one, and promise nothing.
 fn needs_other_replicas(table: &LayoutTable, current: &Voters, next: &Voters) -> bool {
     let dominant = |voters: &Voters| dominant_zone(table, &slots_of(voters));
     match next.len() {

@@ -2,9 +2,9 @@
 //!
 //! Invariants:
 //! - A chunk is in flight to a peer at most once: a repeated push joins the running transfer.
-//! - The queue to a peer holds as much as its link can carry in [`QUEUE_TIME`]. A push beyond that fails immediately
-//!   ([`PushError::QueueFull`]), so that a slow peer does not delay writes that can reach a quorum without it; the peer then gets the
-//!   chunk by recovery.
+//! - The queue to a peer holds as much as its link can carry in [`QUEUE_TIME`]. A push beyond that fails
+//!   immediately ([`PushError::QueueFull`]), so that a slow peer does not delay writes that can reach a
+//!   quorum without it; the peer then gets the chunk by recovery.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,12 +28,13 @@ use crate::replication::rpc::without_errno;
 
 /// A peer on a fast link counts as stalled after this much silence, and its chunks are rerouted.
 pub const STALL_TIME: Duration = Duration::from_millis(500);
-/// The target time to drain a peer's queue, and the bounds on the queue's size. A relay skips a forward if the queue is full, so
-/// the queue must absorb the bursts of several mounts.
+/// The target time to drain a peer's queue, and the bounds on the queue's size. A relay skips a forward if
+/// the queue is full, so the queue must absorb the bursts of several mounts.
 const QUEUE_TIME: Duration = Duration::from_secs(4);
 const QUEUE_BYTES_MIN: usize = 8 << 20;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Below this throughput (about 100 Mbit/s), pushing a chunk to two peers concurrently adds more delay than relaying it.
+/// Below this throughput (about 100 Mbit/s), pushing a chunk to two peers concurrently adds more delay than
+/// relaying it.
 const SLOW_LINK_BYTES_PER_S: u64 = 12 << 20;
 /// The minimum number of bytes charged for a push, so that the queue also bounds the number of pushes.
 const COST_BYTES_MIN: usize = 8 << 10;
@@ -77,7 +78,8 @@ pub enum PushError {
 /// A peer's confirmation that it has a chunk on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// Whether the peer is pushing the chunk on to the next node of the chain, and that push is making progress.
+    /// Whether the peer is pushing the chunk on to the next node of the chain, and that push is making
+    /// progress.
     pub is_forwarding: bool,
 }
 
@@ -110,8 +112,8 @@ impl Drop for Queued {
 }
 
 impl Pushes {
-    /// Creates the streams. Queries use the `control` connection, so that they do not queue behind chunks. Every response and
-    /// progress report for a push advances `progress`.
+    /// Creates the streams. Queries use the `control` connection, so that they do not queue behind chunks.
+    /// Every response and progress report for a push advances `progress`.
     pub(super) fn new(
         bulk: Peer,
         control: Peer,
@@ -152,8 +154,8 @@ impl Pushes {
 }
 
 impl PeerChunks {
-    /// Begins to push `chunk` to `to`, which is to forward it along `chain`. The future returns when the chunk is on disk at `to`; the
-    /// chunk may also have been stored after [`PushError::Unreachable`].
+    /// Begins to push `chunk` to `to`, which is to forward it along `chain`. The future returns when the
+    /// chunk is on disk at `to`; the chunk may also have been stored after [`PushError::Unreachable`].
     ///
     /// # Errors
     /// A [`PushError`] if the push cannot begin now.
@@ -189,8 +191,8 @@ impl PeerChunks {
         Ok(pushing)
     }
 
-    /// Waits until the queue to `to` has space for `chunk`. Bulk chunks wait in FIFO order, so that none starves: the next one is not
-    /// admitted until the returned guard is dropped.
+    /// Waits until the queue to `to` has space for `chunk`. Bulk chunks wait in FIFO order, so that none
+    /// starves: the next one is not admitted until the returned guard is dropped.
     pub async fn wait_for_space(&self, to: &Member, chunk: &Chunk) -> Option<OwnedMutexGuard<()>> {
         let pushes = self.pushes(to).ok()?;
         let turn = if chunk.payload().len() >= BULK_BYTES_MIN {
@@ -207,8 +209,8 @@ impl PeerChunks {
         }
     }
 
-    /// Queries whether the peer `at` has chunk `id` on disk. Returns `None` if the chunk has not arrived. With `wait`, the peer
-    /// first waits briefly for the chunk.
+    /// Queries whether the peer `at` has chunk `id` on disk. Returns `None` if the chunk has not arrived.
+    /// With `wait`, the peer first waits briefly for the chunk.
     ///
     /// # Errors
     /// A [`PushError`] if `at` does not respond, or could not store the chunk.
@@ -241,8 +243,9 @@ impl PeerChunks {
             .is_some_and(|streams| streams.pushes.calls.silence() >= silence_min)
     }
 
-    /// Whether the pushes to `node` have stalled, or are much slower than those to another peer. If other links have no measurements,
-    /// as after a long write through one relay, `node` is also compared with its own earlier speed.
+    /// Whether the pushes to `node` have stalled, or are much slower than those to another peer. If other
+    /// links have no measurements, as after a long write through one relay, `node` is also compared with its
+    /// own earlier speed.
     pub fn is_lagging(&self, node: NodeId) -> bool {
         let silence_min = self.patience(STALL_TIME);
         let all = self.streams.lock();
@@ -264,9 +267,10 @@ impl PeerChunks {
         fastest.map(|(_, meter)| meter.clone())
     }
 
-    /// Scales the timeout `patience`, which suits a fast link, for a small response from any peer. The timeout grows if even the
-    /// fastest measured link is slow, because the responses of all peers then wait in the queues of this node's own link. Before a
-    /// push has been measured, the speed at which chunks arrive here is the only evidence.
+    /// Scales the timeout `patience`, which suits a fast link, for a small response from any peer. The
+    /// timeout grows if even the fastest measured link is slow, because the responses of all peers then wait
+    /// in the queues of this node's own link. Before a push has been measured, the speed at which chunks
+    /// arrive here is the only evidence.
     pub fn patience(&self, patience: Duration) -> Duration {
         let fastest = self.fastest_link();
         fastest.as_ref().unwrap_or(&self.inbound).patience(patience)
@@ -279,15 +283,15 @@ impl PeerChunks {
             .map_or(patience, |streams| streams.pushes.meter.patience(patience))
     }
 
-    /// Whether even the fastest recent pushes were slow, so that the link of this node is probably the limit. Without measurements,
-    /// the next chunk goes directly to all peers, which measures each link.
+    /// Whether even the fastest recent pushes were slow, so that the link of this node is probably the limit.
+    /// Without measurements, the next chunk goes directly to all peers, which measures each link.
     pub fn is_own_link_slow(&self) -> bool {
         let bytes_per_s = self.fastest_link().and_then(|meter| meter.reading().bytes_per_s);
         bytes_per_s.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)
     }
 
-    /// Whether this node would deliver a chunk much faster than a relay that has been forwarding it for `waited`, and this node's
-    /// own link is idle apart from pushes to much slower peers.
+    /// Whether this node would deliver a chunk much faster than a relay that has been forwarding it for
+    /// `waited`, and this node's own link is idle apart from pushes to much slower peers.
     pub fn would_outpace_relay(&self, waited: Duration) -> bool {
         let all = self.streams.lock();
         let meters = || all.values().map(|streams| &streams.pushes.meter);

@@ -1,9 +1,10 @@
-//! The receiving end of replication: stores pushed chunks, forwards them along their chain, and tells the head of the chain when they
-//! have arrived. It also stores replicas that are uploaded over HTTP, after checking them against the metadata.
+//! The receiving end of replication: stores pushed chunks, forwards them along their chain, and tells the
+//! head of the chain when they have arrived. It also stores replicas that are uploaded over HTTP, after
+//! checking them against the metadata.
 //!
 //! Invariants:
-//! - A relay never waits to forward. If the queue to the next node is full it skips the forward and says so in its response, so
-//!   chains that cross each other cannot deadlock.
+//! - A relay never waits to forward. If the queue to the next node is full it skips the forward and says so
+//!   in its response, so chains that cross each other cannot deadlock.
 //! - A chunk that the head is waiting for is in transit, so recovery does not fetch it.
 
 use std::collections::HashMap;
@@ -21,7 +22,8 @@ use crate::replication::messages::{put_response, put_status};
 
 /// Maximum time that one request waits for a chunk. The head repeats the request while it expects the chunk.
 const WAIT_TIME: Duration = Duration::from_secs(2);
-/// Time after a request during which the chunk counts as in transit: the wait, plus one second for the next request to arrive.
+/// Time after a request during which the chunk counts as in transit: the wait, plus one second for the next
+/// request to arrive.
 const EXPECTED_TIME: Duration = Duration::from_secs(3);
 
 /// The chunks that are in transit to this node.
@@ -141,7 +143,8 @@ impl Recovery {
         put_status(ChunkStatus::NotFound, String::new())
     }
 
-    /// Stores a replica of a chunk that files refer to, if it is missing here; it is on disk when this returns.
+    /// Stores a replica of a chunk that files refer to, if it is missing here; it is on disk when this
+    /// returns.
     pub async fn offer(
         &self,
         id: ChunkId,

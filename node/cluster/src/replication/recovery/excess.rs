@@ -1,10 +1,10 @@
-//! Deletes excess replicas: chunks that this node holds although the placement assigns them to other nodes. They arise when an
-//! assigned node is unreachable, when data arrives inline in a log entry, or when the placement changes. An excess replica is deleted
-//! when every assigned node confirms that it has the chunk on disk under the same placement, has verified its checksum, and
-//! the [`gate`] finds these replicas enough.
+//! Deletes excess replicas: chunks that this node holds although the placement assigns them to other nodes.
+//! They arise when an assigned node is unreachable, when data arrives inline in a log entry, or when the
+//! placement changes. An excess replica is deleted when every assigned node confirms that it has the chunk on
+//! disk under the same placement, has verified its checksum, and the [`gate`] finds these replicas enough.
 //!
-//! A leaving member is released only when it has no excess replica left. So that one dead holder does not keep it, it stops counting
-//! a replica once a quorum of the holders has verified the chunk.
+//! A leaving member is released only when it has no excess replica left. So that one dead holder does not
+//! keep it, it stops counting a replica once a quorum of the holders has verified the chunk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,9 +29,11 @@ const EXCESS_CHUNKS_MAX: usize = 256 << 10;
 const BATCH_CHUNKS: usize = VERIFY_IDS_MAX;
 /// Delay before each round of deletions, because a new chunk takes a moment to reach its holders.
 pub(super) const GATHER_TIME: Duration = Duration::from_secs(1);
-/// Delay after a round that left excess replicas behind, for example because an assigned node did not have a chunk yet.
+/// Delay after a round that left excess replicas behind, for example because an assigned node did not have a
+/// chunk yet.
 const RETRY_PAUSE: Duration = Duration::from_secs(6);
-/// The pause after a scan as a multiple of its duration. Scans repeat for as long as too many excess replicas must be kept.
+/// The pause after a scan as a multiple of its duration. Scans repeat for as long as too many excess replicas
+/// must be kept.
 const SCAN_REST_FACTOR: u32 = 20;
 
 /// Chunks with the nodes that should hold them.
@@ -114,7 +116,8 @@ impl Recovery {
             return Ok(Step::Idle);
         }
         let mut dropped = self.drop_tracked().await;
-        // Tracked replicas that must be kept, for example while their holder is down, must not hold up the untracked ones.
+        // Tracked replicas that must be kept, for example while their holder is down, must not hold up the
+        // untracked ones.
         let began = Instant::now();
         let is_stuck = self.excess.count() > EXCESS_CHUNKS_MAX as u64 / 2;
         let untracked = self.excess.state.lock().untracked;
@@ -156,7 +159,8 @@ impl Recovery {
         Ok(freed)
     }
 
-    /// Scans the metadata for excess chunks, and tracks those that it cannot delete; returns the number of deleted chunks.
+    /// Scans the metadata for excess chunks, and tracks those that it cannot delete; returns the number of
+    /// deleted chunks.
     async fn drop_untracked(self: &Arc<Self>) -> anyhow::Result<u64> {
         let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
         loop {
@@ -179,7 +183,8 @@ impl Recovery {
         }
     }
 
-    /// Deletes the chunks in `batch` that their holders confirm, and returns their number. Those to try again stay in `batch`.
+    /// Deletes the chunks in `batch` that their holders confirm, and returns their number. Those to try again
+    /// stay in `batch`.
     async fn drop_batch(
         self: &Arc<Self>,
         batch: &mut Vec<ChunkId>,
@@ -242,8 +247,8 @@ impl Recovery {
         Ok(count)
     }
 
-    /// Returns the chunks in `batch` that are still excess: held, referenced and assigned to other nodes. Stops tracking the others.
-    /// Unreferenced chunks are left to the sweeper.
+    /// Returns the chunks in `batch` that are still excess: held, referenced and assigned to other nodes.
+    /// Stops tracking the others. Unreferenced chunks are left to the sweeper.
     fn still_excess(&self, batch: &[ChunkId], snapshot: &PlacementSnapshot) -> Result<Vec<ChunkId>, Failure> {
         let own = self.context.consensus.id();
         let view = self.context.view();
@@ -258,8 +263,8 @@ impl Recovery {
         Ok(excess)
     }
 
-    /// Reduces the holders of `chunks` to those that confirm and verify them under `epoch`. Returns the chunks for which these
-    /// `are_enough`.
+    /// Reduces the holders of `chunks` to those that confirm and verify them under `epoch`. Returns the
+    /// chunks for which these `are_enough`.
     async fn verified(
         &self,
         mut chunks: Holders,
@@ -269,7 +274,8 @@ impl Recovery {
     ) -> Holders {
         // Nobody is asked about a replica that must stay in any case.
         chunks.retain(|id, holders| are_enough(*id, holders));
-        // The cheap check comes first, because a chunk that one holder lacks is tried again every few seconds.
+        // The cheap check comes first, because a chunk that one holder lacks is tried again every few
+        // seconds.
         for check in [Check::HeldUnder(epoch), Check::Intact] {
             let (members, asked) = (self.context.consensus.members(), &chunks);
             let responses = members.iter().map(|member| async move {

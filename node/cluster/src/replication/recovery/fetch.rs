@@ -1,7 +1,7 @@
 //! Fetches missing chunks concurrently, with limits on their number, bytes in flight and rate.
 //!
-//! A fetched chunk is verified against the length and SHA-256 recorded in the metadata before it is stored. The first node to try
-//! varies by chunk, and nodes that recently failed to respond are tried last.
+//! A fetched chunk is verified against the length and SHA-256 recorded in the metadata before it is stored.
+//! The first node to try varies by chunk, and nodes that recently failed to respond are tried last.
 //!
 //! Recovery yields to clients ([`Yielding`]), and the other background jobs of a disk yield to recovery.
 
@@ -207,7 +207,8 @@ impl Recovery {
                     responses.insert(match error {
                         FetchError::NotFound { lacks_disk: true, .. } => Whereabouts::AbsentDisk,
                         FetchError::NotFound { .. } | FetchError::Corrupt { .. } => Whereabouts::Nowhere,
-                        // Its successor responds for the slot, and would never get the vote if this silence counted.
+                        // Its successor responds for the slot, and would never get the vote if this silence
+                        // counted.
                         _ if self.context.placement.snapshot().is_replaced(member.id) => continue,
                         FetchError::Refused { .. } | FetchError::Unreachable { .. } => Whereabouts::Unknown,
                     });
@@ -258,7 +259,8 @@ impl Recovery {
                 FetchOutcome::Stored
             }
             Err(ContentError::NoSpace) => {
-                // A quarantined replica may be occupying the space, and another member has just sent an intact one.
+                // A quarantined replica may be occupying the space, and another member has just sent an
+                // intact one.
                 let content = self.context.content.clone();
                 if let Ok(Err(error)) =
                     quorumfs_runtime::blocking(move || content.discard(&gate::replaced(vec![id]))).await

@@ -1,7 +1,7 @@
 //! Lists the chunks that this node lacks, using the recovery ledger instead of a metadata scan.
 //!
-//! A member reports a group as complete only after a flush, and excuses only chunks that every member denies having. A change of the
-//! layout table makes it walk the metadata only if its own groups have changed.
+//! A member reports a group as complete only after a flush, and excuses only chunks that every member denies
+//! having. A change of the layout table makes it walk the metadata only if its own groups have changed.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -39,14 +39,16 @@ pub struct Lack {
 }
 
 impl Recovery {
-    /// Returns what this node lacks of the chunks referenced up to `through_index`, under the table with `epoch`, or without a table
-    /// under `voters`. Only chunks that every member denies having are excused, because waiting for them is futile.
+    /// Returns what this node lacks of the chunks referenced up to `through_index`, under the table with
+    /// `epoch`, or without a table under `voters`. Only chunks that every member denies having are excused,
+    /// because waiting for them is futile.
     ///
     /// # Errors
     /// The reason why this node cannot tell.
     pub async fn lack(&self, epoch: u64, voters: &[NodeId], through_index: u64) -> Result<Lack, String> {
         let (own, placement) = (self.context.consensus.id(), self.context.placement.snapshot());
-        // Nothing new relies on a drained member, which may be leaving because it cannot flush or keep up with the log.
+        // Nothing new relies on a drained member, which may be leaving because it cannot flush or keep up
+        // with the log.
         let is_drained = placement.is_leaving(own)
             && placement
                 .table()
@@ -117,7 +119,8 @@ impl Recovery {
         })
     }
 
-    /// Waits briefly for `missing`, because under load some chunk is always in transit. Returns those that are still needed.
+    /// Waits briefly for `missing`, because under load some chunk is always in transit. Returns those that
+    /// are still needed.
     async fn wait_for_arrival(&self, mut missing: Vec<(ChunkId, u32)>) -> Vec<(ChunkId, u32)> {
         let deadline = Instant::now() + PATIENCE;
         while (1..=AWAITED_CHUNKS_MAX).contains(&missing.len()) && Instant::now() < deadline {
@@ -133,7 +136,8 @@ impl Recovery {
         missing
     }
 
-    /// Returns the ledger if it has every chunk that is missing under `snapshot` and was referenced up to `through_index`.
+    /// Returns the ledger if it has every chunk that is missing under `snapshot` and was referenced up to
+    /// `through_index`.
     fn current_ledger(
         &self,
         snapshot: &PlacementSnapshot,

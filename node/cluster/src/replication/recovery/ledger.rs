@@ -1,9 +1,10 @@
-//! The recovery ledger: how many chunks are referenced, which are missing, and which is fetched next. Does no I/O.
+//! The recovery ledger: how many chunks are referenced, which are missing, and which is fetched next. Does no
+//! I/O.
 //!
 //! Invariants:
-//! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond [`MISSING_CHUNKS_MAX`]
-//!   are counted in `overflow`, and are found by the next walk. Chunks that no node has do not count against
-//!   that limit, because they would keep all others from being fetched.
+//! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond
+//!   [`MISSING_CHUNKS_MAX`] are counted in `overflow`, and are found by the next walk. Chunks that no node
+//!   has do not count against that limit, because they would keep all others from being fetched.
 //! - That no node has a chunk holds only for the members that were asked.
 //! - A walk of all referenced chunks is requested if and only if something may have been missed.
 
@@ -16,12 +17,13 @@ use quorumfs_proto::{ChunkId, NodeId};
 
 use quorumfs_metadata::NamedChange;
 
-/// Maximum number of missing chunks that are tracked, 40 bytes each, not counting those that no node has. A walk finds the others
-/// later.
+/// Maximum number of missing chunks that are tracked, 40 bytes each, not counting those that no node has. A
+/// walk finds the others later.
 pub const MISSING_CHUNKS_MAX: usize = 256 << 10;
 /// Delay after a failed fetch; doubled with each failure.
 const RETRY_MS_MIN: u64 = 1_000;
-/// Maximum delay if a node that may have the chunk did not respond. It is short, because that node may return at any moment.
+/// Maximum delay if a node that may have the chunk did not respond. It is short, because that node may return
+/// at any moment.
 const RETRY_MS_MAX: u64 = 4_000;
 /// Maximum delay if all nodes responded.
 const LOST_RETRY_MS_MAX: u64 = 30_000;
@@ -191,8 +193,8 @@ impl Ledger {
         }
     }
 
-    /// Returns the next chunk to fetch with its length in bytes; the caller then removes or postpones it. If none is
-    /// due, returns the time at which one will be.
+    /// Returns the next chunk to fetch with its length in bytes; the caller then removes or postpones it. If
+    /// none is due, returns the time at which one will be.
     pub fn next(&mut self, now: Instant) -> Result<(ChunkId, u32), Option<Instant>> {
         while self.delayed.first().is_some_and(|(due, _)| *due <= now) {
             self.ready.extend(self.delayed.pop_first().map(|(_, id)| id));
@@ -307,12 +309,14 @@ impl Ledger {
         Some(reason)
     }
 
-    /// Ends a walk. `named` has the totals of the referenced chunks, and `at` is the [`NamedChange`] of the view that was walked.
+    /// Ends a walk. `named` has the totals of the referenced chunks, and `at` is the [`NamedChange`] of the
+    /// view that was walked.
     pub fn end_walk(&mut self, named: Totals, at: NamedChange) {
         self.last_walk = Some((named, at));
     }
 
-    /// Returns the totals of referenced chunks at [`NamedChange`] `now`; `None` until a walk of the same generation has finished.
+    /// Returns the totals of referenced chunks at [`NamedChange`] `now`; `None` until a walk of the same
+    /// generation has finished.
     pub fn named(&self, now: NamedChange) -> Option<Totals> {
         let (totals, base) = self
             .last_walk
@@ -337,7 +341,8 @@ impl Ledger {
         self.missing.keys().take(max).copied().collect()
     }
 
-    /// Returns the missing chunks that another node may have, with their lengths; `None` if not all of them are tracked.
+    /// Returns the missing chunks that another node may have, with their lengths; `None` if not all of them
+    /// are tracked.
     pub fn obtainable(&self) -> Option<Vec<(ChunkId, u32)>> {
         let obtainable = self.missing.iter().filter(|(_, missing)| !missing.is_nowhere());
         self.overflow

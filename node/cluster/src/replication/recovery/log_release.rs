@@ -1,12 +1,13 @@
-//! Releases inline data that exists only in this node's log. If the disk is full when a command is applied, its inline data cannot be
-//! stored. The log then cannot be purged, and would grow until the node accepts nothing.
+//! Releases inline data that exists only in this node's log. If the disk is full when a command is applied,
+//! its inline data cannot be stored. The log then cannot be purged, and would grow until the node accepts
+//! nothing.
 //!
-//! Because of its log, the node counts as one of the f + 1 holders of such a chunk. It may release the chunk only once a quorum,
-//! not counting this node, has it on disk. The chunk then counts as missing here, and is fetched when
-//! there is space.
+//! Because of its log, the node counts as one of the f + 1 holders of such a chunk. It may release the chunk
+//! only once a quorum, not counting this node, has it on disk. The chunk then counts as missing here, and is
+//! fetched when there is space.
 //!
-//! The replicas must also be enough for the voters that the cluster is about to get. The leader relies on the logs of their majority
-//! for recent inline data, and this node may be part of that majority.
+//! The replicas must also be enough for the voters that the cluster is about to get. The leader relies on the
+//! logs of their majority for recent inline data, and this node may be part of that majority.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -32,7 +33,8 @@ impl Recovery {
     /// Releases the data from the log that enough other nodes hold.
     pub(super) async fn release_from_log(self: Arc<Self>) -> StepResult {
         if self.context.consensus.take_stored_late() {
-            // These chunks were stored after their entries were applied, so they have not been checked for excess replicas.
+            // These chunks were stored after their entries were applied, so they have not been checked for
+            // excess replicas.
             self.request_comparison(WalkReason::MoreMissing);
         }
         let mut after = None;

@@ -1,14 +1,17 @@
-//! Recovery: fetches the chunks that files refer to and this node lacks, and deletes replicas that other nodes should hold.
+//! Recovery: fetches the chunks that files refer to and this node lacks, and deletes replicas that other
+//! nodes should hold.
 //!
 //! Missing chunks are known without a walk of the metadata: applied entries report newly referenced chunks
-//! ([`Recovery::on_applied`]), reads and the scrub report corrupt replicas ([`Recovery::request_fetch`]). A pass checks the missing
-//! chunks every 30 s. A pass walks all referenced chunks only if something may have been missed (the node has started, a Raft
-//! snapshot was installed, the queue of effects was full, data was lost), or if an administrator requests it.
+//! ([`Recovery::on_applied`]), reads and the scrub report corrupt replicas ([`Recovery::request_fetch`]). A
+//! pass checks the missing chunks every 30 s. A pass walks all referenced chunks only if something may have
+//! been missed (the node has started, a Raft snapshot was installed, the queue of effects was full, data was
+//! lost), or if an administrator requests it.
 //!
 //! No state is kept across restarts: fetched chunks are held, and the walk at the start finds the others.
 //!
-//! [`ledger`] records the missing chunks, `fetch` fetches them, `excess` deletes excess replicas. `log_release` lets the log drop
-//! inline data that did not fit in the chunk store. `arrivals` receives the chunks that other nodes push.
+//! [`ledger`] records the missing chunks, `fetch` fetches them, `excess` deletes excess replicas.
+//! `log_release` lets the log drop inline data that did not fit in the chunk store. `arrivals` receives the
+//! chunks that other nodes push.
 
 mod arrivals;
 mod excess;
@@ -146,7 +149,8 @@ impl Recovery {
         recovery
     }
 
-    /// Fetches `id` now if this node should hold it and a file refers to it. Reads the metadata, so it blocks.
+    /// Fetches `id` now if this node should hold it and a file refers to it. Reads the metadata, so it
+    /// blocks.
     pub fn request_fetch(&self, id: ChunkId) {
         if self.context.placement.should_hold(id) {
             self.schedule_fetch(id, FetchTime::Urgent, WalkReason::ContentLost);
@@ -161,7 +165,8 @@ impl Recovery {
         }
     }
 
-    /// Schedules the fetch of `id` if a file refers to it. If that is unknown, requests a comparison for `reason`.
+    /// Schedules the fetch of `id` if a file refers to it. If that is unknown, requests a comparison for
+    /// `reason`.
     fn schedule_fetch(&self, id: ChunkId, time: FetchTime, reason: WalkReason) {
         match self.record_of(id) {
             Ok(Some(record)) => {
@@ -176,8 +181,8 @@ impl Recovery {
         }
     }
 
-    /// Processes applied entries: schedules fetches for newly referenced chunks in case they do not arrive, and cancels those of dead
-    /// chunks.
+    /// Processes applied entries: schedules fetches for newly referenced chunks in case they do not arrive,
+    /// and cancels those of dead chunks.
     pub fn on_applied(&self, effects: &AppliedEffects) {
         match effects {
             AppliedEffects::Entries { named, dead, .. } => {
@@ -187,7 +192,8 @@ impl Recovery {
                     let wanted = snapshot.should_hold(*id, self.context.consensus.id());
                     match (self.context.content.contains(*id), wanted) {
                         (true, true) | (false, false) => {}
-                        // New inline data does not rely on a leaving member, and would keep it for as long as somebody writes.
+                        // New inline data does not rely on a leaving member, and would keep it for as long as
+                        // somebody writes.
                         (true, false) if snapshot.is_leaving(self.context.consensus.id()) => {}
                         (true, false) => self.excess.add(*id),
                         (false, true) => {
@@ -217,8 +223,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Detects a substitute replica that arrives after its chunk was referenced, too late for [`Recovery::on_applied`] to mark it as
-    /// excess.
+    /// Detects a substitute replica that arrives after its chunk was referenced, too late for
+    /// [`Recovery::on_applied`] to mark it as excess.
     async fn note_if_excess(&self, id: ChunkId) {
         if self.context.placement.should_hold(id) {
             return;
@@ -276,17 +282,20 @@ impl Recovery {
         ledger
     }
 
-    /// Requests a complete pass whenever the placement assigns other chunks to this node, or a disk leaves or enters service.
+    /// Requests a complete pass whenever the placement assigns other chunks to this node, or a disk leaves or
+    /// enters service.
     async fn follow(self: Arc<Self>, mut changes: watch::Receiver<u64>, reason: WalkReason) {
         while changes.changed().await.is_ok() {
             self.request_comparison(reason);
-            // A new disk may have missing chunks, or the space for them. Chunks that are no longer needed are dropped when their turn comes.
+            // A new disk may have missing chunks, or the space for them. Chunks that are no longer needed are
+            // dropped when their turn comes.
             self.ledger.lock().retry_now();
             self.fetch_wakeup.notify_one();
         }
     }
 
-    /// Waits until `check` succeeds, or returns its error after `patience`. It may depend on the applied entries and the walks.
+    /// Waits until `check` succeeds, or returns its error after `patience`. It may depend on the applied
+    /// entries and the walks.
     async fn until<T, E>(&self, patience: Duration, check: impl Fn() -> Result<T, E>) -> Result<T, E> {
         let succeeded = async {
             loop {
@@ -309,7 +318,8 @@ impl Recovery {
         Ok(Step::Idle)
     }
 
-    /// Checks whether delayed chunks have arrived, or checks all referenced chunks if a walk is requested. Blocking.
+    /// Checks whether delayed chunks have arrived, or checks all referenced chunks if a walk is requested.
+    /// Blocking.
     fn pass(&self) -> Result<(), Failure> {
         let (began, began_unix_ms) = (Instant::now(), unix_ms());
         if let Err(error) = self.context.content.home().check_files() {
@@ -365,8 +375,9 @@ impl Recovery {
 
     /// Compares all referenced chunks with the held ones; returns the number of referenced chunks.
     fn walk(&self) -> Result<u64, Failure> {
-        // Read the placement before the view, so that chunks referenced later are checked against this placement or a newer one.
-        // This also waits for a deletion under an older placement, whose chunks would otherwise count as held.
+        // Read the placement before the view, so that chunks referenced later are checked against this
+        // placement or a newer one. This also waits for a deletion under an older placement, whose chunks
+        // would otherwise count as held.
         let (_, began_with) = self
             .context
             .placement
@@ -400,7 +411,8 @@ impl Recovery {
         Ok(named.chunks)
     }
 
-    /// Checks the first `max` delayed chunks, and stops tracking those that have arrived. Returns the number examined.
+    /// Checks the first `max` delayed chunks, and stops tracking those that have arrived. Returns the number
+    /// examined.
     fn remove_arrived(&self, max: usize) -> u64 {
         let delayed = self.ledger.lock().delayed(max);
         for id in delayed.iter().filter(|id| self.context.content.contains(**id)) {

@@ -20,7 +20,8 @@ impl Recovery {
         self.ledger.lock().misses_only_new(Instant::now())
     }
 
-    /// Whether a rebalance explains the missing chunks, so that none of them has fewer replicas because of this node.
+    /// Whether a rebalance explains the missing chunks, so that none of them has fewer replicas because of
+    /// this node.
     pub fn misses_only_planned(&self) -> bool {
         self.context
             .placement
@@ -85,8 +86,8 @@ impl Recovery {
         }
     }
 
-    /// Like [`Recovery::status`], but includes file names, and first waits up to a few seconds for recovery to process all entries
-    /// applied before the call.
+    /// Like [`Recovery::status`], but includes file names, and first waits up to a few seconds for recovery
+    /// to process all entries applied before the call.
     pub async fn status_now(self: &Arc<Self>) -> RecoveryStatus {
         let sent = self.context.consensus.effects_sent_and_dropped().0;
         // After the timeout, the status is preliminary.

@@ -1,8 +1,9 @@
 //! Decides how long recovery pauses for the sake of clients. Does no I/O and reads no clock.
 //!
-//! While this node or its source transfers bulk data for clients, recovery fetches one MiB at a time and then pauses three times as
-//! long as that took. A rebalance also yields to small operations, which show as a busy log. If it has more receivers than sources,
-//! the pauses grow, so that together the receivers still take only a quarter of each source's time.
+//! While this node or its source transfers bulk data for clients, recovery fetches one MiB at a time and then
+//! pauses three times as long as that took. A rebalance also yields to small operations, which show as a busy
+//! log. If it has more receivers than sources, the pauses grow, so that together the receivers still take
+//! only a quarter of each source's time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,7 +17,8 @@ const TIME_PARTS: u32 = 4;
 const REST_MAX: Duration = Duration::from_secs(15);
 /// The period over which the log's rate is measured.
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
-/// The rate from which the log is busy. One client that flushes each write to hard disks reaches it; housekeeping does not.
+/// The rate from which the log is busy. One client that flushes each write to hard disks reaches it;
+/// housekeeping does not.
 const BUSY_ENTRIES_PER_S: f64 = 15.0;
 
 /// The fetches since the last pause, and the rate of the log.

@@ -1,13 +1,15 @@
 //! The writes that wait for space on the leader, and the outlook that tells them when to give up.
 //!
-//! A write fails only on an outlook that was formed after it began to wait. This module does not know how space is freed.
+//! A write fails only on an outlook that was formed after it began to wait. This module does not know how
+//! space is freed.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Maximum time for which a write waits while the outlook is [`Outlook::Uncertain`] and the free space does not grow.
+/// Maximum time for which a write waits while the outlook is [`Outlook::Uncertain`] and the free space does
+/// not grow.
 const UNCERTAIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Whether more space will become free.
@@ -63,7 +65,8 @@ impl Demand {
         !self.waiting.lock().is_empty()
     }
 
-    /// Returns the largest reservation among the waiting writes that `attainable_bytes` would satisfy, if there are any.
+    /// Returns the largest reservation among the waiting writes that `attainable_bytes` would satisfy, if
+    /// there are any.
     pub fn largest_within(&self, attainable_bytes: u64) -> Option<u64> {
         let waiting = self.waiting.lock();
         waiting

@@ -494,7 +494,8 @@ async fn a_peer_that_does_not_answer_fills_its_queue_and_is_given_up() {
 #[tokio::test]
 async fn a_cancelled_push_keeps_its_room_until_its_bytes_have_left_the_queue() {
     let pair = Pair::new(Manner::Silent).await;
-    // Create the chunks in advance, because hashing takes time and the client gives up on the peer after a while.
+    // Create the chunks in advance, because hashing takes time and the client gives up on the peer after a
+    // while.
     let chunks: Vec<Chunk> = (0..=64).map(|counter| chunk(counter, 1 << 20)).collect();
     for chunk in &chunks[..64] {
         // The push is cancelled, unless a busy machine makes the queue look slow and so shortens it.

@@ -1,4 +1,5 @@
-//! Complete nodes in one process, with real connections: elections, proposals, crashes, restarts, snapshots and membership.
+//! Complete nodes in one process, with real connections: elections, proposals, crashes, restarts, snapshots
+//! and membership.
 
 mod node;
 mod slow;
@@ -127,8 +128,8 @@ async fn a_node_that_was_away_too_long_gets_a_snapshot() {
     .await;
     let last_seen = cluster.node(away).consensus().status().last_log.unwrap();
     cluster.kill(away);
-    // openraft purges when something is acknowledged, so writes are needed. Both nodes purge, since either may lead
-    // when the third comes back.
+    // openraft purges when something is acknowledged, so writes are needed. Both nodes purge, since either
+    // may lead when the third comes back.
     let mut next = 11;
     let purged = |cluster: &Cluster, node| cluster.node(node).consensus().status().purged;
     while purged(&cluster, leader).min(purged(&cluster, stays)) <= Some(last_seen + 1) {

@@ -295,8 +295,8 @@ impl TestNode {
             tokio::spawn(
                 tonic::transport::Server::builder()
                     .add_service(service)
-                    // The builder's own `tcp_nodelay` does not apply to a listener given to it; without the option a response waits
-                    // 40 ms for a delayed acknowledgement.
+                    // The builder's own `tcp_nodelay` does not apply to a listener given to it; without the
+                    // option a response waits 40 ms for a delayed acknowledgement.
                     .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
             );
             Ok(consensus)
@@ -389,8 +389,8 @@ pub struct Cluster {
     _ports: Vec<TcpSocket>,
 }
 
-/// Binds a socket that never listens to a free port: a node can listen there (both have SO_REUSEADDR), and the kernel
-/// gives the port to nobody else while the node is down.
+/// Binds a socket that never listens to a free port: a node can listen there (both have SO_REUSEADDR), and
+/// the kernel gives the port to nobody else while the node is down.
 fn reserved_port() -> TcpSocket {
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
@@ -398,7 +398,8 @@ fn reserved_port() -> TcpSocket {
     socket
 }
 
-/// Keeps the leader in place even if the machine stalls for seconds. For tests that need the same leader throughout.
+/// Keeps the leader in place even if the machine stalls for seconds. For tests that need the same leader
+/// throughout.
 pub fn steady(options: &mut ConsensusOptions) {
     options.set_elections_after(5_000);
 }
@@ -489,7 +490,8 @@ impl Cluster {
         found.unwrap()
     }
 
-    /// Transfers leadership to `to`. One attempt is not always enough: `to` may lack entries that the quorum did not wait for.
+    /// Transfers leadership to `to`. One attempt is not always enough: `to` may lack entries that the quorum
+    /// did not wait for.
     pub async fn hand_leadership_to(&self, to: NodeId) {
         let began = Instant::now();
         loop {

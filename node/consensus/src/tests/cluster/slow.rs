@@ -1,5 +1,5 @@
-//! Slow and full disks. The other nodes do not wait for a follower with a slow disk: their logs stay short, and it
-//! catches up.
+//! Slow and full disks. The other nodes do not wait for a follower with a slow disk: their logs stay short,
+//! and it catches up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -77,7 +77,8 @@ async fn p8_a_slow_follower_does_not_keep_the_log_and_catches_up_under_load() {
     assert!(longest < LOG_BYTES_MAX, "the longest log: {longest} bytes");
     assert_eq!(cluster.leader().await, leader, "the leader stayed");
 
-    // The node's disk recovers while the others keep writing. It must catch up without installing one snapshot after another.
+    // The node's disk recovers while the others keep writing. It must catch up without installing one
+    // snapshot after another.
     cluster.node(slow).flush_delay_ms().store(20, Ordering::Relaxed);
     let over = AtomicBool::new(false);
     let load = async {

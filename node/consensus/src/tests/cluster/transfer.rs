@@ -1,5 +1,5 @@
-//! Leadership transfers and elections, nodes with unreliable metadata (which vote but never lead), and quorum checks before a
-//! node leaves.
+//! Leadership transfers and elections, nodes with unreliable metadata (which vote but never lead), and quorum
+//! checks before a node leaves.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

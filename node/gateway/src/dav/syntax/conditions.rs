@@ -1,4 +1,5 @@
-//! Parses and evaluates the `If` header: lists of conditions, at least one of which must hold entirely (RFC 4918, section 10.4).
+//! Parses and evaluates the `If` header: lists of conditions, at least one of which must hold entirely (RFC
+//! 4918, section 10.4).
 
 /// The value of `If`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,7 +82,8 @@ impl IfHeader {
         conditions.any(|condition| matches!(condition.state, State::Tag(_)))
     }
 
-    /// Whether all conditions of at least one list are met. `has` returns whether a URL has the given lock token or entity tag.
+    /// Whether all conditions of at least one list are met. `has` returns whether a URL has the given lock
+    /// token or entity tag.
     pub fn is_met(&self, has: impl Fn(Option<&str>, &State) -> bool) -> bool {
         self.lists.iter().any(|list| {
             let is_met =

@@ -1,6 +1,7 @@
 //! XML support for WebDAV: namespaced names, escaping, and faithful copies of client-supplied elements.
 //!
-//! Bodies are parsed by `roxmltree`, which resolves namespaces and rejects DTDs, so entity expansion attacks are impossible.
+//! Bodies are parsed by `roxmltree`, which resolves namespaces and rejects DTDs, so entity expansion attacks
+//! are impossible.
 
 use std::borrow::Cow;
 
@@ -149,7 +150,8 @@ pub(crate) fn escaped(text: &str) -> String {
     out
 }
 
-/// Returns an attribute, with a leading space. A parser would turn tabs and line breaks in its value into spaces.
+/// Returns an attribute, with a leading space. A parser would turn tabs and line breaks in its value into
+/// spaces.
 fn attribute(name: &str, value: &str) -> String {
     let value = escaped(value).replace('\t', "&#9;").replace('\n', "&#10;");
     format!(" {name}=\"{value}\"")
@@ -169,8 +171,9 @@ pub fn push_element(out: &mut String, name: &XmlName, content: &str) {
     }
 }
 
-/// Converts the `stored` value of the property `name` into an element. An application may have stored anything through a mount, so
-/// a value that is not the expected element is wrapped in one as text. Returns `None` if `name` is not a valid XML name.
+/// Converts the `stored` value of the property `name` into an element. An application may have stored
+/// anything through a mount, so a value that is not the expected element is wrapped in one as text. Returns
+/// `None` if `name` is not a valid XML name.
 pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
     let copy = |text: &str| {
         let parsed = document(text)
@@ -184,7 +187,8 @@ pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
     })
 }
 
-/// Whether a copy of `document` would stay close to its original size, and contain only names that every client can parse.
+/// Whether a copy of `document` would stay close to its original size, and contain only names that every
+/// client can parse.
 fn is_safe_to_copy(document: &Document<'_>) -> bool {
     let names = document.descendants().flat_map(|node| {
         let attributes = node
@@ -238,8 +242,8 @@ fn push_copy(out: &mut String, node: Node<'_, '_>) {
     out.extend(["</", &name.local, ">"]);
 }
 
-/// Measures a document in one pass and without recursion. The parser and our copying recurse for each level, and every element gets
-/// a copy of its namespace, so a small document could exhaust the stack or the memory.
+/// Measures a document in one pass and without recursion. The parser and our copying recurse for each level,
+/// and every element gets a copy of its namespace, so a small document could exhaust the stack or the memory.
 fn check_limits(text: &str, elements_max: usize) -> Result<(), BadXml> {
     let at_most = |count: usize, maximum: usize, what| {
         if count <= maximum {

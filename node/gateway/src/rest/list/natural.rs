@@ -9,7 +9,8 @@ pub(super) fn natural_key(name: &[u8]) -> Vec<u8> {
         .chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit())
     {
         if run[0].is_ascii_digit() {
-            // Without leading zeros, a longer number is larger. The length fits in a byte because a name has at most 255 bytes.
+            // Without leading zeros, a longer number is larger. The length fits in a byte because a name has
+            // at most 255 bytes.
             run = &run[run.iter().take_while(|digit| **digit == b'0').count()..];
             key.extend([b'0', run.len() as u8]);
         }

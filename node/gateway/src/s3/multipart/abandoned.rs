@@ -1,7 +1,7 @@
 //! Removes uploads that have received no part for seven days.
 //!
-//! Invariant: an upload is removed only if two consecutive passes find it overdue and unchanged. A wrong date therefore cannot end an
-//! upload that is making progress.
+//! Invariant: an upload is removed only if two consecutive passes find it overdue and unchanged. A wrong date
+//! therefore cannot end an upload that is making progress.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! How an unfinished upload is stored.
 //!
-//! An upload is the directory `BUCKET/.s3-uploads/ID`. Its object record, which mounts cannot forge, has the key in the field
-//! `upload`, the headers of the future object, and the requested kind of checksum. Each part is a file with a record, named by its
-//! number. A part that was changed on a mount has lost its record, and counts as missing.
+//! An upload is the directory `BUCKET/.s3-uploads/ID`. Its object record, which mounts cannot forge, has the
+//! key in the field `upload`, the headers of the future object, and the requested kind of checksum. Each part
+//! is a file with a record, named by its number. A part that was changed on a mount has lost its record, and
+//! counts as missing.
 
 use std::time::SystemTime;
 
@@ -157,7 +158,8 @@ impl Upload {
         Ok(parts)
     }
 
-    /// Returns the condition that the upload still exists, and that no part has been added, replaced or removed.
+    /// Returns the condition that the upload still exists, and that no part has been added, replaced or
+    /// removed.
     pub(super) fn unchanged(&self) -> Operation {
         unchanged(self.parent, self.id.clone(), Some(&self.directory), Version::Same)
     }
@@ -171,8 +173,8 @@ impl Upload {
     }
 }
 
-/// Removes the `.s3-uploads` of `bucket` if it is empty and implicit, so that it keeps a quota or an exclusion from snapshots. Errors
-/// are ignored, because the search for abandoned uploads tries again.
+/// Removes the `.s3-uploads` of `bucket` if it is empty and implicit, so that it keeps a quota or an
+/// exclusion from snapshots. Errors are ignored, because the search for abandoned uploads tries again.
 pub(super) async fn prune(access: &Access, bucket: InodeNumber) {
     let name = uploads_name();
     if let Ok(lookup) = access.object(bucket, vec![name.clone()]).await
@@ -205,7 +207,8 @@ async fn read_objects(
         .await
 }
 
-/// Returns a new upload ID. It begins with the time, because the uploads of one key are listed by ID and by age alike.
+/// Returns a new upload ID. It begins with the time, because the uploads of one key are listed by ID and by
+/// age alike.
 pub(super) fn new_id() -> Name {
     let now = Timestamp::from(SystemTime::now()).unix_ns();
     Name::new(format!("{now:016x}{:016x}", rand::random::<u64>())).expect("digits are a valid name")

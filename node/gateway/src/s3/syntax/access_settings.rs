@@ -1,6 +1,7 @@
 //! The two settings of a bucket that restrict access to it: its public access block and its object ownership.
 //!
-//! Each is stored in an extended attribute, to which a mount can write anything. A value that does not parse is no setting.
+//! Each is stored in an extended attribute, to which a mount can write anything. A value that does not parse
+//! is no setting.
 
 use super::error::{Code, S3Error};
 use super::xml::{self, Element, Xml};
@@ -44,7 +45,8 @@ impl PublicAccessBlock {
         PublicAccessBlock::from_document(&xml::parse(stored, PublicAccessBlock::ROOT).ok()?).ok()
     }
 
-    /// Whether the bucket must stay private. Any switch suffices, because a public bucket has both a public policy and public ACLs.
+    /// Whether the bucket must stay private. Any switch suffices, because a public bucket has both a public
+    /// policy and public ACLs.
     pub fn is_on(self) -> bool {
         self.0.contains(&true)
     }
@@ -59,7 +61,8 @@ impl PublicAccessBlock {
     }
 }
 
-/// Who owns the objects of a bucket. There is only one owner, so the values differ only in whether ACLs are enabled.
+/// Who owns the objects of a bucket. There is only one owner, so the values differ only in whether ACLs are
+/// enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ownership(&'static str);
 

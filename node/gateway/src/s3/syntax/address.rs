@@ -29,7 +29,8 @@ impl Address {
         }
     }
 
-    /// Parses a percent-encoded path. The host names the bucket if it is a subdomain of `localhost` or of one of `domains`.
+    /// Parses a percent-encoded path. The host names the bucket if it is a subdomain of `localhost` or of one
+    /// of `domains`.
     pub fn parse(host: &str, path: &str, domains: &[String]) -> Result<Address, S3Error> {
         let path = decode(path)?;
         let path = path.strip_prefix('/').unwrap_or(&path);
@@ -47,8 +48,8 @@ impl Address {
     }
 }
 
-/// Rejects a subdomain of the node's advertised `address` that `domains` do not cover. Clients derive such hosts from the endpoint,
-/// and in path style the beginning of their key would be taken for the bucket.
+/// Rejects a subdomain of the node's advertised `address` that `domains` do not cover. Clients derive such
+/// hosts from the endpoint, and in path style the beginning of their key would be taken for the bucket.
 pub fn check_host(host: &str, address: &str, domains: &[String]) -> Result<(), S3Error> {
     let [host, own] = [host, address].map(|text| host_name(text).to_ascii_lowercase());
     let is_subdomain = host

@@ -1,6 +1,7 @@
 //! The digests of a request body: `Content-MD5`, the signed SHA-256, and the `x-amz-checksum-*` family.
 //!
-//! Every digest that a client declares is verified, or the request is rejected. No hash function runs twice over the same body.
+//! Every digest that a client declares is verified, or the request is rejected. No hash function runs twice
+//! over the same body.
 
 use axum::http::HeaderMap;
 use base64::Engine as _;
@@ -277,7 +278,8 @@ impl Expected {
         functions.into_iter().map(Hasher::new).collect()
     }
 
-    /// Compares the results of [`Expected::hashers`] with the declared digests. `trailer` looks up a trailing header.
+    /// Compares the results of [`Expected::hashers`] with the declared digests. `trailer` looks up a trailing
+    /// header.
     pub fn verify(
         &self,
         hashers: Vec<Hasher>,

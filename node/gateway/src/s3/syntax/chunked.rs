@@ -1,7 +1,7 @@
 //! Decodes `aws-chunked` bodies: chunks with optional signatures, followed by an optional trailer.
 //!
-//! Invariant: data is never buffered, whatever size a chunk declares. It is therefore returned before its signature is verified, and
-//! must not take effect until [`Decoder::finish`] has succeeded.
+//! Invariant: data is never buffered, whatever size a chunk declares. It is therefore returned before its
+//! signature is verified, and must not take effect until [`Decoder::finish`] has succeeded.
 
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
@@ -33,7 +33,8 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Creates a decoder that verifies signatures if there is a `chain`, and requires the trailer with the given lowercase name.
+    /// Creates a decoder that verifies signatures if there is a `chain`, and requires the trailer with the
+    /// given lowercase name.
     pub fn new(chain: Option<SignatureChain>, trailer_name: Option<String>) -> Decoder {
         Decoder {
             chain,

@@ -1,9 +1,10 @@
 //! Carries the characters that XML 1.0 forbids through the XML parser.
 //!
-//! Keys may contain them, and clients write them into batch deletions, either literally or as references. Each is replaced by
-//! [`MARK`] and a letter before the document is parsed.
+//! Keys may contain them, and clients write them into batch deletions, either literally or as references.
+//! Each is replaced by [`MARK`] and a letter before the document is parsed.
 //!
-//! Invariant: [`revealed`] reverses [`hidden`] for every text, including one that contains the mark, so no key becomes another.
+//! Invariant: [`revealed`] reverses [`hidden`] for every text, including one that contains the mark, so no
+//! key becomes another.
 
 use std::borrow::Cow;
 
@@ -50,7 +51,8 @@ pub(super) fn hidden(document: &str) -> Cow<'_, str> {
     (out + &literal[copied..]).into()
 }
 
-/// If `text` begins with a reference to a character that must be hidden, returns its letter and the length of the reference.
+/// If `text` begins with a reference to a character that must be hidden, returns its letter and the length of
+/// the reference.
 fn forbidden_reference(text: &str) -> Option<(char, usize)> {
     let rest = text.strip_prefix("&#")?;
     let (digits, radix) = rest.strip_prefix('x').map_or((rest, 10), |digits| (digits, 16));

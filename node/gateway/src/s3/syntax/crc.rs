@@ -1,12 +1,13 @@
 //! Computes the CRC of concatenated data from the CRCs of its pieces.
 //!
-//! Appending `n` bytes multiplies a CRC by x^(8n) modulo its polynomial. `crc_fast::checksum_combine` squares matrices for that,
-//! which is about thirty times the work, and an upload may have 10,000 parts.
+//! Appending `n` bytes multiplies a CRC by x^(8n) modulo its polynomial. `crc_fast::checksum_combine` squares
+//! matrices for that, which is about thirty times the work, and an upload may have 10,000 parts.
 
 use bytes::Bytes;
 use quorumfs_proto::object::{ChecksumAlgorithm, Part};
 
-/// A reflected CRC whose initial value equals its final XOR. The highest bit of a value is the coefficient of x^0.
+/// A reflected CRC whose initial value equals its final XOR. The highest bit of a value is the coefficient of
+/// x^0.
 #[derive(Clone, Copy)]
 pub(super) struct Crc {
     polynomial: u64,

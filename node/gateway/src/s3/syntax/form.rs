@@ -1,7 +1,8 @@
-//! Form uploads: decodes a `multipart/form-data` body, and turns its fields into the key and the headers of an upload.
+//! Form uploads: decodes a `multipart/form-data` body, and turns its fields into the key and the headers of
+//! an upload.
 //!
-//! The fields precede the file, and are read before anything is authenticated, so they are limited to [`FIELDS_BYTES_MAX`]. The file is
-//! streamed, and whatever follows it is ignored.
+//! The fields precede the file, and are read before anything is authenticated, so they are limited to
+//! [`FIELDS_BYTES_MAX`]. The file is streamed, and whatever follows it is ignored.
 //!
 //! The crate `multer` does not fit: it cannot limit what precedes the file without limiting the file, buffers
 //! all input that is ready, and searches incomplete headers from their start for every frame.
@@ -23,7 +24,8 @@ use super::signature::Signature;
 use super::tags::{self, Tags};
 use super::xml;
 
-/// The maximum size of everything before the data of the file, and of the fields once the name of the file has been inserted.
+/// The maximum size of everything before the data of the file, and of the fields once the name of the file
+/// has been inserted.
 pub const FIELDS_BYTES_MAX: usize = 64 << 10;
 const FIELDS_MAX: usize = 128;
 /// The maximum length of a boundary, as in RFC 2046.
@@ -38,7 +40,8 @@ pub struct FieldReader {
     stage: Stage,
     /// What has not been parsed yet.
     buffer: BytesMut,
-    /// The part of the buffer that has been searched in vain. Without it, a body in tiny frames would take quadratic time.
+    /// The part of the buffer that has been searched in vain. Without it, a body in tiny frames would take
+    /// quadratic time.
     searched_bytes: usize,
     parsed_bytes: usize,
     fields: BTreeMap<String, String>,
@@ -73,7 +76,8 @@ impl FieldReader {
         })
     }
 
-    /// Takes the next frame. Once the file begins, returns the form and the part of the body that has not been used.
+    /// Takes the next frame. Once the file begins, returns the form and the part of the body that has not
+    /// been used.
     pub fn read(&mut self, frame: &[u8]) -> Result<Option<(Form, Bytes)>, S3Error> {
         self.buffer.extend_from_slice(frame);
         while let Some(section) = self.next_section()? {
@@ -160,7 +164,8 @@ fn parameter<'a>(mut list: &'a str, wanted: &str) -> Option<&'a str> {
     }
 }
 
-/// Libraries escape a quote with a backslash. Browsers escape no backslash, so one may also precede the closing quote.
+/// Libraries escape a quote with a backslash. Browsers escape no backslash, so one may also precede the
+/// closing quote.
 fn split_at_closing_quote(quoted: &str) -> Option<(&str, &str)> {
     let mut is_escaped = false;
     let is_closing = |character: char| {

@@ -1,7 +1,8 @@
-//! Parses the request line and the headers: what a request asks for, who signed it, and how its body is encoded.
+//! Parses the request line and the headers: what a request asks for, who signed it, and how its body is
+//! encoded.
 //!
-//! Invariant: a signature covers the headers that the handlers see. Version 4 signs the request as it arrived, with its query, and
-//! version 2 signs the headers after those in the query have been added.
+//! Invariant: a signature covers the headers that the handlers see. Version 4 signs the request as it
+//! arrived, with its query, and version 2 signs the headers after those in the query have been added.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
@@ -45,7 +46,8 @@ pub struct Head {
     pub address: Address,
     /// Its query.
     pub parameters: Parameters,
-    /// Its headers, including those that are given in the query. `Content-Encoding` describes the decoded body.
+    /// Its headers, including those that are given in the query. `Content-Encoding` describes the decoded
+    /// body.
     pub headers: HeaderMap,
     /// Its signature, which has not been verified.
     pub signature: Option<Signature>,
@@ -107,7 +109,8 @@ impl Head {
 
 /// Whether the headers of an upload ask that only the owner may read the object.
 pub fn asks_for_privacy(headers: &HeaderMap) -> bool {
-    // Before version 1.61, rclone sends `private` when its user has chosen no ACL. Debian's build of 1.60 names no version.
+    // Before version 1.61, rclone sends `private` when its user has chosen no ACL. Debian's build of 1.60
+    // names no version.
     let minor = |version: &str| {
         version
             .strip_prefix("v1.")?
@@ -122,15 +125,16 @@ pub fn asks_for_privacy(headers: &HeaderMap) -> bool {
     (is_private && !is_default) || text(headers, FULL_CONTROL).is_some_and(|grantee| !grantee.is_empty())
 }
 
-/// Returns the value of a header. One that is not UTF-8 counts as empty rather than absent, so that it fails validation.
+/// Returns the value of a header. One that is not UTF-8 counts as empty rather than absent, so that it fails
+/// validation.
 pub fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers
         .get(name)
         .map(|value| str::from_utf8(value.as_bytes()).unwrap_or_default())
 }
 
-/// Joins the values of each repeated header, as the signature does. Otherwise, splitting the signed copy source `b/x,y` into two
-/// headers would keep the signature valid and copy `b/x`.
+/// Joins the values of each repeated header, as the signature does. Otherwise, splitting the signed copy
+/// source `b/x,y` into two headers would keep the signature valid and copy `b/x`.
 fn join_repeated(headers: &mut HeaderMap) {
     if headers.len() == headers.keys_len() {
         return;
@@ -146,7 +150,8 @@ fn join_repeated(headers: &mut HeaderMap) {
 
 /// Adds the headers that presigning has moved into the query.
 fn add_from_query(headers: &mut HeaderMap, parameters: &Parameters) -> Result<(), S3Error> {
-    // The JavaScript SDK presigns uploads with the checksum of an empty body, because it does not know the real one.
+    // The JavaScript SDK presigns uploads with the checksum of an empty body, because it does not know the
+    // real one.
     let has_placeholder = parameters.get("x-amz-checksum-crc32") == Some("AAAAAA==");
     for (name, value) in parameters.iter() {
         if !is_upload_header(name)

@@ -1,6 +1,7 @@
 //! Bucket names and keys.
 //!
-//! Invariant: a [`Key`] names exactly one path below its bucket. A key that cannot be a path is rejected, never rewritten.
+//! Invariant: a [`Key`] names exactly one path below its bucket. A key that cannot be a path is rejected,
+//! never rewritten.
 
 use quorumfs_proto::Name;
 use quorumfs_proto::limits::NAME_BYTES_MAX;
@@ -73,7 +74,8 @@ fn component(text: &str) -> Result<Name, S3Error> {
     })
 }
 
-/// Validates the name of a bucket that may exist. Directories that were created on a mount need not follow the rules of AWS.
+/// Validates the name of a bucket that may exist. Directories that were created on a mount need not follow
+/// the rules of AWS.
 pub fn bucket_name(name: &[u8]) -> Result<Name, S3Error> {
     let is_usable = |name: &Name| {
         !name.is_of_snapshots() && str::from_utf8(name.as_bytes()).is_ok_and(|name| name != UPLOADS_DIRECTORY)

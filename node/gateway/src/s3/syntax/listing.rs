@@ -1,6 +1,7 @@
 //! The parameters and documents of ListObjects, ListObjectsV2 and ListObjectVersions.
 //!
-//! Invariant: a continuation token contains only the last key. It needs no signature, because `start-after` can say the same.
+//! Invariant: a continuation token contains only the last key. It needs no signature, because `start-after`
+//! can say the same.
 
 use std::borrow::Cow;
 

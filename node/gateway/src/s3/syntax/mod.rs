@@ -1,7 +1,8 @@
-//! The syntax of S3: parses requests, verifies their signatures, and generates XML responses. [`head`] is the entry point.
+//! The syntax of S3: parses requests, verifies their signatures, and generates XML responses. [`head`] is the
+//! entry point.
 //!
-//! This module performs no I/O and does not depend on the filesystem or the HTTP server. The request handlers are in
-//! [`crate::s3`].
+//! This module performs no I/O and does not depend on the filesystem or the HTTP server. The request handlers
+//! are in [`crate::s3`].
 
 pub mod access_settings;
 pub mod address;

@@ -1,6 +1,8 @@
-//! The rules of multipart uploads: which parts make an object, which MD5 and checksum that object gets, and how its parts are read.
+//! The rules of multipart uploads: which parts make an object, which MD5 and checksum that object gets, and
+//! how its parts are read.
 //!
-//! Invariant: every digest or size that a completion states is either compared with the stored parts or rejected.
+//! Invariant: every digest or size that a completion states is either compared with the stored parts or
+//! rejected.
 
 use std::ops::Range;
 
@@ -175,14 +177,16 @@ impl Completion {
         checksums::md5(&Vec::from_iter(self.parts.iter().flat_map(|part| part.md5)))
     }
 
-    /// Compares the request with `stored`, which has the size and the record of each of [`Completion::numbers`]. Returns the
-    /// checksum and the parts of the object. `requested` is the upload's [`requested_checksum`].
+    /// Compares the request with `stored`, which has the size and the record of each of
+    /// [`Completion::numbers`]. Returns the checksum and the parts of the object. `requested` is the upload's
+    /// [`requested_checksum`].
     pub fn verify(
         &self,
         requested: Option<&Checksum>,
         stored: &[(u64, &ObjectRecord)],
     ) -> Result<(Option<Checksum>, Vec<Part>), S3Error> {
-        // Current SDKs send a checksum with each part even if the upload requested none. The object then gets one too.
+        // Current SDKs send a checksum with each part even if the upload requested none. The object then gets
+        // one too.
         let mut algorithms = stored
             .iter()
             .map(|(_, record)| Some(record.checksum.as_ref()?.algorithm));
@@ -276,8 +280,8 @@ pub fn part_number(text: &str) -> Result<u16, S3Error> {
 
 /// Finds a part of an object of `size` bytes. An object without parts is its own part 1.
 ///
-/// The parts of a completed object are numbered by their position, even if the upload skipped numbers, because clients read from 1 to
-/// the part count.
+/// The parts of a completed object are numbered by their position, even if the upload skipped numbers,
+/// because clients read from 1 to the part count.
 pub fn select_part(
     record: Option<&ObjectRecord>,
     parts: &[Part],

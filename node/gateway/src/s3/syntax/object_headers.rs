@@ -1,7 +1,7 @@
 //! The headers that are stored with an object and returned by its downloads.
 //!
-//! Only the headers named here are ever returned, whatever a record contains. A record therefore cannot set a cookie or lift the
-//! sandbox.
+//! Only the headers named here are ever returned, whatever a record contains. A record therefore cannot set a
+//! cookie or lift the sandbox.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;

@@ -1,7 +1,8 @@
 //! Decides which operation a request asks for.
 //!
-//! Invariant: a request that changes something has only the parameters of its operation. S3 selects operations by parameters, so
-//! ignoring an unknown one would turn `DELETE /bucket?policy` into the deletion of the bucket.
+//! Invariant: a request that changes something has only the parameters of its operation. S3 selects
+//! operations by parameters, so ignoring an unknown one would turn `DELETE /bucket?policy` into the deletion
+//! of the bucket.
 
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, Method};
@@ -78,7 +79,8 @@ operations! {
 }
 
 impl Operation {
-    /// Returns the operation of a request, which is never `Unknown`. Only GET, HEAD and OPTIONS lead to operations that change nothing.
+    /// Returns the operation of a request, which is never `Unknown`. Only GET, HEAD and OPTIONS lead to
+    /// operations that change nothing.
     pub fn of(
         method: &Method,
         address: &Address,
@@ -96,7 +98,8 @@ impl Operation {
         let operation = match (address, method.as_str()) {
             // A preflight has the query of the request that it announces.
             (_, "OPTIONS") => return Ok(Operation::Preflight),
-            // A client would read the list of buckets as an empty bucket, and a sync would then delete its local files.
+            // A client would read the list of buckets as an empty bucket, and a sync would then delete its
+            // local files.
             (Service, "GET") if ["list-type", "encoding-type", "max-keys"].into_iter().any(has) => {
                 return Err(unknown_domain());
             }
@@ -146,7 +149,8 @@ impl Operation {
         };
         let is_download = matches!(operation, Operation::GetObject | Operation::HeadObject);
         for (name, value) in parameters.iter() {
-            // Parameters that select an operation have no value. Those that begin with `x-` belong to signatures and to SDKs.
+            // Parameters that select an operation have no value. Those that begin with `x-` belong to
+            // signatures and to SDKs.
             let is_harmless = matches!(name.as_bytes(), [b'x' | b'X', b'-', ..])
                 || [signature_v2::ACCESS_KEY, signature_v2::SIGNATURE].contains(&name)
                 || is_upload_header(name)
@@ -176,8 +180,9 @@ impl Operation {
         )
     }
 
-    /// Rejects a URL with signature version 2 for an operation that its signature cannot identify. That version signs the names of only
-    /// some settings, so the link for `DELETE /bucket?encryption` would also delete the bucket.
+    /// Rejects a URL with signature version 2 for an operation that its signature cannot identify. That
+    /// version signs the names of only some settings, so the link for `DELETE /bucket?encryption` would also
+    /// delete the bucket.
     pub(super) fn check_version_2(self) -> Result<(), S3Error> {
         if self.is_about_setting() || matches!(self, Operation::CreateBucket | Operation::DeleteBucket) {
             return Err(Code::InvalidRequest.because(

@@ -1,7 +1,8 @@
-//! The policy of a form upload: a JSON document, signed by the application, that restricts the fields and the size of the file.
+//! The policy of a form upload: a JSON document, signed by the application, that restricts the fields and the
+//! size of the file.
 //!
-//! Invariant: every field must be named by a condition, and so must the bucket. Whoever holds a form can therefore choose only what
-//! the application has left open.
+//! Invariant: every field must be named by a condition, and so must the bucket. Whoever holds a form can
+//! therefore choose only what the application has left open.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -97,7 +98,8 @@ impl Policy {
         Some(())
     }
 
-    /// Checks the fields of a form, which include `bucket`, at the Unix time `now_s`. `expand` inserts the name of the file.
+    /// Checks the fields of a form, which include `bucket`, at the Unix time `now_s`. `expand` inserts the
+    /// name of the file.
     pub fn check(
         &self,
         fields: &BTreeMap<String, String>,
@@ -137,7 +139,8 @@ impl Policy {
     }
 }
 
-/// Rewrites what AWS accepts beyond JSON: a comma after the last element of a list or an object, and the escapes `\$` and `\v`.
+/// Rewrites what AWS accepts beyond JSON: a comma after the last element of a list or an object, and the
+/// escapes `\$` and `\v`.
 fn as_strict_json(policy: &[u8]) -> Vec<u8> {
     let (mut json, mut bytes, mut is_in_string) = (Vec::with_capacity(policy.len()), policy.iter(), false);
     while let Some(&byte) = bytes.next() {

@@ -1,9 +1,10 @@
-//! The settings of the features that QuorumFS lacks, such as ACLs and lifecycle rules. Clients read, set and remove them in the course
-//! of ordinary work.
+//! The settings of the features that QuorumFS lacks, such as ACLs and lifecycle rules. Clients read, set and
+//! remove them in the course of ordinary work.
 //!
-//! Invariant: each setting always has the value that it has in a private bucket without versioning. A request succeeds if it asks for
-//! that value, and fails if it asks for any other. Only a public bucket differs, in its policy and in the ACLs of its objects. The
-//! table also names the [stored settings](super::access_settings), which their handlers read and check.
+//! Invariant: each setting always has the value that it has in a private bucket without versioning. A request
+//! succeeds if it asks for that value, and fails if it asks for any other. Only a public bucket differs, in
+//! its policy and in the ACLs of its objects. The table also names the
+//! [stored settings](super::access_settings), which their handlers read and check.
 
 use serde_json::{Value, json};
 

@@ -1,7 +1,8 @@
-//! Verifies signatures: version 4 in the `Authorization` header, and versions 2 and 4 in presigned URLs and forms.
+//! Verifies signatures: version 4 in the `Authorization` header, and versions 2 and 4 in presigned URLs and
+//! forms.
 //!
-//! Invariants: the bucket and every `x-amz-*` header are signed, so the holder of a presigned upload cannot turn it into a copy.
-//! Signatures are compared in constant time. Any region is accepted.
+//! Invariants: the bucket and every `x-amz-*` header are signed, so the holder of a presigned upload cannot
+//! turn it into a copy. Signatures are compared in constant time. Any region is accepted.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
@@ -233,7 +234,8 @@ impl Signature {
         let time_s = parse_time(&fields.time, fields.malformed)?;
         let (access_key, scope) = parse_credential(fields.credential, &fields.time, fields.malformed)?;
         fields.check_coverage(head)?;
-        // Some clients sign the path as they send it, and some proxies change its encoding. Both forms name the same key.
+        // Some clients sign the path as they send it, and some proxies change its encoding. Both forms name
+        // the same key.
         let canonical = encode_path(decode(head.uri.path())?.as_bytes());
         let mut paths = vec![canonical.as_str(), head.uri.path()];
         paths.dedup();
@@ -251,7 +253,8 @@ impl Signature {
         }))
     }
 
-    /// Returns the signature of a URL that is presigned with version 2. `headers` includes those in the query.
+    /// Returns the signature of a URL that is presigned with version 2. `headers` includes those in the
+    /// query.
     pub(super) fn of_version_2(
         method: &Method,
         path: &str,
@@ -276,7 +279,8 @@ impl Signature {
         })
     }
 
-    /// Returns the signature of a form, given its fields by lowercase name, or `None` if it has no access key.
+    /// Returns the signature of a form, given its fields by lowercase name, or `None` if it has no access
+    /// key.
     pub(super) fn of_form<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Result<Option<Signature>, S3Error> {
         let malformed = Code::InvalidArgument;
         let required = |name: &str| {
@@ -312,8 +316,8 @@ impl Signature {
         }))
     }
 
-    /// Checks that the signature was made with `secret`, and is valid at the Unix time `now_s`. Returns the means to verify a streamed
-    /// body, which only a request of version 4 can have.
+    /// Checks that the signature was made with `secret`, and is valid at the Unix time `now_s`. Returns the
+    /// means to verify a streamed body, which only a request of version 4 can have.
     pub fn verify(self, secret: &str, now_s: i64) -> Result<Option<SignatureChain>, S3Error> {
         let is_valid = match self.signed {
             Signed::Request(request) => return request.verify(secret, self.claimed, now_s).map(Some),
@@ -411,7 +415,8 @@ fn signs(key: &hmac::Key, text: &str, signature: &str) -> bool {
     hex::decode(signature).is_ok_and(|signature| hmac::verify(key, text.as_bytes(), &signature).is_ok())
 }
 
-/// Verifies the signatures in a streamed body. Each covers the previous one, so chunks cannot be reordered or dropped.
+/// Verifies the signatures in a streamed body. Each covers the previous one, so chunks cannot be reordered or
+/// dropped.
 #[derive(Debug)]
 pub struct SignatureChain {
     key: hmac::Key,

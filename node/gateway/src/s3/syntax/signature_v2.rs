@@ -1,7 +1,9 @@
-//! Builds the texts that signature version 2 signs in a presigned URL. It is the default of boto3, and of the libraries built on it.
+//! Builds the texts that signature version 2 signs in a presigned URL. It is the default of boto3, and of the
+//! libraries built on it.
 //!
-//! Invariant: every `x-amz-*` header and every override of the response is signed. The protocol leaves other parameters unsigned, such
-//! as the prefix of a listing, so [`Operation::check_version_2`](super::operation::Operation::check_version_2) restricts its use.
+//! Invariant: every `x-amz-*` header and every override of the response is signed. The protocol leaves other
+//! parameters unsigned, such as the prefix of a listing, so
+//! [`Operation::check_version_2`](super::operation::Operation::check_version_2) restricts its use.
 
 use axum::http::{HeaderMap, HeaderValue, Method};
 
@@ -54,7 +56,8 @@ pub(super) fn signed_texts(
             .map_or(&b""[..], HeaderValue::as_bytes)
             .trim_ascii()
     };
-    // As with version 4, a client may send these two headers although they were not signed. Browsers always add a type.
+    // As with version 4, a client may send these two headers although they were not signed. Browsers always
+    // add a type.
     let (md5, media_type) = (value("content-md5"), value("content-type"));
     let mut described = vec![(md5, media_type), (md5, b""), (b"", media_type), (b"", b"")];
     described.sort_unstable();
@@ -80,7 +83,8 @@ fn resources(path: &str, address: &Address) -> Vec<String> {
         Address::Object(bucket, key) => {
             let bucket = encode_path(bucket.as_bytes());
             let canonical = format!("/{bucket}/{}", encode_path(key.as_str().as_bytes()));
-            // A spelling that names another object must not count, or a host name could redirect the signature.
+            // A spelling that names another object must not count, or a host name could redirect the
+            // signature.
             let sent = [path.to_string(), format!("/{bucket}{path}")];
             let is_same = |text: &String| Address::parse("", text, &[]).as_ref() == Ok(address);
             let others = sent

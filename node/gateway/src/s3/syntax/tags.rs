@@ -1,7 +1,7 @@
 //! The tags of an object, as a header, as a document and in its record.
 //!
-//! They are stored among the headers of the record, under a name that is never sent. Snapshots, restores, backups and unfinished
-//! uploads therefore keep them like any other metadata.
+//! They are stored among the headers of the record, under a name that is never sent. Snapshots, restores,
+//! backups and unfinished uploads therefore keep them like any other metadata.
 
 use std::collections::BTreeMap;
 

@@ -14,7 +14,8 @@ const ENCRYPT: &str = "encrypt in the client, or encrypt the nodes' disks";
 const OMIT: &str = "send the request without it";
 pub(super) const FULL_CONTROL: &str = "x-amz-grant-full-control";
 
-/// Prefixes of header names, each with the values that ask for nothing but the default, and the remedy for all others.
+/// Prefixes of header names, each with the values that ask for nothing but the default, and the remedy for
+/// all others.
 const HEADERS: &[(&str, &[&str], &str)] = &[
     ("content-range", &[], "upload the complete object"),
     (
@@ -48,7 +49,8 @@ const HEADERS: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
-/// Rejects headers that ask for an unsupported feature. Unknown headers are ignored, as at AWS, because SDKs add their own.
+/// Rejects headers that ask for an unsupported feature. Unknown headers are ignored, as at AWS, because SDKs
+/// add their own.
 pub fn check_headers(headers: &HeaderMap) -> Result<(), S3Error> {
     for (name, value) in headers {
         if let Some((prefix, defaults, remedy)) = HEADERS
@@ -81,7 +83,8 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// Rejects a version ID other than `null`, which is the only version of an object in a bucket without versioning.
+/// Rejects a version ID other than `null`, which is the only version of an object in a bucket without
+/// versioning.
 pub fn check_version(version: Option<&str>) -> Result<(), S3Error> {
     match version {
         None | Some("null") => Ok(()),
@@ -91,7 +94,8 @@ pub fn check_version(version: Option<&str>) -> Result<(), S3Error> {
     }
 }
 
-/// Returns the error for a parameter that the operation does not have, or for a setting that cannot be honoured.
+/// Returns the error for a parameter that the operation does not have, or for a setting that cannot be
+/// honoured.
 pub fn parameter(name: &str) -> S3Error {
     let remedy = match name {
         "acl" | "policy" => USE_TOKENS,

@@ -1,6 +1,7 @@
 //! Percent-encoding and query parameters.
 //!
-//! Invariant: a query is decoded once, and a name occurs at most once in it, so signatures and handlers see the same parameters.
+//! Invariant: a query is decoded once, and a name occurs at most once in it, so signatures and handlers see
+//! the same parameters.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -1,6 +1,7 @@
 //! Reads and writes S3's XML documents.
 //!
-//! Requests go through WebDAV's bounded parser, which rejects DTDs. Namespaces are ignored, because some clients send none.
+//! Requests go through WebDAV's bounded parser, which rejects DTDs. Namespaces are ignored, because some
+//! clients send none.
 
 use std::fmt::{self, Display, Write as _};
 
@@ -17,7 +18,8 @@ use crate::dav::syntax::xml::{self as parser, BadXml};
 
 pub use super::error::DECLARATION;
 
-/// The maximum size of a request's document: enough for 10,000 parts with checksums, or 1,000 keys of the maximum length.
+/// The maximum size of a request's document: enough for 10,000 parts with checksums, or 1,000 keys of the
+/// maximum length.
 pub const DOCUMENT_BYTES_MAX: usize = 4 << 20;
 const ELEMENTS_MAX: usize = 100_000;
 /// The ID and name of the owner of all buckets and objects.
@@ -129,8 +131,9 @@ impl Xml {
         self
     }
 
-    /// Adds an element that repeats a text of the request. The characters that XML forbids become U+FFFD, because a client that
-    /// cannot parse the response would report a failure although the request has succeeded.
+    /// Adds an element that repeats a text of the request. The characters that XML forbids become U+FFFD,
+    /// because a client that cannot parse the response would report a failure although the request has
+    /// succeeded.
     pub fn echo(&mut self, name: &str, text: &str) -> &mut Xml {
         self.out
             .extend(["<", name, ">", &parser::escaped(text), "</", name, ">"]);
@@ -145,7 +148,8 @@ impl Xml {
         }
     }
 
-    /// Adds a time. It is clamped to the years 1970 to 9999, so that one file with an absurd time cannot break a listing.
+    /// Adds a time. It is clamped to the years 1970 to 9999, so that one file with an absurd time cannot
+    /// break a listing.
     pub fn time(&mut self, name: &str, time: Timestamp) -> &mut Xml {
         const YEAR_9999_S: i64 = 253_370_764_800;
         let milliseconds =
@@ -201,8 +205,9 @@ impl IntoResponse for Xml {
     }
 }
 
-/// Escapes text. Control characters become references, as at AWS, although XML 1.0 forbids most of them: a replacement would name
-/// another key, whereas a client that cannot parse them can ask for `encoding-type=url`.
+/// Escapes text. Control characters become references, as at AWS, although XML 1.0 forbids most of them: a
+/// replacement would name another key, whereas a client that cannot parse them can ask for
+/// `encoding-type=url`.
 struct Escaping<'a>(&'a mut String);
 
 impl fmt::Write for Escaping<'_> {

@@ -1,10 +1,12 @@
 //! Restores a live tree to its state in a snapshot, using ordinary commands that share the snapshot's chunks.
 //!
-//! Existing directories keep their inodes, so their snapshots, quotas, mounts and the processes working in them are unaffected.
-//! Unchanged files also keep their inodes. The restore as a whole is not atomic; if it is interrupted, it must be run again.
+//! Existing directories keep their inodes, so their snapshots, quotas, mounts and the processes working in
+//! them are unaffected. Unchanged files also keep their inodes. The restore as a whole is not atomic; if it
+//! is interrupted, it must be run again.
 //!
-//! Invariant: nothing is removed before its replacement is complete. A replacement is built without a name, and takes the name in
-//! one command. Entries that are not in the snapshot are removed last, because they may be renamed versions of entries that are.
+//! Invariant: nothing is removed before its replacement is complete. A replacement is built without a name,
+//! and takes the name in one command. Entries that are not in the snapshot are removed last, because they may
+//! be renamed versions of entries that are.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -36,7 +38,8 @@ use crate::files::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
 /// The maximum number of operations that one entry adds to a command.
 const ENTRY_OPERATIONS: usize = 3;
 const SET_ID_BITS: u16 = 0o6000;
-/// How long a command is repeated after ENOSPC. The reserve recovers when the nodes flush their metadata and purge their logs.
+/// How long a command is repeated after ENOSPC. The reserve recovers when the nodes flush their metadata and
+/// purge their logs.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A new leader must hear of a restore before it begins to delete snapshots.
@@ -69,7 +72,8 @@ struct Batch {
 pub(crate) struct Copies {
     /// An earlier restore that was interrupted may have created some of these.
     all: Vec<(InodeNumber, InodeNumber)>,
-    /// Those that this restore has created. Any other may be somebody's private bucket with the old name, and must not become public.
+    /// Those that this restore has created. Any other may be somebody's private bucket with the old name, and
+    /// must not become public.
     created: Vec<(InodeNumber, InodeNumber)>,
 }
 
@@ -118,8 +122,9 @@ impl Rebuild {
         }
     }
 
-    /// Moves the mount tokens and the public access of deleted directories to their copies. This comes last, so that no client sees half
-    /// a tree, and because the restore itself may delete an original that was renamed.
+    /// Moves the mount tokens and the public access of deleted directories to their copies. This comes last,
+    /// so that no client sees half a tree, and because the restore itself may delete an original that was
+    /// renamed.
     pub(crate) async fn rebind(&mut self) -> Result<(), CallError> {
         let copies = self.copies.take().unwrap_or_default().into_inner();
         for copies in copies.all.chunks(REPORTED_COPIES_MAX) {
@@ -132,7 +137,8 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Removes the entries of the live directory `inode` that are not in `wanted`, provided that the snapshot `saved` preserves them.
+    /// Removes the entries of the live directory `inode` that are not in `wanted`, provided that the snapshot
+    /// `saved` preserves them.
     pub(crate) async fn remove_added(
         &self,
         wanted: &Attributes,
@@ -157,8 +163,8 @@ impl Rebuild {
         self.apply(operations).await.map(drop)
     }
 
-    /// Returns the operations that remove `names`, except for those that `wanted` lacks only because of a concurrent purge. No
-    /// snapshot could bring those back.
+    /// Returns the operations that remove `names`, except for those that `wanted` lacks only because of a
+    /// concurrent purge. No snapshot could bring those back.
     async fn removals(
         &self,
         wanted: &Attributes,
@@ -166,7 +172,8 @@ impl Rebuild {
         mut names: Vec<Name>,
     ) -> Result<Vec<Operation>, CallError> {
         let access = self.access();
-        // Only a purge changes the size of a directory in a snapshot, which is much cheaper to read than the omissions.
+        // Only a purge changes the size of a directory in a snapshot, which is much cheaper to read than the
+        // omissions.
         if access.attributes(wanted.inode).await?.size != wanted.size {
             let omitted = Omitted::in_source(access, wanted.inode).await?;
             names.retain(|name| omitted.purged_in(wanted.inode).all(|purged| purged != name));
@@ -276,7 +283,8 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Puts the batch's entries in place with one command, which ends with `last`. Returns the inode of the last entry.
+    /// Puts the batch's entries in place with one command, which ends with `last`. Returns the inode of the
+    /// last entry.
     async fn send(
         &self,
         batch: &mut Batch,
@@ -413,7 +421,8 @@ impl Copier for Rebuild {
         let mut last = Vec::new();
         if has_changed {
             last.push(self.set_attributes(&wanted, Target::Inode(inode)));
-            // In the other order, a change of the mode or owner would remove the mark of an implicit directory.
+            // In the other order, a change of the mode or owner would remove the mark of an implicit
+            // directory.
             last.extend(self.set_object(&wanted, inode));
         }
         self.send(&mut batch, inode, last).await?;
@@ -446,7 +455,8 @@ impl Copier for Rebuild {
     }
 }
 
-/// Sends the commands of a restore. Each is marked as such, so that it may use the metadata reserve and its snapshot is kept.
+/// Sends the commands of a restore. Each is marked as such, so that it may use the metadata reserve and its
+/// snapshot is kept.
 #[derive(Clone)]
 pub(super) struct RestoreCommands {
     pub(super) access: Access,

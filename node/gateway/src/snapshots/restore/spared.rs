@@ -1,5 +1,5 @@
-//! Decides which live entries a restore leaves alone: those that are excluded or purged from the source snapshot, and those that are
-//! excluded now, because the before-restore snapshot could not bring them back.
+//! Decides which live entries a restore leaves alone: those that are excluded or purged from the source
+//! snapshot, and those that are excluded now, because the before-restore snapshot could not bring them back.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,8 @@ impl Spared {
         })
     }
 
-    /// Checks that `top` can be restored to `path`. Returns the excluded directories below it, whose contents are not restored.
+    /// Checks that `top` can be restored to `path`. Returns the excluded directories below it, whose contents
+    /// are not restored.
     pub(super) fn check(&self, path: &[Name], top: &Pair) -> Result<Vec<String>, ApiError> {
         if let Some(wanted) = &top.wanted
             && self.source.is_excluded(wanted.inode)

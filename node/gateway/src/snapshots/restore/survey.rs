@@ -1,4 +1,5 @@
-//! Compares a live tree with its state in a snapshot. This is the first pass of a restore in place, and the only pass of a dry run.
+//! Compares a live tree with its state in a snapshot. This is the first pass of a restore in place, and the
+//! only pass of a dry run.
 //!
 //! It changes nothing, and finds what the later passes must know in advance.
 
@@ -21,8 +22,8 @@ const CHANGES_MAX: usize = 1000;
 
 /// Adds up the changes that a survey finds.
 pub(super) trait Tally {
-    /// Counts an entry that would be added, replaced or removed with everything below it. It is at `path`, in the live directory
-    /// `parent`. The entries of one directory arrive consecutively.
+    /// Counts an entry that would be added, replaced or removed with everything below it. It is at `path`, in
+    /// the live directory `parent`. The entries of one directory arrive consecutively.
     async fn add(
         &mut self,
         access: &Access,
@@ -35,15 +36,17 @@ pub(super) trait Tally {
 /// The differences between a live tree and its state in a snapshot.
 #[derive(Default)]
 pub(super) struct Survey {
-    /// Maps each hard-linked file that stays in place from its inode in the snapshot to its live inode. This must be known before
-    /// any of its links is changed, because that changes its ctime.
+    /// Maps each hard-linked file that stays in place from its inode in the snapshot to its live inode. This
+    /// must be known before any of its links is changed, because that changes its ctime.
     pub(super) kept_links: HashMap<InodeNumber, InodeNumber>,
-    /// The directories with entries that are not in the snapshot: the state in the snapshot, and the live inode.
+    /// The directories with entries that are not in the snapshot: the state in the snapshot, and the live
+    /// inode.
     pub(super) with_added: Vec<(Attributes, InodeNumber)>,
 }
 
 impl Survey {
-    /// Compares the two states of `top`, which is at `path` in the directory `parent`, and everything below it.
+    /// Compares the two states of `top`, which is at `path` in the directory `parent`, and everything below
+    /// it.
     pub(super) async fn of(
         access: &Access,
         spared: &Spared,
@@ -99,8 +102,8 @@ async fn visit_tree(
 
 /// The effect of the restore on all quotas.
 ///
-/// A restore adds before it removes, so a moved file counts twice against a quota for a while. That is allowed only if the
-/// final state fits.
+/// A restore adds before it removes, so a moved file counts twice against a quota for a while. That is
+/// allowed only if the final state fits.
 #[derive(Default)]
 pub(super) struct QuotaForecast {
     /// The directory of the last change, and its quotas.
@@ -213,7 +216,8 @@ pub(super) struct Preview {
     pub(super) removed: u64,
     /// The first [`CHANGES_MAX`] changes.
     pub(super) changes: Vec<RestoreChange>,
-    /// The size of each hard-linked file to restore. It counts once, and only if no unchanged link to it remains.
+    /// The size of each hard-linked file to restore. It counts once, and only if no unchanged link to it
+    /// remains.
     linked_bytes: HashMap<InodeNumber, u64>,
 }
 

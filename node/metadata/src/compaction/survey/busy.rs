@@ -1,4 +1,5 @@
-//! Tells which files are still being written. A survey asks only about those in which it has found work that can wait.
+//! Tells which files are still being written. A survey asks only about those in which it has found work that
+//! can wait.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use quorumfs_proto::{InodeNumber, Timestamp};
 use crate::store::overlay::Layers;
 use crate::tables::Inodes;
 
-/// A change that is dated later than this comes from a clock that has been corrected since. It exceeds the duration of a survey.
+/// A change that is dated later than this comes from a clock that has been corrected since. It exceeds the
+/// duration of a survey.
 const FUTURE_MAX: Duration = Duration::from_secs(3600);
 
 pub(super) struct BusyFiles {

@@ -1,7 +1,8 @@
 //! Finds the chunks that are partly dead, from a stream of all the extents that refer to them.
 //!
-//! Invariants: live bytes are never underestimated, so compacting a chunk gains at least what was promised. Memory is bounded: if too
-//! many chunks are unfinished at once, those with the highest IDs are left to the next census.
+//! Invariants: live bytes are never underestimated, so compacting a chunk gains at least what was promised.
+//! Memory is bounded: if too many chunks are unfinished at once, those with the highest IDs are left to the
+//! next census.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,8 @@ use crate::fault::StorageFault;
 use crate::store::overlay::Layers;
 use crate::tables::{Chunks, ExtentRecord};
 
-/// A chunk is compacted once one part in this many is dead. At most seven bytes are thus copied for each byte gained.
+/// A chunk is compacted once one part in this many is dead. At most seven bytes are thus copied for each byte
+/// gained.
 pub(super) const DEAD_PART: u32 = 8;
 /// The same for a file that is being written: at most one byte is copied for each byte gained.
 const BUSY_DEAD_PART: u32 = 2;
@@ -25,8 +27,8 @@ const OPEN_CHUNKS_MAX: usize = if cfg!(test) { 3 } else { 256 << 10 };
 const CHOSEN_REFERENCES_MAX: u32 = 64 << 10;
 /// The number of equal units into which a chunk is divided to record which parts of it are in use.
 const UNITS: u32 = 256;
-/// While space is short, chunks are ranked in steps of this many percent, and then in the order of writing. That frees neighbours
-/// on the disk together; on btrfs, a single chunk between live ones frees nothing.
+/// While space is short, chunks are ranked in steps of this many percent, and then in the order of writing.
+/// That frees neighbours on the disk together; on btrfs, a single chunk between live ones frees nothing.
 const SHORT_RANK_PERCENT: u32 = 50;
 
 /// A chunk that is worth compacting. The most urgent sorts first.
@@ -121,7 +123,8 @@ impl Census {
         let units: u32 = tally.units.iter().map(|word| word.count_ones()).sum();
         let live_bytes = tally.bytes.min(units * tally.length.div_ceil(UNITS));
         let dead_bytes = tally.length.saturating_sub(live_bytes);
-        // A chunk with very many clones may not fit into a command, and would then keep all others from being chosen.
+        // A chunk with very many clones may not fit into a command, and would then keep all others from being
+        // chosen.
         if dead_bytes < DEAD_BYTES_MIN.max(tally.length / DEAD_PART)
             || tally.references > CHOSEN_REFERENCES_MAX / 4
         {

@@ -25,7 +25,8 @@ pub(super) struct Part {
 pub struct Move {
     pub(super) parts: Vec<Part>,
     pub(super) surveyed_at: u64,
-    /// Whether the purpose is to empty chunks. Such a move can be split into smaller ones, whereas a move that defragments cannot.
+    /// Whether the purpose is to empty chunks. Such a move can be split into smaller ones, whereas a move
+    /// that defragments cannot.
     pub(super) is_evacuation: bool,
 }
 

@@ -1,6 +1,7 @@
 //! Finds the parts of live files that are worth laying out in file order, from a stream of their extents.
 //!
-//! Files are judged in aligned windows of the size of a chunk. Invariant: extents that were just laid out are not chosen again.
+//! Files are judged in aligned windows of the size of a chunk. Invariant: extents that were just laid out are
+//! not chosen again.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +14,11 @@ use super::census::DEAD_PART;
 const WINDOW_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 /// The number of fragments that is worth a new chunk and a command.
 const FRAGMENTS_MIN: usize = if cfg!(test) { 3 } else { 32 };
-/// The same for a file that is being written. Random overwrites of 4 KiB reach it when they have replaced half of the window.
+/// The same for a file that is being written. Random overwrites of 4 KiB reach it when they have replaced
+/// half of the window.
 const BUSY_FRAGMENTS_MIN: usize = 192;
-/// The lower threshold for a large amount of data that was not written in file order, and so is scattered over the disk.
+/// The lower threshold for a large amount of data that was not written in file order, and so is scattered
+/// over the disk.
 const SCATTERED_FRAGMENTS_MIN: usize = 8;
 const SCATTERED_BYTES_MIN: u64 = WINDOW_BYTES / 4;
 /// Copying this many bytes is always a fair price for one fragment less.
@@ -84,7 +87,8 @@ impl Windows {
 /// Reduces the extents of a window to those that are worth gathering, which may be none.
 pub(super) fn keep_worthwhile(extents: &mut Vec<Extent>) {
     loop {
-        // Nothing improves for extents that are neighbours in their chunk, and cannot be merged because they are apart in the file.
+        // Nothing improves for extents that are neighbours in their chunk, and cannot be merged because they
+        // are apart in the file.
         let is_settled = |one: &Extent, next: &Extent| {
             (one.chunk, one.chunk_offset + one.length) == (next.chunk, next.chunk_offset)
                 && one.file_end() < next.file_offset
@@ -99,7 +103,8 @@ pub(super) fn keep_worthwhile(extents: &mut Vec<Extent>) {
         if bytes <= fragments as u64 * BYTES_PER_FRAGMENT {
             return;
         }
-        // A chunk that has nearly all of the data stays. Otherwise it would be copied again after every few small writes.
+        // A chunk that has nearly all of the data stays. Otherwise it would be copied again after every few
+        // small writes.
         let mut shares = BTreeMap::new();
         for extent in extents.iter() {
             *shares.entry(extent.chunk).or_insert(0) += u64::from(extent.length);

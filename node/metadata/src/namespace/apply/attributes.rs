@@ -14,8 +14,8 @@ use crate::store::overlay::KeyRange;
 use crate::tables::{HiddenRow, Inodes, Xattrs};
 use crate::tokens::apply::confinement::{has_fixed_owner, is_outside};
 
-/// Applies [`quorumfs_proto::Operation::Accessed`]. No client is notified: the outcome omits the inodes, and ctime is
-/// unchanged.
+/// Applies [`quorumfs_proto::Operation::Accessed`]. No client is notified: the outcome omits the inodes, and
+/// ctime is unchanged.
 pub(crate) fn note_accesses(
     transaction: &mut Transaction,
     files: &[(InodeNumber, Timestamp)],
@@ -35,8 +35,8 @@ pub(crate) fn note_accesses(
     Ok(OperationResult::Done)
 }
 
-/// Drops privileges after a write or truncation. `privileges` decides whether setuid and setgid are cleared. From feature level
-/// `BOUNDED_WORK` on, file capabilities are dropped in either case, as on Linux.
+/// Drops privileges after a write or truncation. `privileges` decides whether setuid and setgid are cleared.
+/// From feature level `BOUNDED_WORK` on, file capabilities are dropped in either case, as on Linux.
 pub(crate) fn lose_privileges(
     transaction: &mut Transaction,
     inode: InodeNumber,

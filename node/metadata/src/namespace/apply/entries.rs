@@ -1,11 +1,15 @@
-//! Writes directory entries, including those of entire trees: one command removes a tree, or links one that was built detached.
+//! Writes directory entries, including those of entire trees: one command removes a tree, or links one that
+//! was built detached.
 //!
-//! Removing a tree only unlinks its top directory. [`crate::LogBody::Reclaim`] then frees the rest in bounded steps, by unlinking
-//! the entries of each unlinked directory. A file that is open or has a hard link outside the tree therefore survives.
+//! Removing a tree only unlinks its top directory. [`crate::LogBody::Reclaim`] then frees the rest in bounded
+//! steps, by unlinking the entries of each unlinked directory. A file that is open or has a hard link outside
+//! the tree therefore survives.
 //!
-//! Until these steps reach a subdirectory, processes inside it can still create entries. These are removed like the others.
+//! Until these steps reach a subdirectory, processes inside it can still create entries. These are removed
+//! like the others.
 //!
-//! Invariant: every non-empty directory without a name is in `Reclaimable`, unless it is detached and its session still holds it.
+//! Invariant: every non-empty directory without a name is in `Reclaimable`, unless it is detached and its
+//! session still holds it.
 
 use quorumfs_proto::command::{Held, Target};
 use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;

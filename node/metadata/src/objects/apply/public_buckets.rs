@@ -1,13 +1,13 @@
 //! Applies [`quorumfs_proto::Operation::SetPublic`] and [`quorumfs_proto::Operation::RebindPublicBuckets`].
 //!
-//! An unsigned request has no token whose directory could tell buckets of the same name apart. The last name of a public bucket's
-//! path is therefore unique in the cluster.
+//! An unsigned request has no token whose directory could tell buckets of the same name apart. The last name
+//! of a public bucket's path is therefore unique in the cluster.
 //!
-//! Invariant: the setting names both a path and an inode, and has an effect only while they agree. Neither a new directory at that
-//! path nor the old one at another path is public.
+//! Invariant: the setting names both a path and an inode, and has an effect only while they agree. Neither a
+//! new directory at that path nor the old one at another path is public.
 //!
-//! From [`level::THEFT`] on, the setting outlives its directory, so that an administrator's restore can move it to the copy. It then
-//! gives way to a new public bucket that needs its name or its room.
+//! From [`level::THEFT`] on, the setting outlives its directory, so that an administrator's restore can move
+//! it to the copy. It then gives way to a new public bucket that needs its name or its room.
 
 use quorumfs_proto::limits::PUBLIC_BUCKETS_MAX;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult, level};
@@ -16,7 +16,8 @@ use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::objects::tables::{FormerPublicBuckets, PublicBuckets};
 
-/// Maximum number of earlier directories that a public bucket remembers. It gains one whenever it is deleted and restored.
+/// Maximum number of earlier directories that a public bucket remembers. It gains one whenever it is deleted
+/// and restored.
 const FORMER_DIRECTORIES_MAX: usize = 64;
 
 impl RowWriter {
@@ -94,7 +95,8 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Removes the setting of the oldest deleted directory whose path `matches`. Returns whether there was one.
+    /// Removes the setting of the oldest deleted directory whose path `matches`. Returns whether there was
+    /// one.
     fn end_deleted_publication(&mut self, matches: impl Fn(&[Name]) -> bool) -> Result<bool, StorageFault> {
         if self.summary.feature_level < level::THEFT {
             return Ok(false);

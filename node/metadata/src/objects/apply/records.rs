@@ -1,14 +1,16 @@
 //! Applies [`quorumfs_proto::Operation::SetObject`].
 //!
 //! Invariants:
-//! - The record and the parts of an inode are replaced together, and a change to either updates its ctime, by which a restore
-//!   recognizes it.
-//! - A directory that S3 did not create is explicit, and only a restore can make it implicit. One that S3 created is explicit while
-//!   it has permissions of its own, because the next upload would recreate a pruned directory with default permissions.
+//! - The record and the parts of an inode are replaced together, and a change to either updates its ctime, by
+//!   which a restore recognizes it.
+//! - A directory that S3 did not create is explicit, and only a restore can make it implicit. One that S3
+//!   created is explicit while it has permissions of its own, because the next upload would recreate a pruned
+//!   directory with default permissions.
 //!
-//! An upload marks only the directories that its own commands create as implicit, and the command that prunes a directory requires
-//! that it is empty and still implicit. A directory with settings, such as a quota, is never implicit. The
-//! command that names an object also stores its record. Mounts, WebDAV and archives neither show nor copy a record.
+//! An upload marks only the directories that its own commands create as implicit, and the command that prunes
+//! a directory requires that it is empty and still implicit. A directory with settings, such as a quota, is
+//! never implicit. The command that names an object also stores its record. Mounts, WebDAV and archives
+//! neither show nor copy a record.
 
 use quorumfs_proto::command::Target;
 use quorumfs_proto::object::ObjectChange;
@@ -76,7 +78,8 @@ pub(crate) fn set_object(
     Ok(result)
 }
 
-/// Marks a directory as customized if `operation`, which has just succeeded, changed its mode, owner or extended attributes.
+/// Marks a directory as customized if `operation`, which has just succeeded, changed its mode, owner or
+/// extended attributes.
 pub(crate) fn keep_customized_directory(
     transaction: &mut Transaction,
     operation: &Operation,

@@ -2,12 +2,16 @@
 //!
 //! Invariants:
 //! - Every row of an index equals an entry of its directory. A complete index has a row for every entry.
-//! - An index is maintained from its first step on, so changes behind the cursor are not missed. It lasts as long as its directory.
-//! - A summary in an index is current. It saves a listing two random reads per key, which miss the cache in a large directory.
-//! - Only the name that was indexed last has the summary of a file, so a write updates one row however many hard links there are.
+//! - An index is maintained from its first step on, so changes behind the cursor are not missed. It lasts as
+//!   long as its directory.
+//! - A summary in an index is current. It saves a listing two random reads per key, which miss the cache in a
+//!   large directory.
+//! - Only the name that was indexed last has the summary of a file, so a write updates one row however many
+//!   hard links there are.
 //!
-//! A listing sorts a directory of up to 4,096 entries in memory. For a larger one, the gateway repeats `SortNames`, which copies 512
-//! entries each time. Listings read only a complete index, and any later listing continues an interrupted fill.
+//! A listing sorts a directory of up to 4,096 entries in memory. For a larger one, the gateway repeats
+//! `SortNames`, which copies 512 entries each time. Listings read only a complete index, and any later
+//! listing continues an interrupted fill.
 
 use bytes::Bytes;
 use quorumfs_proto::{FileKind, InodeNumber, Name, OperationResult};

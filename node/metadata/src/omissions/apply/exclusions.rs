@@ -1,11 +1,13 @@
-//! Excludes directories from snapshots. [`crate::snapshots::presence`] explains how snapshots treat the marks that are set here.
+//! Excludes directories from snapshots. [`crate::snapshots::presence`] explains how snapshots treat the marks
+//! that are set here.
 //!
-//! An inode that is created in an excluded directory, or moves into one, is marked with the innermost exclusion. Existing trees are
-//! marked in the background. Ending an exclusion changes only its own record, which ends the effect of all its marks.
+//! An inode that is created in an excluded directory, or moves into one, is marked with the innermost
+//! exclusion. Existing trees are marked in the background. Ending an exclusion changes only its own record,
+//! which ends the effect of all its marks.
 //!
-//! Invariant: while an exclusion is in force, all names of an inode with its mark are below its directory. A missing mark only costs
-//! space, but a wrong one would lose data. A file is therefore left unmarked if it may have a name elsewhere, and a non-empty
-//! directory cannot be moved out.
+//! Invariant: while an exclusion is in force, all names of an inode with its mark are below its directory. A
+//! missing mark only costs space, but a wrong one would lose data. A file is therefore left unmarked if it
+//! may have a name elsewhere, and a non-empty directory cannot be moved out.
 
 use quorumfs_proto::omission::OMISSIONS_MAX;
 use quorumfs_proto::snapshot::SnapshotId;
@@ -94,8 +96,9 @@ impl RowWriter {
         self.omissions_mut().insert(key, record);
     }
 
-    /// Removes the records that ended before the oldest snapshot. Snapshots from before an omission still need its record, because
-    /// the rows of inodes that are absent from them were not saved while the record existed.
+    /// Removes the records that ended before the oldest snapshot. Snapshots from before an omission still
+    /// need its record, because the rows of inodes that are absent from them were not saved while the record
+    /// existed.
     pub(crate) fn forget_omissions(&mut self) {
         let oldest = self.summary.snapshots.ids().next().unwrap_or(OPEN_END);
         let mut records = self.summary.omissions.records.clone();
@@ -146,10 +149,12 @@ impl RowWriter {
     }
 }
 
-/// Updates the mark of an inode that is being linked into `directory`. The inode keeps `names_left` other names.
+/// Updates the mark of an inode that is being linked into `directory`. The inode keeps `names_left` other
+/// names.
 ///
 /// # Errors
-/// [`FsError::CrossesQuota`] (EXDEV) if a non-empty directory would leave an exclusion. Mounts never defer such a move.
+/// [`FsError::CrossesQuota`] (EXDEV) if a non-empty directory would leave an exclusion. Mounts never defer
+/// such a move.
 pub(crate) fn inherit_exclusion(
     transaction: &mut Transaction,
     inode: InodeNumber,
@@ -181,7 +186,8 @@ pub(crate) fn inherit_exclusion(
     Ok(())
 }
 
-/// Checks that the directory `moved` stays below all of its exclusions. Marks may be incomplete, so this compares ancestors.
+/// Checks that the directory `moved` stays below all of its exclusions. Marks may be incomplete, so this
+/// compares ancestors.
 fn require_same_exclusions(
     transaction: &Transaction,
     moved: &InodeRecord,

@@ -1,10 +1,11 @@
 //! Purges a path from the existing snapshots.
 //!
-//! The first command removes the name from all of them atomically. A background walk then unlinks everything below it, in all
-//! snapshots at once. An inode that loses its last name in a snapshot is absent from it ([`crate::snapshots::presence`]), which turns its other
-//! rows into garbage for the next pruning pass.
+//! The first command removes the name from all of them atomically. A background walk then unlinks everything
+//! below it, in all snapshots at once. An inode that loses its last name in a snapshot is absent from it
+//! ([`crate::snapshots::presence`]), which turns its other rows into garbage for the next pruning pass.
 //!
-//! Invariants: live rows and chunk references are not changed here, and purging an entry twice has no further effect.
+//! Invariants: live rows and chunk references are not changed here, and purging an entry twice has no further
+//! effect.
 
 use bytes::Bytes;
 use quorumfs_proto::lease::ChangedInode;
@@ -124,7 +125,8 @@ impl RowWriter {
         Ok(unlinked)
     }
 
-    /// Changes or removes a row in the snapshots of `set`, and keeps its value in all others. The row must not be an extent.
+    /// Changes or removes a row in the snapshots of `set`, and keeps its value in all others. The row must
+    /// not be an extent.
     fn edit_past<R: Rows>(
         &mut self,
         key: &R::Key,
@@ -167,7 +169,8 @@ impl RowWriter {
             for chunk in released {
                 if !dead.contains(chunk) {
                     self.put::<PurgedChunks>(chunk, &());
-                    // An earlier plan of compaction might carry the purged bytes into a chunk that is not listed.
+                    // An earlier plan of compaction might carry the purged bytes into a chunk that is not
+                    // listed.
                     let index = self.index;
                     self.put::<CopySources>(&CopySources::ALL, &index);
                 } else {
@@ -178,9 +181,9 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Records a chunk that a deleted file has released but not freed. If the file was purged before it was reclaimed, its extents
-    /// never reach the history, so pruning does not find this chunk. Files that are newer than the purge are ignored, because a
-    /// steady stream of them would keep it from finishing.
+    /// Records a chunk that a deleted file has released but not freed. If the file was purged before it was
+    /// reclaimed, its extents never reach the history, so pruning does not find this chunk. Files that are
+    /// newer than the purge are ignored, because a steady stream of them would keep it from finishing.
     pub(crate) fn note_reclaimed_chunk(
         &mut self,
         file: InodeNumber,
@@ -206,7 +209,8 @@ impl RowWriter {
         if self.collect_keys::<PurgedChunks>(KeyRange::ALL, 1)?.is_empty() {
             self.remove::<PendingPurge>(&());
             self.remove_existing::<PurgeHorizon>(&())?;
-            // The walk has changed link counts, and a process inside the tree may have cached parts of it again.
+            // The walk has changed link counts, and a process inside the tree may have cached parts of it
+            // again.
             let leased = self.summary.snapshots.ids().chain([SnapshotId::LIST]);
             let changed = Vec::from_iter(leased.map(|id| ChangedInode::without_names(id.leased_as())));
             self.effects.changed.extend(changed);

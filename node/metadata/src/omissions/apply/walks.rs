@@ -1,5 +1,5 @@
-//! Walks the trees that are being purged or marked as excluded, in bounded steps. The queue and its cursors are rows, so a new
-//! leader continues where the previous one stopped.
+//! Walks the trees that are being purged or marked as excluded, in bounded steps. The queue and its cursors
+//! are rows, so a new leader continues where the previous one stopped.
 
 use bytes::Bytes;
 use quorumfs_proto::InodeNumber;

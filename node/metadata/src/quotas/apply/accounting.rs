@@ -1,22 +1,25 @@
 //! Quota accounting and enforcement.
 //!
-//! Each inode records its innermost quota directory, and each quota records the enclosing quota. At the end of a mutation, the
-//! previous usage of its inodes is subtracted along that chain, and their new usage is added. An inode has only one quota
-//! directory, so a hard link across a quota boundary is rejected, except during a recount. Moving a non-empty directory across a
-//! boundary is rejected too, unless it has its own quota, because that would require recounting its subtree.
+//! Each inode records its innermost quota directory, and each quota records the enclosing quota. At the end
+//! of a mutation, the previous usage of its inodes is subtracted along that chain, and their new usage is
+//! added. An inode has only one quota directory, so a hard link across a quota boundary is rejected, except
+//! during a recount. Moving a non-empty directory across a boundary is rejected too, unless it has its own
+//! quota, because that would require recounting its subtree.
 //!
-//! When a non-empty directory gains or loses a quota, [`crate::LogBody::CountForQuotas`] steps through all directory entries of the
-//! filesystem in key order. During this recount, a new or moved inode finds its quota by walking up to the root, because its
-//! parent's record may be stale.
+//! When a non-empty directory gains or loses a quota, [`crate::LogBody::CountForQuotas`] steps through all
+//! directory entries of the filesystem in key order. During this recount, a new or moved inode finds its
+//! quota by walking up to the root, because its parent's record may be stale.
 //!
-//! The directory of a mount token is a boundary too, with or without limits, and [`crate::tokens::scopes`] relies on these records.
-//! [`super::links`] tracks the hard links that are older than a boundary between them. Before it did, such a file stayed in the first
-//! scope that it entered.
+//! The directory of a mount token is a boundary too, with or without limits, and [`crate::tokens::scopes`]
+//! relies on these records. [`super::links`] tracks the hard links that are older than a boundary between
+//! them. Before it did, such a file stayed in the first scope that it entered.
 //!
-//! Invariant: a quota's `used` is the sum over all linked inodes that record its directory, plus all quotas directly inside it.
+//! Invariant: a quota's `used` is the sum over all linked inodes that record its directory, plus all quotas
+//! directly inside it.
 //!
-//! `apply` never rejects a deferred change for exceeding a quota, because its write lease included an allowance. The exception is a
-//! confined session, which may exceed a quota only by a fixed amount, because its claim that a change was deferred cannot be trusted.
+//! `apply` never rejects a deferred change for exceeding a quota, because its write lease included an
+//! allowance. The exception is a confined session, which may exceed a quota only by a fixed amount, because
+//! its claim that a change was deferred cannot be trusted.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +79,8 @@ pub(crate) fn put_boundary(
         && summary.quotas.is_counting
         && directory != InodeNumber::ROOT
     {
-        // A stale record may name a former boundary that is now below this directory, which would close a cycle.
+        // A stale record may name a former boundary that is now below this directory, which would close a
+        // cycle.
         let towards = quota_within(transaction, parent)?;
         if towards != around {
             // Sessions cannot see this field of a directory, so the inode is not reported as changed.
@@ -89,7 +93,8 @@ pub(crate) fn put_boundary(
     Ok(())
 }
 
-/// Assigns an inode that is being linked into `directory` to that directory's quota. The inode keeps `names_left` other names.
+/// Assigns an inode that is being linked into `directory` to that directory's quota. The inode keeps
+/// `names_left` other names.
 ///
 /// # Errors
 /// [`FsError::CrossesQuota`] if its other names or its subtree would belong to a different quota.
@@ -109,7 +114,8 @@ pub(crate) fn count_in(
     let (kind, parent, has_entries) = (attributes.kind, attributes.parent, attributes.size > 0);
     let has_stale_names = kind == FileKind::Directory && may_have_stale_names(transaction, inode)?;
     let summary = &transaction.writer.summary;
-    // Until a recount ends, the inodes that record a directory need not be the ones below it, so they cannot move with it.
+    // Until a recount ends, the inodes that record a directory need not be the ones below it, so they cannot
+    // move with it.
     let is_unsettled = || {
         summary.feature_level >= level::MOUNT_TOKENS
             && (summary.quotas.records.contains_key(&inode) || has_stale_names)
@@ -156,7 +162,8 @@ pub(crate) fn count_in(
     Ok(())
 }
 
-/// If the command has removed the directory of a multipart upload, returns the bytes that each quota is about to get back.
+/// If the command has removed the directory of a multipart upload, returns the bytes that each quota is about
+/// to get back.
 fn removed_parts(transaction: &Transaction) -> BTreeMap<InodeNumber, u64> {
     if let Some((upload, bytes)) = transaction.charges.completed_upload
         && let Some(loaded) = transaction.inodes.get(&upload)
@@ -176,9 +183,9 @@ fn removed_parts(transaction: &Transaction) -> BTreeMap<InodeNumber, u64> {
 /// Charges the mutation's changes to the quotas.
 ///
 /// # Errors
-/// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under a write lease or
-/// is the temporary excess of a restore. The excess of a confined session is limited. Steps without a session, such as a
-/// recount, are never rejected.
+/// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under
+/// a write lease or is the temporary excess of a restore. The excess of a confined session is limited. Steps
+/// without a session, such as a recount, are never rejected.
 pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure> {
     if transaction.writer.summary.quotas.records.is_empty() {
         return Ok(());
@@ -244,7 +251,8 @@ pub(crate) fn count_for_quotas(writer: &mut RowWriter, entries_max: u32) -> Resu
     let Some(after) = writer.get::<QuotaCount>(&())? else {
         return Ok(());
     };
-    // Directories may have moved since a snapshot, so today's boundaries would put its files into the wrong scopes.
+    // Directories may have moved since a snapshot, so today's boundaries would put its files into the wrong
+    // scopes.
     let newest = writer.snapshots().next_back();
     if !newest.is_some_and(|newest| writer.summary.scopes.depends_on(newest.id)) {
         writer.kept_for = KeptFor::None;
@@ -263,7 +271,8 @@ fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -
     };
     let (mut previous, mut known, mut reads) = (None, BTreeMap::new(), 0u32);
     let is_bounded = transaction.writer.summary.feature_level >= level::MOUNT_TOKENS;
-    // A step moves no directory and no boundary, so it needs to read each ancestor only once. That changes where the step ends.
+    // A step moves no directory and no boundary, so it needs to read each ancestor only once. That changes
+    // where the step ends.
     let remembers_ancestors = transaction.writer.summary.feature_level >= level::TEAMS;
     for (at, (key, entry)) in rows.iter().enumerate() {
         if is_bounded && reads >= COUNTED_ANCESTORS_MAX {

@@ -37,8 +37,8 @@ impl Ledger<'_> {
         }
     }
 
-    /// If `directory` has its own quota, moves its usage to the enclosing quota `around`. `None` means that the directory was
-    /// removed.
+    /// If `directory` has its own quota, moves its usage to the enclosing quota `around`. `None` means that
+    /// the directory was removed.
     pub(super) fn follow(&mut self, directory: InodeNumber, around: Option<InodeNumber>) {
         let Some(quota) = self.quota(directory) else {
             return;
@@ -55,7 +55,8 @@ impl Ledger<'_> {
     }
 }
 
-/// Charges a file to another boundary regardless of its limits, which must not prevent the removal of a name elsewhere.
+/// Charges a file to another boundary regardless of its limits, which must not prevent the removal of a name
+/// elsewhere.
 pub(super) fn move_charge(
     transaction: &mut Transaction,
     file: InodeNumber,

@@ -1,7 +1,9 @@
-//! Tracks the hard links that cross a boundary, because they are older than it or were restored. It begins at [`level::IDENTITIES`].
+//! Tracks the hard links that cross a boundary, because they are older than it or were restored. It begins at
+//! [`level::IDENTITIES`].
 //!
-//! A file records one boundary, which is charged for it. Its names within other boundaries are *foreign*. Scopes need to know them: a
-//! confined session reaches a file that has any name inside, and changes it only if all are.
+//! A file records one boundary, which is charged for it. Its names within other boundaries are *foreign*.
+//! Scopes need to know them: a confined session reaches a file that has any name inside, and changes it only
+//! if all are.
 //!
 //! Invariants:
 //! - Each foreign name has a row in [`ForeignNames`], unless a recount has yet to visit it.
@@ -62,8 +64,9 @@ pub(crate) fn track_names(transaction: &mut Transaction) -> Result<(), Failure> 
         .try_for_each(|file| follow_names(transaction, file).map(drop))
 }
 
-/// Whether rows that a recount has yet to visit may still give `directory` as the boundary of names that have left it. They would
-/// enter a scope with it. A directory that never had entries is still at its first version.
+/// Whether rows that a recount has yet to visit may still give `directory` as the boundary of names that have
+/// left it. They would enter a scope with it. A directory that never had entries is still at its first
+/// version.
 pub(crate) fn may_have_stale_names(
     transaction: &mut Transaction,
     directory: InodeNumber,
@@ -74,7 +77,8 @@ pub(crate) fn may_have_stale_names(
         && transaction.inode(directory)?.attributes.content_version > 1)
 }
 
-/// Moves a file whose names are all foreign to the boundary of one of them. Returns the number of names that this has read.
+/// Moves a file whose names are all foreign to the boundary of one of them. Returns the number of names that
+/// this has read.
 pub(super) fn follow_names(transaction: &mut Transaction, file: InodeNumber) -> Result<u32, Failure> {
     let mut counts = transaction.writer.foreign_names(None, file)?;
     let links = transaction
@@ -103,7 +107,8 @@ pub(super) fn follow_names(transaction: &mut Transaction, file: InodeNumber) -> 
 }
 
 impl RowWriter {
-    /// Records the boundary of a name of `file`; `None` if the name is gone or not foreign. Returns whether this is a change.
+    /// Records the boundary of a name of `file`; `None` if the name is gone or not foreign. Returns whether
+    /// this is a change.
     pub(super) fn set_foreign(
         &mut self,
         file: InodeNumber,

@@ -1,13 +1,16 @@
-//! Limits the growth of files without a name: uploads in progress, O_TMPFILE files, and deleted files that are still open.
+//! Limits the growth of files without a name: uploads in progress, O_TMPFILE files, and deleted files that
+//! are still open.
 //!
-//! The unnamed files below a quota share a second budget of the same size, so a file can be replaced although its two versions do
-//! not fit the quota together. A file is charged in full from when it grows without a name until it is linked, released or freed.
-//! Deleting a file charges nothing, because freeing it waits for every mount, and the next upload must not. If one session releases
-//! a file that another still writes, its next growth charges it again.
+//! The unnamed files below a quota share a second budget of the same size, so a file can be replaced although
+//! its two versions do not fit the quota together. A file is charged in full from when it grows without a
+//! name until it is linked, released or freed. Deleting a file charges nothing, because freeing it waits for
+//! every mount, and the next upload must not. If one session releases a file that another still writes, its
+//! next growth charges it again.
 //!
 //! Each file lists all its quotas, because its directory may be moved or removed while it is open.
 //!
-//! Invariant: the [`UnnamedBytes`] of a directory are the sum of `charged_bytes` over the [`Unlinked`] rows that list it.
+//! Invariant: the [`UnnamedBytes`] of a directory are the sum of `charged_bytes` over the [`Unlinked`] rows
+//! that list it.
 
 use quorumfs_proto::{FileKind, FsError, InodeNumber, level};
 
@@ -40,7 +43,8 @@ pub(crate) fn quotas_for_unnamed(
 /// Charges the mutation's changes to files without a name.
 ///
 /// # Errors
-/// [`FsError::QuotaExceeded`] if such a file grows and a total ends up above its limit, unless a write lease admitted the growth.
+/// [`FsError::QuotaExceeded`] if such a file grows and a total ends up above its limit, unless a write lease
+/// admitted the growth.
 pub(crate) fn count_unnamed(transaction: &mut Transaction) -> Result<(), Failure> {
     for (&inode, loaded) in &transaction.inodes {
         let bytes = loaded.record.attributes.allocated_bytes;

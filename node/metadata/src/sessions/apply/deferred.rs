@@ -1,7 +1,8 @@
 //! Applies deferred operations, whose effects applications saw before they were committed.
 //!
-//! A session defers changes under write leases, which keep the state that it relied on valid. After an eviction, another session
-//! may have changed the same inodes. A deferred operation must then fail instead of destroying that session's work.
+//! A session defers changes under write leases, which keep the state that it relied on valid. After an
+//! eviction, another session may have changed the same inodes. A deferred operation must then fail instead of
+//! destroying that session's work.
 
 use quorumfs_proto::command::SeenState;
 use quorumfs_proto::lease::Tenure;
@@ -100,7 +101,8 @@ pub(crate) fn require_unchanged(transaction: &mut Transaction, seen: &SeenState)
         links,
         ..
     } = loaded.record.attributes;
-    // A mount can predict a directory's version, but not a file's, which depends on how many writes commit its data.
+    // A mount can predict a directory's version, but not a file's, which depends on how many writes commit
+    // its data.
     let version = if kind == FileKind::Directory {
         content_version
     } else {
@@ -150,11 +152,11 @@ pub(crate) fn recalled_for(transaction: &Transaction, command: &Command) -> Vec<
     })
 }
 
-/// Asserts that every linked inode that `command` has used is in `recalled`. Otherwise another session could still have
-/// deferred changes to that inode.
+/// Asserts that every linked inode that `command` has used is in `recalled`. Otherwise another session could
+/// still have deferred changes to that inode.
 pub(crate) fn assert_recalled(transaction: &Transaction, command: &Command, recalled: &[InodeNumber]) {
-    // Locks and access times are never deferred, and a new boundary recalls every lease. A release frees the inodes below a
-    // removed tree, whose removal has recalled every lease.
+    // Locks and access times are never deferred, and a new boundary recalls every lease. A release frees the
+    // inodes below a removed tree, whose removal has recalled every lease.
     let is_exempt = |operation: &Operation| {
         matches!(
             operation,
@@ -189,8 +191,8 @@ pub(crate) fn is_reserved(transaction: &Transaction, inode: InodeNumber) -> Resu
     Ok(summary.feature_level >= level::WRITE_BACK && was_given && transaction.peek(inode)?.is_none())
 }
 
-/// Turns an unused, unnamed inode of this session into a new inode with `attributes`. Older mounts reserve inode numbers this
-/// way.
+/// Turns an unused, unnamed inode of this session into a new inode with `attributes`. Older mounts reserve
+/// inode numbers this way.
 ///
 /// # Errors
 /// [`FsError::Stale`] if no such inode has that number.

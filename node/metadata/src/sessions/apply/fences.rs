@@ -2,8 +2,9 @@
 //!
 //! Invariants:
 //! - A fenced mount has no live session, and opens none. Every change, lock and lease needs one.
-//! - The records are bounded: besides those of sessions that are still remembered, there are at most [`FORGOTTEN_MAX`] and
-//!   [`FENCES_MAX`]. Only a new fence displaces an old one, so no client can cause that.
+//! - The records are bounded: besides those of sessions that are still remembered, there are at most
+//!   [`FORGOTTEN_MAX`] and [`FENCES_MAX`]. Only a new fence displaces an old one, so no client can cause
+//!   that.
 
 use quorumfs_proto::{MountId, SessionId, Timestamp};
 

@@ -1,4 +1,5 @@
-//! The life cycle of a session: it is opened, then ended, and finally forgotten together with the results stored in its lanes.
+//! The life cycle of a session: it is opened, then ended, and finally forgotten together with the results
+//! stored in its lanes.
 
 use quorumfs_proto::SessionId;
 
@@ -33,8 +34,9 @@ impl RowWriter {
         }
     }
 
-    /// Like [`RowWriter::open_session`], but also stores the session's key and gives the session a mark, so that it is queried
-    /// about the inodes unlinked from now on. Returns `WrongKey` if the session exists with another key.
+    /// Like [`RowWriter::open_session`], but also stores the session's key and gives the session a mark, so
+    /// that it is queried about the inodes unlinked from now on. Returns `WrongKey` if the session exists
+    /// with another key.
     pub(crate) fn open_session_with_key(
         &mut self,
         session: SessionId,
@@ -54,7 +56,8 @@ impl RowWriter {
         Ok(opened)
     }
 
-    /// Like [`RowWriter::open_session_with_key`], for a session that never holds an unlinked inode: it is never queried.
+    /// Like [`RowWriter::open_session_with_key`], for a session that never holds an unlinked inode: it is
+    /// never queried.
     pub(crate) fn open_content_session(
         &mut self,
         session: SessionId,
@@ -93,14 +96,16 @@ impl RowWriter {
             } else {
                 self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?
             };
-            // A full step may have left rows. Below level 3, `View::reclaimable` finds the pins that one step could not drop.
+            // A full step may have left rows. Below level 3, `View::reclaimable` finds the pins that one step
+            // could not drop.
             if [pins, holds, locks].contains(&COMMAND_FREED_EXTENTS_MAX)
                 && self.summary.feature_level >= level::BOUNDED_WORK
             {
                 self.put::<Departed>(&session, &());
             }
         } else if has_dormant_locks && !may_return {
-            // An administrator has evicted the mount just as its session expired. One step drops all dormant locks.
+            // An administrator has evicted the mount just as its session expired. One step drops all dormant
+            // locks.
             self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?;
         }
         Ok(ApplyResult::Done)

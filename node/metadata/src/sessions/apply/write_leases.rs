@@ -2,11 +2,11 @@
 //!
 //! The leader alone decides who holds a lease; no operation is rejected because of this record.
 //!
-//! Invariant: every write lease that a mount can use is recorded. Leases that have ended may stay recorded until the leader trims
-//! the record.
+//! Invariant: every write lease that a mount can use is recorded. Leases that have ended may stay recorded
+//! until the leader trims the record.
 //!
-//! A new leader inherits all recorded leases. If several sessions are recorded for an inode, the highest log index counts. The rows
-//! of a session in `write_leases` and `evictions` are removed when it ends.
+//! A new leader inherits all recorded leases. If several sessions are recorded for an inode, the highest log
+//! index counts. The rows of a session in `write_leases` and `evictions` are removed when it ends.
 
 use quorumfs_proto::{FileKind, InodeNumber, Outcome, SessionId};
 

@@ -1,6 +1,8 @@
-//! Creates, locks and deletes snapshots, which writes a constant number of rows, and prunes the history that they no longer need.
+//! Creates, locks and deletes snapshots, which writes a constant number of rows, and prunes the history that
+//! they no longer need.
 //!
-//! From [`level::SPACE`] on, it also records the observed time and the state of the schedule ([`crate::snapshots::retention`]).
+//! From [`level::SPACE`] on, it also records the observed time and the state of the schedule
+//! ([`crate::snapshots::retention`]).
 
 use std::sync::Arc;
 
@@ -25,8 +27,9 @@ use crate::tables::{
 };
 
 impl RowWriter {
-    /// Rejects an action that a mount is not allowed to take. A mount that must not delete automatic snapshots must not make them
-    /// expire either, by changing the schedule or by displacing them with its own. Nor may it use up their slots or IDs.
+    /// Rejects an action that a mount is not allowed to take. A mount that must not delete automatic
+    /// snapshots must not make them expire either, by changing the schedule or by displacing them with its
+    /// own. Nor may it use up their slots or IDs.
     pub(crate) fn require_allowed_for_mount(&self, action: &SnapshotAction) -> Result<(), FsError> {
         let is_manual = match action {
             SnapshotAction::Create(_, kind) => *kind == SnapshotKind::Manual,
@@ -192,8 +195,8 @@ impl RowWriter {
     }
 }
 
-/// Rejects a new entry named `.snapshots` at the feature levels that reserve this name. A deferred creation from an older mount
-/// is accepted, because applications have already seen it.
+/// Rejects a new entry named `.snapshots` at the feature levels that reserve this name. A deferred creation
+/// from an older mount is accepted, because applications have already seen it.
 pub(crate) fn require_unreserved(transaction: &Transaction, name: &Name) -> Result<(), FsError> {
     if name.is_of_snapshots()
         && (level::SNAPSHOTS..level::UNRESERVED_NAMES).contains(&transaction.writer.summary.feature_level)

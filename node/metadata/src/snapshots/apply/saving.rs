@@ -1,9 +1,11 @@
-//! Copy-on-write for snapshots: saves the old value of a row on its first change after a snapshot. See [`crate::snapshots::past`].
+//! Copy-on-write for snapshots: saves the old value of a row on its first change after a snapshot. See
+//! [`crate::snapshots::past`].
 //!
 //! History entries are written like any other row, so a rollback undoes them too.
 //!
-//! Access times, most quota recounts and the rows of newer inodes are not saved. While a confined token can see a snapshot, recounts
-//! do save the rows that they change. A deleted file is freed as usual, which moves its rows to the history.
+//! Access times, most quota recounts and the rows of newer inodes are not saved. While a confined token can
+//! see a snapshot, recounts do save the rows that they change. A deleted file is freed as usual, which moves
+//! its rows to the history.
 
 use quorumfs_proto::snapshot::SnapshotId;
 
@@ -48,8 +50,8 @@ impl RowWriter {
             row: row.clone(),
             until,
         };
-        // The entry of a later snapshot also serves this one, even if the later snapshot was deleted. Usually there is no later
-        // snapshot, and a point lookup is cheaper than a scan.
+        // The entry of a later snapshot also serves this one, even if the later snapshot was deleted. Usually
+        // there is no later snapshot, and a point lookup is cheaper than a scan.
         let is_saved = match until == self.summary.snapshots.last_id() {
             true => self.contains::<History>(&key)?,
             false => self.saved(&key)?.is_some(),

@@ -1,7 +1,7 @@
 //! Attributes the data that one snapshot retains to the directories of that snapshot.
 //!
-//! Files have no parent pointer, so the snapshot's directory entries are scanned once for each batch of files. Every byte is counted
-//! once, even if its file has several names or clones.
+//! Files have no parent pointer, so the snapshot's directory entries are scanned once for each batch of
+//! files. Every byte is counted once, even if its file has several names or clones.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -25,7 +25,8 @@ const DIRECTORIES_MAX: usize = 200_000;
 /// The data that a snapshot retains for the files directly in one directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetainingDirectory {
-    /// The absolute path in the snapshot. `None` stands for the remainder: all other directories, and files without a name.
+    /// The absolute path in the snapshot. `None` stands for the remainder: all other directories, and files
+    /// without a name.
     pub path: Option<Vec<u8>>,
     /// The bytes that only this snapshot retains.
     pub bytes: u64,
@@ -83,8 +84,9 @@ impl Sums {
 }
 
 impl View {
-    /// Returns the `count_max` directories for which a snapshot retains the most data, largest first, followed by the remainder if
-    /// there is one. Reads the history of all extents and the snapshot's directory entries, and blocks on disk I/O.
+    /// Returns the `count_max` directories for which a snapshot retains the most data, largest first,
+    /// followed by the remainder if there is one. Reads the history of all extents and the snapshot's
+    /// directory entries, and blocks on disk I/O.
     ///
     /// # Errors
     /// [`FsError::NotFound`] if the snapshot does not exist.

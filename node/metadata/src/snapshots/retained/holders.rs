@@ -1,4 +1,5 @@
-//! Finds the snapshots that need each history entry, because they show it or because it hides a later value from them.
+//! Finds the snapshots that need each history entry, because they show it or because it hides a later value
+//! from them.
 //!
 //! Invariant: an entry with an extent has no holders exactly if pruning would remove it.
 
@@ -18,7 +19,8 @@ pub(super) struct HolderSearch<'a> {
     view: &'a View,
     /// Oldest first.
     snapshots: Vec<&'a Snapshot>,
-    /// The last inode that was looked up, and the snapshots that contain it. The rows of an inode are adjacent.
+    /// The last inode that was looked up, and the snapshots that contain it. The rows of an inode are
+    /// adjacent.
     last: (InodeNumber, Ranges),
 }
 

@@ -1,4 +1,5 @@
-//! A set of numbers, stored as ranges. The ranges are ascending, and neither empty nor adjacent, so equal sets compare equal.
+//! A set of numbers, stored as ranges. The ranges are ascending, and neither empty nor adjacent, so equal
+//! sets compare equal.
 
 use std::ops::Range;
 

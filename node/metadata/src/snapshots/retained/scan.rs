@@ -1,11 +1,12 @@
 //! Scans the history and reports the holders of each entry and of each retained byte, once.
 //!
-//! There is no index from a chunk to its extents, so a chunk is tracked until the scan has met as many references as its row counts.
-//! The scan looks for live references in the files that have a history. It reads the extents of all other files only if references are
-//! still missing then, which means that a live clone shares a chunk with a snapshot.
+//! There is no index from a chunk to its extents, so a chunk is tracked until the scan has met as many
+//! references as its row counts. The scan looks for live references in the files that have a history. It
+//! reads the extents of all other files only if references are still missing then, which means that a live
+//! clone shares a chunk with a snapshot.
 //!
-//! Memory is bounded. The references to a chunk are usually in one file, so few chunks are tracked at a time. If there are too many,
-//! only a sample of them is tracked further, and its sizes are scaled up.
+//! Memory is bounded. The references to a chunk are usually in one file, so few chunks are tracked at a time.
+//! If there are too many, only a sample of them is tracked further, and its sizes are scaled up.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -26,8 +27,8 @@ use crate::view::View;
 /// Maximum memory for tracked chunks, which is enough for about 240,000 of them.
 const TRACKED_BYTES_MAX: usize = if cfg!(test) { 96 << 10 } else { 48 << 20 };
 
-/// A callback that receives a set of holders (as positions in the list of snapshots), the space that they retain, and a file that
-/// has this data in the watched snapshot.
+/// A callback that receives a set of holders (as positions in the list of snapshots), the space that they
+/// retain, and a file that has this data in the watched snapshot.
 type Report<'a> = &'a mut dyn FnMut(&Ranges, Retained, Option<InodeNumber>);
 
 pub(super) struct Scan<'a> {
@@ -154,7 +155,8 @@ impl Scan<'_> {
         }
     }
 
-    /// Frees at least a third of the memory. A dropped chunk is never reported, because its earlier references stay missing.
+    /// Frees at least a third of the memory. A dropped chunk is never reported, because its earlier
+    /// references stay missing.
     fn keep_sample(&mut self) {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         loop {

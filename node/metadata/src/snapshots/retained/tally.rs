@@ -1,6 +1,7 @@
 //! Collects the references to one chunk, and derives the holders of each of its bytes.
 //!
-//! Compaction removes the bytes that no row references, so the parts of a chunk can be freed at different times.
+//! Compaction removes the bytes that no row references, so the parts of a chunk can be freed at different
+//! times.
 
 use quorumfs_proto::InodeNumber;
 

@@ -187,7 +187,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Returns an extent that covers an entire new chunk. The chunk's counter encodes the time of its command, in seconds.
+    /// Returns an extent that covers an entire new chunk. The chunk's counter encodes the time of its
+    /// command, in seconds.
     fn extents(&mut self) -> Result<Vec<Extent>, String> {
         let length = self.number("bytes")?.ok_or("`bytes=` is missing")?;
         let counter = self.now_s as u64 * 10 + self.chunks.len() as u64;

@@ -1,12 +1,15 @@
-//! Creates and removes tokens, and binds sessions to mount tokens, which do not exist below [`level::MOUNT_TOKENS`].
+//! Creates and removes tokens, and binds sessions to mount tokens, which do not exist below
+//! [`level::MOUNT_TOKENS`].
 //!
 //! Invariants:
 //!
-//! - The directory of a mount token, unless it is the root directory, has rows in `Scopes` and `Quotas` as long as the token exists.
+//! - The directory of a mount token, unless it is the root directory, has rows in `Scopes` and `Quotas` as
+//!   long as the token exists.
 //! - A session is bound when it is first opened or never, and stays bound until it is forgotten.
 //!
-//! A mount token works only after its tree has been counted, and snapshots from before the count are hidden from it. A session cannot take
-//! an ID that another session or an existing chunk has. A reserved inode number works once, and only with the token that reserved it.
+//! A mount token works only after its tree has been counted, and snapshots from before the count are hidden
+//! from it. A session cannot take an ID that another session or an existing chunk has. A reserved inode
+//! number works once, and only with the token that reserved it.
 
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{FsError, InodeNumber, SessionId, Sha256, Timestamp};
@@ -25,8 +28,9 @@ use crate::tokens::tables::{
 use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
 
 impl RowWriter {
-    /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many tokens. From feature level
-    /// `CONDITIONS` on, storing a token also enables authentication in a cluster that was open until its first token.
+    /// Creates, replaces or removes a token. The result is [`FsError::NoSpace`] if there are too many tokens.
+    /// From feature level `CONDITIONS` on, storing a token also enables authentication in a cluster that was
+    /// open until its first token.
     pub(crate) fn set_token(&mut self, id: TokenId, token: Option<&Token>) -> Result<(), Failure> {
         // Below this level some nodes may not support tokens, so all nodes ignore the entry.
         if self.summary.feature_level < level::TOKENS {
@@ -101,7 +105,8 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Stores the key unless the cluster has one. Replacing it would invalidate every secret that is derived from it.
+    /// Stores the key unless the cluster has one. Replacing it would invalidate every secret that is derived
+    /// from it.
     pub(crate) fn ensure_cluster_key(&mut self, cluster_key: ClusterKey) {
         if self.summary.scopes.cluster_key.is_none() {
             self.put::<ClusterKeyRow>(&(), &cluster_key);
@@ -159,7 +164,8 @@ impl RowWriter {
             scopes.sessions.get(&session) != Some(&token)
                 || self.get::<SessionKeys>(&session)?.as_ref() != Some(key)
         } else {
-            // A session may read its own chunks, so it must not take the ID of a forgotten session whose chunks still exist.
+            // A session may read its own chunks, so it must not take the ID of a forgotten session whose
+            // chunks still exist.
             !self
                 .collect_keys::<Chunks>(KeyRange::prefix(&session), 1)?
                 .is_empty()

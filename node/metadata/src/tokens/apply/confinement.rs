@@ -1,8 +1,8 @@
 //! Confines the mutations of a session that was opened with a mount token.
 //!
-//! Invariant: a confined transaction loads no inode outside its scope, whether an operation gives its number or finds it by name
-//! ([`RowWriter::load_inode`]). Outcomes contain only loaded inodes. The few operations that use an inode without loading it call
-//! [`self::is_outside`].
+//! Invariant: a confined transaction loads no inode outside its scope, whether an operation gives its number
+//! or finds it by name ([`RowWriter::load_inode`]). Outcomes contain only loaded inodes. The few operations
+//! that use an inode without loading it call [`self::is_outside`].
 
 use std::ops::RangeInclusive;
 
@@ -126,7 +126,8 @@ pub(crate) fn require_permitted(transaction: &Transaction, command: &Command) ->
     }
 }
 
-/// Checks that `operation` changes neither the data nor the attributes of a file that also has a name outside the scope.
+/// Checks that `operation` changes neither the data nor the attributes of a file that also has a name outside
+/// the scope.
 pub(crate) fn require_unshared(transaction: &mut Transaction, operation: &Operation) -> Result<(), Failure> {
     let Some(Confinement { scope, .. }) = transaction.confinement() else {
         return Ok(());
@@ -167,8 +168,8 @@ pub(crate) fn has_fixed_owner(transaction: &Transaction) -> bool {
         .is_some_and(|confinement| confinement.scope.owner.is_some())
 }
 
-/// Runs after each operation. A session with a fixed owner must not give more users access to a device or a privileged
-/// executable that an administrator has put into its directory.
+/// Runs after each operation. A session with a fixed owner must not give more users access to a device or a
+/// privileged executable that an administrator has put into its directory.
 pub(crate) fn restrict_privileges(
     transaction: &mut Transaction,
     operation: &Operation,
@@ -196,7 +197,8 @@ pub(crate) fn restrict_privileges(
     }
 }
 
-/// Makes a new file unnamed. It stays inside the session's scope, whatever happens to its destination directory.
+/// Makes a new file unnamed. It stays inside the session's scope, whatever happens to its destination
+/// directory.
 pub(crate) fn make_unnamed(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
     let root = transaction
         .confinement()
@@ -209,7 +211,8 @@ pub(crate) fn make_unnamed(transaction: &mut Transaction, inode: InodeNumber) ->
     Ok(())
 }
 
-/// Keeps an inode that has lost its last name in its scope, even if a quota directory in between is removed while it is open.
+/// Keeps an inode that has lost its last name in its scope, even if a quota directory in between is removed
+/// while it is open.
 pub(crate) fn keep_in_scope(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
     if transaction.writer.summary.scopes.roots.is_empty() {
         return Ok(());
@@ -221,7 +224,8 @@ pub(crate) fn keep_in_scope(transaction: &mut Transaction, inode: InodeNumber) -
     Ok(())
 }
 
-/// Records reserved inode numbers for the session's token. A mount keeps its numbers when it opens a new session.
+/// Records reserved inode numbers for the session's token. A mount keeps its numbers when it opens a new
+/// session.
 pub(crate) fn record_reservation(
     transaction: &mut Transaction,
     first: InodeNumber,
@@ -230,7 +234,8 @@ pub(crate) fn record_reservation(
     let Some(Confinement { token, .. }) = transaction.confinement() else {
         return Ok(());
     };
-    // Old numbers cannot be dropped instead, because a mount may have given them to files that it has yet to commit.
+    // Old numbers cannot be dropped instead, because a mount may have given them to files that it has yet to
+    // commit.
     if transaction.writer.counted_blocks(token)? >= RESERVED_BLOCKS_MAX {
         return Err(FsError::NoSpace.into());
     }
@@ -254,8 +259,8 @@ pub(crate) fn record_reservation(
     Ok(())
 }
 
-/// Uses up a number of the session's token, or fails with [`FsError::Stale`]. A number works only once, because its inode may
-/// leave the scope, and other mounts may still refer to it after it has been freed.
+/// Uses up a number of the session's token, or fails with [`FsError::Stale`]. A number works only once,
+/// because its inode may leave the scope, and other mounts may still refer to it after it has been freed.
 pub(crate) fn use_reservation(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
     let Some(Confinement { token, .. }) = transaction.confinement() else {
         return Ok(());

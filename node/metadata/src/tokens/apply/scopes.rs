@@ -1,9 +1,9 @@
 //! The life of a scope, which begins with the first mount token of a directory.
 //!
-//! From [`level::IDENTITIES`] on, a scope outlives its last token, so that the next one sees the same snapshots and needs no count.
-//! It then ends with its directory, or when an administrator ends it. A scope with tokens outlives its directory instead, and a
-//! restore moves it to the copy. The copy is counted like a new scope, which hides what that directory contained before. Earlier
-//! snapshots show the original instead.
+//! From [`level::IDENTITIES`] on, a scope outlives its last token, so that the next one sees the same
+//! snapshots and needs no count. It then ends with its directory, or when an administrator ends it. A scope
+//! with tokens outlives its directory instead, and a restore moves it to the copy. The copy is counted like a
+//! new scope, which hides what that directory contained before. Earlier snapshots show the original instead.
 //!
 //! Invariant: a scope has a row in `Quotas`, and counts the tokens that have its root.
 

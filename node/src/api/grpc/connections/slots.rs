@@ -1,10 +1,12 @@
 //! Limits the number of gRPC connections, and chooses the one that makes way for another.
 //!
 //! Invariants:
-//! - No connection is accepted while the sockets, including evicted ones that are still open, exceed the limit.
+//! - No connection is accepted while the sockets, including evicted ones that are still open, exceed the
+//!   limit.
 //! - A newcomer, which has made no authenticated request, evicts only the oldest newcomer.
-//! - Authenticated connections leave a quarter of the slots to newcomers, so a peer can always connect. Beyond that, the one that
-//!   has been quiet longest is evicted, and those of peers go last. An evicted client reconnects and keeps its session.
+//! - Authenticated connections leave a quarter of the slots to newcomers, so a peer can always connect.
+//!   Beyond that, the one that has been quiet longest is evicted, and those of peers go last. An evicted
+//!   client reconnects and keeps its session.
 
 use std::collections::BTreeMap;
 use std::io;

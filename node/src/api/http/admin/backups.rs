@@ -1,6 +1,7 @@
 //! `/backups`: adds, lists and removes backup jobs, and begins and finishes their runs.
 //!
-//! Invariant: a job's token reaches only the routes with its own job's name, which the authorization layer checks.
+//! Invariant: a job's token reaches only the routes with its own job's name, which the authorization layer
+//! checks.
 
 use std::sync::Arc;
 
@@ -371,7 +372,8 @@ async fn record(node: &Node, name: &str, report: JobChange) -> Result<StatusCode
 
 /// Returns the cluster's CAs to a backup machine that cannot verify the node, and so must not send its token.
 ///
-/// The key of the MAC is the SHA-256 of the last run's `contact_secret` or, before the first run, of the token's last part.
+/// The key of the MAC is the SHA-256 of the last run's `contact_secret` or, before the first run, of the
+/// token's last part.
 #[utoipa::path(
     get,
     path = "/backup-authority/{id}/{nonce}",

@@ -113,7 +113,8 @@ fn name_of(context: &Context, node: NodeId) -> String {
     member.map_or_else(|| format!("node {}", node.slot), host_of)
 }
 
-/// Issues and records a certificate. During a rotation, a client gets one from the new CA as soon as all nodes trust that.
+/// Issues and records a certificate. During a rotation, a client gets one from the new CA as soon as all
+/// nodes trust that.
 #[utoipa::path(
     post,
     path = "/certificates",
@@ -233,7 +234,8 @@ async fn revoke(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json
         (None, Some(key)) => find_key(&listed(parts).await?, &key)?,
         _ => return Err(invalid("the request must have either certificate or key")),
     };
-    // A node that misses this would reject the key's holder even as the leader from which it could learn better.
+    // A node that misses this would reject the key's holder even as the leader from which it could learn
+    // better.
     let known = context.view().identities();
     if undo && !unreachable(parts).all(|member| rules::is_shut_out(&known, member)) {
         return Err(

@@ -1,4 +1,5 @@
-//! `/recovery/…` and `/repair/…`: this node's missing replicas and scrub results, verification of a file, and metadata audits.
+//! `/recovery/…` and `/repair/…`: this node's missing replicas and scrub results, verification of a file, and
+//! metadata audits.
 
 use std::sync::Arc;
 

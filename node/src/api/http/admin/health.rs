@@ -1,5 +1,5 @@
-//! Monitoring: the nodes' reports, reachability and clocks, the history, and the test of the webhook. `/healthz` and `/readyz` are for
-//! systems that only evaluate the status code.
+//! Monitoring: the nodes' reports, reachability and clocks, the history, and the test of the webhook.
+//! `/healthz` and `/readyz` are for systems that only evaluate the status code.
 //!
 //! The webhook's receiver comes only from the node's settings, and its URL is never returned.
 
@@ -59,7 +59,8 @@ async fn alive() -> Json<Alive> {
 
 /// Returns whether this node can serve reads and writes now.
 ///
-/// Responds with 200, or with 503 and the reason. For each request, the leader must confirm its leadership with a quorum within 2 s.
+/// Responds with 200, or with 503 and the reason. For each request, the leader must confirm its leadership
+/// with a quorum within 2 s.
 #[utoipa::path(
     get,
     path = "/readyz",

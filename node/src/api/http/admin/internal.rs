@@ -1,7 +1,9 @@
-//! `/replicate/…` and `/delete-content/…`: direct access to chunk replicas, for nodes and operators that have the cluster secret.
+//! `/replicate/…` and `/delete-content/…`: direct access to chunk replicas, for nodes and operators that have
+//! the cluster secret.
 //!
-//! Neither route can change a file's data. A replica is stored only if its chunk is referenced and its digest matches the metadata,
-//! and deleted only if no file references it or ever will. The secret is checked first; a node without one rejects every request.
+//! Neither route can change a file's data. A replica is stored only if its chunk is referenced and its digest
+//! matches the metadata, and deleted only if no file references it or ever will. The secret is checked first;
+//! a node without one rejects every request.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! `/invitations`: creates, lists and revokes invitations. Machines redeem them on the gRPC port.
 //!
-//! The invitation of a mount creates its token at once, so that the administrator sees any error. Nobody learns that token's first
-//! secret, which the redemption replaces.
+//! The invitation of a mount creates its token at once, so that the administrator sees any error. Nobody
+//! learns that token's first secret, which the redemption replaces.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! `/layout`: shows the layout table, and changes its settings and the members' records.
 //!
-//! Any node accepts a change and forwards it to the leader. Changes are idempotent, so they are retried across elections.
+//! Any node accepts a change and forwards it to the leader. Changes are idempotent, so they are retried
+//! across elections.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;

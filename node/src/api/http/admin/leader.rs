@@ -17,17 +17,20 @@ use crate::node::{Components, Node};
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to keep retrying while there is no leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// A cluster that has just been created or upgraded raises its feature level and stores its key within this time.
+/// A cluster that has just been created or upgraded raises its feature level and stores its key within this
+/// time.
 const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn retry_within(limit: Duration) -> Retry {
     Retry::every(RETRY_INTERVAL).within(limit)
 }
 
-/// Has the leader carry out `request`. The inner error is the state machine's rejection, which the caller may want to explain.
+/// Has the leader carry out `request`. The inner error is the state machine's rejection, which the caller may
+/// want to explain.
 ///
 /// # Errors
-/// 409 if the leader refuses the change, 422 if it finds no node at an address, 503 if no leader responds in time.
+/// 409 if the leader refuses the change, 422 if it finds no node at an address, 503 if no leader responds in
+/// time.
 pub(super) async fn call_leader(
     node: &Node,
     request: AdminRequest,
@@ -62,8 +65,8 @@ pub(super) async fn confirmed_view(parts: &Components) -> Result<View, ApiError>
     }
 }
 
-/// Returns the cluster key for new S3 keys and share links, and a view that includes all acknowledged changes. Fails with 501 until
-/// all nodes can verify them.
+/// Returns the cluster key for new S3 keys and share links, and a view that includes all acknowledged
+/// changes. Fails with 501 until all nodes can verify them.
 pub(super) async fn key_and_view(parts: &Components) -> Result<(ClusterKey, View), ApiError> {
     let mut retry = None;
     loop {

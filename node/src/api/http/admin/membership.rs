@@ -126,12 +126,12 @@ async fn add(
 ///
 /// Their data is first re-replicated to the remaining nodes. The members are then removed and can be stopped.
 ///
-/// - 200: the members were removed. If `removal` is not null, the remaining nodes are still fetching the latest writes; keep the
-///   removed nodes' data directories until it is null.
+/// - 200: the members were removed. If `removal` is not null, the remaining nodes are still fetching the
+///   latest writes; keep the removed nodes' data directories until it is null.
 /// - 202: the removal is still in progress. Repeat the request to see its progress.
 ///
-/// Without a layout table, an odd number of voters must remain, a new removal replaces a pending one, and the request must be
-/// repeated after an election.
+/// Without a layout table, an odd number of voters must remain, a new removal replaces a pending one, and the
+/// request must be repeated after an election.
 #[utoipa::path(
     post,
     path = "/membership/remove",
@@ -220,7 +220,8 @@ async fn set_replicas(
             .because(format!("replicas is {replicas}; it must be 1 to {REPLICAS_MAX}")));
     }
     call_leader(&node, AdminRequest::SetReplicas(replicas)).await??;
-    // The leader has applied the change. Wait for this node to apply it too, so that the response reflects it.
+    // The leader has applied the change. Wait for this node to apply it too, so that the response reflects
+    // it.
     let context = &parts(&node)?.context;
     let is_applied = || context.placement.replicas() == replicas;
     context.consensus.within(LEADER_TIMEOUT, is_applied).await;
@@ -229,8 +230,8 @@ async fn set_replicas(
 
 /// Transfers leadership to another voter.
 ///
-/// For one hour, the new leader does not transfer leadership automatically because of priority or latency. Naming the
-/// current leader succeeds, and starts that hour again.
+/// For one hour, the new leader does not transfer leadership automatically because of priority or latency.
+/// Naming the current leader succeeds, and starts that hour again.
 #[utoipa::path(
     post,
     path = "/membership/transfer-leader",

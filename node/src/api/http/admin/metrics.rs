@@ -40,7 +40,8 @@ fn wants_prometheus(query: &FormatQuery, headers: &HeaderMap) -> Result<bool, Ap
                 .because(message)
                 .hint("use format=json or format=prometheus"))
         }
-        // The first known type wins: clients that accept several list the preferred one first, as scrapers do.
+        // The first known type wins: clients that accept several list the preferred one first, as scrapers
+        // do.
         None => Ok(types
             .take_while(|name| *name != "application/json")
             .any(|name| matches!(name, "text/plain" | "application/openmetrics-text"))),
@@ -55,9 +56,9 @@ pub(super) fn routes() -> super::Routes {
 
 /// Returns the counters of this node since it started.
 ///
-/// The leader counts the calls of all clients; other nodes count only requests that they received themselves. The
-/// format is JSON, or the Prometheus text format 0.0.4 if the `Accept` header names `text/plain` or OpenMetrics, or
-/// with `?format=prometheus`.
+/// The leader counts the calls of all clients; other nodes count only requests that they received themselves.
+/// The format is JSON, or the Prometheus text format 0.0.4 if the `Accept` header names `text/plain` or
+/// OpenMetrics, or with `?format=prometheus`.
 #[utoipa::path(
     get,
     path = "/metrics",
@@ -92,10 +93,11 @@ async fn metrics(
     }
 }
 
-/// Compares the benefits and costs of the current replica count with the alternatives, and makes recommendations.
+/// Compares the benefits and costs of the current replica count with the alternatives, and makes
+/// recommendations.
 ///
-/// The analysis uses this node's measurements since it started, so query the leader. Each value states whether it was measured or
-/// estimated, and on what basis.
+/// The analysis uses this node's measurements since it started, so query the leader. Each value states
+/// whether it was measured or estimated, and on what basis.
 #[utoipa::path(
     get,
     path = "/metrics/tradeoffs",

@@ -1,7 +1,7 @@
 //! The administration and monitoring endpoints.
 //!
-//! Each submodule has the routes of one topic. Its handlers decode requests, call the node's components and encode the results.
-//! Errors have the same format as in the file API.
+//! Each submodule has the routes of one topic. Its handlers decode requests, call the node's components and
+//! encode the results. Errors have the same format as in the file API.
 
 mod authority;
 mod backups;
@@ -41,10 +41,12 @@ use utoipa_axum::router::OpenApiRouter;
 
 pub use self::shares::share_downloads;
 
-/// The default size limit of a request body, which easily fits a fully escaped path of 4,096 bytes. Routes may override it.
+/// The default size limit of a request body, which easily fits a fully escaped path of 4,096 bytes. Routes
+/// may override it.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// A body, or the reason why it could not be read. A handler reports both kinds of failure in the format of the API.
+/// A body, or the reason why it could not be read. A handler reports both kinds of failure in the format of
+/// the API.
 type RequestBody = Result<axum::body::Bytes, axum::extract::rejection::BytesRejection>;
 
 /// The URLs at which clients reach this node. The handlers expect them as a request extension.

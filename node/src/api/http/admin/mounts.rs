@@ -1,7 +1,7 @@
 //! `/mounts`: lists the mounts of the cluster, and evicts or fences one.
 //!
-//! The replicated metadata decides which mounts exist, so that a silent mount is listed for as long as it holds anything. The leader
-//! adds what it has heard from each.
+//! The replicated metadata decides which mounts exist, so that a silent mount is listed for as long as it
+//! holds anything. The leader adds what it has heard from each.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -134,7 +134,8 @@ fn describe(
     }))
 }
 
-/// Returns `None` for a mount that needs no more attention, because its token was revoked or it was fenced long ago.
+/// Returns `None` for a mount that needs no more attention, because its token was revoked or it was fenced
+/// long ago.
 fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<Option<MountView>, Failure> {
     let state = match mount.fenced {
         Some(fenced) if now.seconds - fenced.seconds > FENCE_LISTED_S => return Ok(None),
@@ -201,7 +202,8 @@ async fn evict(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Resul
 
 /// Fences a mount: it changes nothing more, and holds no locks or leases, until somebody mounts it again.
 ///
-/// This also works on an absent mount, and may be repeated. Changes that the mount does not commit within four seconds are lost.
+/// This also works on an absent mount, and may be repeated. Changes that the mount does not commit within
+/// four seconds are lost.
 #[utoipa::path(
     post,
     path = "/mounts/{session}/fence",

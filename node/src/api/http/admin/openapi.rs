@@ -1,7 +1,7 @@
 //! `/openapi.json`: the description of all endpoints, generated from their code.
 //!
-//! A handler is described by its `#[utoipa::path]`. This module adds what follows from rules: the errors of authorization and of
-//! JSON bodies, and the body of every error.
+//! A handler is described by its `#[utoipa::path]`. This module adds what follows from rules: the errors of
+//! authorization and of JSON bodies, and the body of every error.
 
 use axum::Json;
 use utoipa::OpenApi;
@@ -132,7 +132,8 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::path::Path;
 
-    /// Routes that the document omits: WebDAV (described by RFC 4918), and those that only the dashboard uses.
+    /// Routes that the document omits: WebDAV (described by RFC 4918), and those that only the dashboard
+    /// uses.
     const BARE: [&str; 7] = [
         "/assets/{name}",
         "/browse",

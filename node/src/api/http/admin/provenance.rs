@@ -1,4 +1,5 @@
-//! Finds and records the credential through which a token, an invitation, a backup job or a certificate is created.
+//! Finds and records the credential through which a token, an invitation, a backup job or a certificate is
+//! created.
 //!
 //! Invariant: a secret is returned only after its provenance is stored.
 
@@ -62,7 +63,8 @@ impl FromRequestParts<Arc<Node>> for Creator {
 }
 
 impl Creator {
-    /// Records this as the creator of the token, invitation or backup job `id`, once all nodes know such records.
+    /// Records this as the creator of the token, invitation or backup job `id`, once all nodes know such
+    /// records.
     pub(super) async fn record(&self, node: &Node, id: TokenId) -> Result<(), ApiError> {
         let context = &parts(node)?.context;
         if context.feature_level() >= level::THEFT {

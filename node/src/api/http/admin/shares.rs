@@ -1,7 +1,7 @@
 //! `/shares` creates share links, and `/shared` serves them to anybody.
 //!
-//! Invariant: a link is not stored, but names the token that issued it, so that an administrator can always end it. The exception is
-//! a link from a node that requires no credentials, which works only on such nodes.
+//! Invariant: a link is not stored, but names the token that issued it, so that an administrator can always
+//! end it. The exception is a link from a node that requires no credentials, which works only on such nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -35,7 +35,8 @@ const PREFIX: &str = "/shared/";
 const SECONDS_DEFAULT: u64 = 7 * 86_400;
 const SECONDS_MAX: u64 = tokens::DAYS_MAX as u64 * 86_400;
 
-/// Returns the route that serves links. It is separate, because the layers of the other routes rewrite JSON responses.
+/// Returns the route that serves links. It is separate, because the layers of the other routes rewrite JSON
+/// responses.
 pub fn share_downloads(authorizer: Arc<Authorizer>, gateway: Gateway) -> Router {
     OpenApiRouter::new()
         .routes(routes!(download))
@@ -109,7 +110,8 @@ async fn create(
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Returns the token that issues the links of `caller`. Callers without a stored token use a common one, which nobody can present.
+/// Returns the token that issues the links of `caller`. Callers without a stored token use a common one,
+/// which nobody can present.
 async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId, Token), ApiError> {
     if let Caller::Token(id) = caller {
         let revoked = || ErrorCode::TokenRefused.because("the token was revoked");
@@ -120,7 +122,8 @@ async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId,
     if let Some(common) = known.into_iter().find(|(_, token)| token.secret == NO_SECRET) {
         return Ok(common);
     }
-    // A new ID keeps the links of a revoked predecessor invalid. If two requests race, each creates a token, and both work.
+    // A new ID keeps the links of a revoked predecessor invalid. If two requests race, each creates a token,
+    // and both work.
     let id = TokenText::random().id;
     let token = Token {
         secret: NO_SECRET,

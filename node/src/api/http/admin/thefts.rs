@@ -54,7 +54,8 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<TheftsView>, ApiErro
     Ok(view_of(&confirmed_view(parts(&node)?).await?.credentials()))
 }
 
-/// Shuts out a stolen machine. `quorumfs stolen` also finds and revokes its tokens, removes a member, and finishes the rotation.
+/// Shuts out a stolen machine. `quorumfs stolen` also finds and revokes its tokens, removes a member, and
+/// finishes the rotation.
 #[utoipa::path(
     post,
     path = "/thefts",

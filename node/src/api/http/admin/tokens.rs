@@ -1,4 +1,5 @@
-//! `/tokens`: creates, lists and revokes API tokens and mount tokens, and returns the S3 keys of API tokens, which are computed and not stored.
+//! `/tokens`: creates, lists and revokes API tokens and mount tokens, and returns the S3 keys of API tokens,
+//! which are computed and not stored.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -350,8 +351,8 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
     Ok(view.token(id).map_err(unreadable)?.is_some())
 }
 
-/// Stores or removes a token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the change. Succeeds even
-/// if that wait times out.
+/// Stores or removes a token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the
+/// change. Succeeds even if that wait times out.
 pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
     call_leader(node, AdminRequest::SetToken(id, token.cloned())).await??;
     wait_until_applied(parts(node)?, id, token).await
@@ -388,14 +389,15 @@ fn unreadable(fault: impl std::fmt::Display) -> ApiError {
     ApiError::internal(format!("cannot read the tokens: {fault}"))
 }
 
-/// How long a request waits for the files of a new token to be counted. It is well below the timeouts of common HTTP clients.
+/// How long a request waits for the files of a new token to be counted. It is well below the timeouts of
+/// common HTTP clients.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SHARED_FILES: &str = "some files also have hard links outside the directory, so this token can read, replace and delete \
                             them, but not modify them; `find DIR -type f -links +1` lists the files to replace with copies";
 
-/// Creates a mount token with the attributes of `token`. Once the leader has stored it, the request must succeed, because only
-/// its response has the secret.
+/// Creates a mount token with the attributes of `token`. Once the leader has stored it, the request must
+/// succeed, because only its response has the secret.
 async fn create_mount_token(
     node: &Node,
     text: TokenText,

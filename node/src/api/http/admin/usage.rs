@@ -1,4 +1,5 @@
-//! `/usage`, `/quotas` and `/snapshots/{name}/space`: space per directory. It is computed from this node's local metadata.
+//! `/usage`, `/quotas` and `/snapshots/{name}/space`: space per directory. It is computed from this node's
+//! local metadata.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -30,7 +31,8 @@ const CACHE_TTL: Duration = Duration::from_mins(1);
 /// The maximum number of subdirectories in a response.
 const LARGEST_MAX: usize = 10_000;
 
-/// The complete report is cached for the most recently counted directory with at least this many direct entries.
+/// The complete report is cached for the most recently counted directory with at least this many direct
+/// entries.
 const WIDE_ENTRIES_MIN: u64 = 10_000;
 
 /// Recently computed totals.

@@ -1,8 +1,11 @@
-//! Credentials that are derived from a token, S3 keys and share links, and the buckets that an S3 request without any can mean.
+//! Credentials that are derived from a token, S3 keys and share links, and the buckets that an S3 request
+//! without any can mean.
 //!
 //! Invariants:
-//! - Each is a MAC under the cluster key over the token's ID and digest. Every node can compute it, and it does not reveal the token.
-//! - The token is looked up for every request, so a derived credential never permits more than its token, and ends with it.
+//! - Each is a MAC under the cluster key over the token's ID and digest. Every node can compute it, and it
+//!   does not reveal the token.
+//! - The token is looked up for every request, so a derived credential never permits more than its token, and
+//!   ends with it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -24,7 +27,8 @@ use super::requirement::Requirement;
 use super::{Authorizer, Permission, refused, request_token, unreadable};
 use crate::api::token_text::parse_token_id;
 
-/// These prefixes separate the uses of the cluster key. Changing one invalidates the credentials that users have stored.
+/// These prefixes separate the uses of the cluster key. Changing one invalidates the credentials that users
+/// have stored.
 const S3_PURPOSE: &[u8] = b"quorumfs s3 secret 1";
 const SHARE_PURPOSE: &[u8] = b"quorumfs share link 1";
 /// In hexadecimal, a secret key has the 40 characters that some clients insist on.
@@ -54,7 +58,8 @@ pub(in crate::api) fn share_signature(key: &ClusterKey, share: &Share, digest: &
 }
 
 impl Authorizer {
-    /// Returns the cluster key, and the token `id` if it exists. Mount tokens are in another table, so they are never found.
+    /// Returns the cluster key, and the token `id` if it exists. Mount tokens are in another table, so they
+    /// are never found.
     async fn key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
         self.freshness.require(&self.node, REVOCATION_DELAY_MAX).await?;
         if let Ok((key, Some(token))) = self.local_key_and_token(id) {
@@ -126,7 +131,8 @@ impl Authorizer {
                 "the access key is unknown, or its token was revoked; {REMEDY}"
             ))
         };
-        // Even an open node checks the keys of a token, because its directory determines what the names of buckets mean.
+        // Even an open node checks the keys of a token, because its directory determines what the names of
+        // buckets mean.
         let Some(id) = access_key.and_then(parse_token_id) else {
             return match access_key {
                 _ if self.is_open() => Ok(identity(None, Permission::everywhere(TokenScope::Write))),

@@ -1,6 +1,7 @@
 //! Limits how outdated the tokens are against which this node checks S3 keys and share links.
 //!
-//! A node serves files through the leader even while its own metadata lags, so it would otherwise honour a revoked token for as long.
+//! A node serves files through the leader even while its own metadata lags, so it would otherwise honour a
+//! revoked token for as long.
 //!
 //! Invariant: at most one call to the leader is in progress, because unauthenticated requests can cause one.
 
@@ -31,7 +32,8 @@ impl Freshness {
         }
     }
 
-    /// Waits until `node` has applied all changes that are older than `lag_max`. Fails with 503 after the timeout.
+    /// Waits until `node` has applied all changes that are older than `lag_max`. Fails with 503 after the
+    /// timeout.
     pub(super) async fn require(&self, node: &Node, lag_max: Duration) -> Result<(), ApiError> {
         let began = Instant::now();
         let is_fresh = || self.confirmed.lock().is_some_and(|at| at + lag_max >= began);

@@ -24,7 +24,8 @@ use utoipa_axum::routes;
 /// The cookie's lifetime: 30 days.
 const AGE_S_MAX: u32 = 30 * 86_400;
 const BODY_BYTES_MAX: usize = 1 << 10;
-/// This route needs no authentication, so a client must not be able to hold a connection for hours by trickling the body.
+/// This route needs no authentication, so a client must not be able to hold a connection for hours by
+/// trickling the body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(authorizer: Arc<Authorizer>) -> Router {

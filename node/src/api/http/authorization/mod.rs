@@ -1,13 +1,15 @@
 //! Authenticates and authorizes HTTP requests.
 //!
-//! A client authenticates with a TLS certificate or a token. The token is sent as `Authorization: Bearer TOKEN`, as the password of
-//! `Authorization: Basic`, or in the cookie that `POST /login` sets. [`requirement_of`] determines the permission that a request
-//! needs, and the request is allowed if either credential grants it.
+//! A client authenticates with a TLS certificate or a token. The token is sent as
+//! `Authorization: Bearer TOKEN`, as the password of `Authorization: Basic`, or in the cookie that
+//! `POST /login` sets. [`requirement_of`] determines the permission that a request needs, and the request is
+//! allowed if either credential grants it.
 //!
-//! Token digests are stored in the replicated metadata, so every node can check them even without a quorum. Each node also has a
-//! local admin token in its data directory, which is used to create the first tokens ([`own_token`]). With `--open`, no request
-//! needs a credential. S3 keys and share links are [`derived`] from tokens. The token of a backup job has no scope: it permits only
-//! the requests that [`is_for_job`] lists.
+//! Token digests are stored in the replicated metadata, so every node can check them even without a quorum.
+//! Each node also has a local admin token in its data directory, which is used to create the first tokens
+//! ([`own_token`]). With `--open`, no request needs a credential. S3 keys and share links are [`derived`]
+//! from tokens. The token of a backup job has no scope: it permits only the requests that [`is_for_job`]
+//! lists.
 
 pub(in crate::api) mod derived;
 mod freshness;
@@ -148,7 +150,8 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// Creates an authorizer for `node`, whose local admin token is `own`. A node without one requires no credentials.
+    /// Creates an authorizer for `node`, whose local admin token is `own`. A node without one requires no
+    /// credentials.
     pub fn new(
         node: Arc<Node>,
         own: Option<OwnToken>,
@@ -176,8 +179,9 @@ impl Authorizer {
         is_open
     }
 
-    /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this node is still starting
-    /// or cannot read its metadata. The local admin token works in both of those states.
+    /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this
+    /// node is still starting or cannot read its metadata. The local admin token works in both of those
+    /// states.
     fn permission(&self, token: &TokenText) -> Result<Permission, ApiError> {
         if token.id == OwnToken::ID {
             return if self.own.as_ref().is_some_and(|own| own.is(token)) {
@@ -303,7 +307,8 @@ async fn check(
             let reason = if shown.is_revoked() { REVOKED } else { DISTRUSTED };
             return Err(ErrorCode::CertificateRevoked.because(reason));
         }
-        // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt: the dashboard has its own.
+        // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt:
+        // the dashboard has its own.
         let way = if request.uri().path().starts_with("/dav") {
             r#"Basic realm="QuorumFS: any name, and a token as the password""#
         } else {
@@ -332,7 +337,8 @@ async fn check(
     run_as_owner(&authorizer, request, next).await
 }
 
-/// Runs a request that has been permitted. The owner of its token applies even if the request did not need that token.
+/// Runs a request that has been permitted. The owner of its token applies even if the request did not need
+/// that token.
 async fn run_as_owner(
     authorizer: &Authorizer,
     mut request: Request,
@@ -353,7 +359,8 @@ pub(in crate::api) fn scope_name(scope: TokenScope) -> &'static str {
     }
 }
 
-/// Returns the request's token, if any. Fails with 401 if the request has credentials but none is a well-formed token.
+/// Returns the request's token, if any. Fails with 401 if the request has credentials but none is a
+/// well-formed token.
 fn request_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
     let bearer = headers.typed_get::<Authorization<Bearer>>();
     let basic = headers.typed_get::<Authorization<Basic>>();

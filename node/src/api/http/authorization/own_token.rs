@@ -1,5 +1,5 @@
-//! A node's local admin token. It is stored in plain text in the data directory, because anyone who can read that directory can
-//! administer the cluster anyway.
+//! A node's local admin token. It is stored in plain text in the data directory, because anyone who can read
+//! that directory can administer the cluster anyway.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;

@@ -17,13 +17,15 @@ pub(super) enum Requirement {
     Nothing,
     /// A scope on this file or directory.
     Files(TokenScope, Vec<Name>),
-    /// Like `Files`, but names match in any Unicode normalization form. The handler must check the resolved path again.
+    /// Like `Files`, but names match in any Unicode normalization form. The handler must check the resolved
+    /// path again.
     FilesInAnyForm(TokenScope, Vec<Name>),
     /// A scope for the whole cluster.
     Cluster(TokenScope),
 }
 
-/// Whether an endpoint, identified by its first path segment, needs no token: it exposes no stored data, or does its own authentication.
+/// Whether an endpoint, identified by its first path segment, needs no token: it exposes no stored data, or
+/// does its own authentication.
 pub(in crate::api) fn is_public(endpoint: &str) -> bool {
     matches!(
         endpoint,
@@ -48,7 +50,8 @@ pub(super) fn endpoint_of(uri: &Uri) -> &str {
     path.split('/').next().unwrap_or_default()
 }
 
-/// Returns the permission that a request requires. `headers` supplies the destination of a WebDAV COPY or MOVE.
+/// Returns the permission that a request requires. `headers` supplies the destination of a WebDAV COPY or
+/// MOVE.
 ///
 /// # Errors
 /// 400 if the path is invalid.
@@ -97,7 +100,8 @@ fn reads_backup(method: &Method, uri: &Uri) -> bool {
     )
 }
 
-/// Whether the token of `job` permits a request. The handlers that read snapshots confine it to the job's directory.
+/// Whether the token of `job` permits a request. The handlers that read snapshots confine it to the job's
+/// directory.
 pub(super) fn is_for_job(job: &JobSettings, method: &Method, uri: &Uri) -> bool {
     match (method.as_str(), &Vec::from_iter(uri.path().split('/'))[..]) {
         ("GET", ["", "backups", name])
@@ -106,8 +110,8 @@ pub(super) fn is_for_job(job: &JobSettings, method: &Method, uri: &Uri) -> bool 
     }
 }
 
-/// Returns the parent directory, on which a removal requires permission. Otherwise a token could delete and recreate its own
-/// directory to escape the quota and change the owner.
+/// Returns the parent directory, on which a removal requires permission. Otherwise a token could delete and
+/// recreate its own directory to escape the quota and change the owner.
 fn parent_of(uri: &Uri) -> Result<Vec<Name>, ApiError> {
     let mut names = names_of(uri)?;
     names.pop();

@@ -11,7 +11,8 @@ fn micros(values: impl IntoIterator<Item = u64>) -> HistogramSnapshot {
     distribution.snapshot()
 }
 
-/// Three nodes. Storing a replica always takes 100 µs locally, and 200 to 1199 µs (uniformly distributed) on the other nodes.
+/// Three nodes. Storing a replica always takes 100 µs locally, and 200 to 1199 µs (uniformly distributed) on
+/// the other nodes.
 fn inputs() -> Inputs {
     Inputs {
         nodes: 3,

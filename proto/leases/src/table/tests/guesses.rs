@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Lets `by` change a name at `index`. Returns the session whose recall may carry attributes, and the open recalls.
+/// Lets `by` change a name at `index`. Returns the session whose recall may carry attributes, and the open
+/// recalls.
 fn turn(table: &mut LeaseTable, index: u64, by: SessionId) -> (Option<SessionId>, Vec<(SessionId, Recall)>) {
     let partner = table.take_turn(DIRECTORY, (index, by), |_| true, ms(index));
     (partner, table.changed(index, by, &name_changed("a"), ms(index)))

@@ -1,4 +1,5 @@
-//! The steps of the leader and the clients, which call `quorumfs-leases` in the order in which nodes and mounts do.
+//! The steps of the leader and the clients, which call `quorumfs-leases` in the order in which nodes and
+//! mounts do.
 
 use quorumfs_proto::lease::{Allowance, Recall, RecallScope, Tenure, WriteLease, WriteTerms};
 

@@ -1,4 +1,5 @@
-//! File system calls. Every path that a simulated thread uses refers to a filesystem of its machine. There is no /proc or /etc.
+//! File system calls. Every path that a simulated thread uses refers to a filesystem of its machine. There is
+//! no /proc or /etc.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_uint, c_void};
 use std::mem::zeroed;

@@ -1,5 +1,5 @@
-//! Socket calls for TCP over IPv4. Only client sockets may be blocking. Other socket types and host name lookups fail, so no
-//! traffic reaches a real network.
+//! Socket calls for TCP over IPv4. Only client sockets may be blocking. Other socket types and host name
+//! lookups fail, so no traffic reaches a real network.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::net::SocketAddrV4;

@@ -112,8 +112,8 @@ unsafe fn futex(
                     .take(value as usize),
             );
             woken.iter().for_each(|(_, thread)| call.wake(*thread));
-            // Whether parking_lot passes a lock directly to a waiter or just unlocks it depends on the lock's address. That makes no
-            // difference if the woken thread runs first.
+            // Whether parking_lot passes a lock directly to a waiter or just unlocks it depends on the lock's
+            // address. That makes no difference if the woken thread runs first.
             if let [(_, thread)] = woken[..] {
                 call.make_way_for(thread);
             }

@@ -1,7 +1,9 @@
-//! What the files of the service may contain, judging only by the calls that its servers have made and their results.
+//! What the files of the service may contain, judging only by the calls that its servers have made and their
+//! results.
 //!
-//! A change that has begun may take effect, one that was accepted must be visible, and one that was synced must outlast its server.
-//! A late change of a former owner may still reach a file, but only until the present owner has synced a write to it.
+//! A change that has begun may take effect, one that was accepted must be visible, and one that was synced
+//! must outlast its server. A late change of a former owner may still reach a file, but only until the
+//! present owner has synced a write to it.
 
 use std::ops::Range;
 

@@ -1,4 +1,5 @@
-//! One process of the service. It records each call in the ledger, and goes on with the same handles when space runs out.
+//! One process of the service. It records each call in the ledger, and goes on with the same handles when
+//! space runs out.
 //!
 //! Once it has been replaced, it begins no change by name. Only `quorumfs mounts fence` could stop that.
 
@@ -37,7 +38,8 @@ struct Server<'a> {
     had_no_space: Cell<bool>,
 }
 
-/// Runs a server until the run ends or it has been replaced. Returns ENOSPC if any call did, for which the caller knows the excuses.
+/// Runs a server until the run ends or it has been replaced. Returns ENOSPC if any call did, for which the
+/// caller knows the excuses.
 pub async fn run(service: &Service, mount: &Mount, generation: u32) -> Outcome {
     let mut server = Server {
         service,
@@ -94,7 +96,8 @@ impl Server<'_> {
         self.record(|state| state.owner.as_mut().expect("it is the owner").phase = phase);
     }
 
-    /// Checks the result of a call that allocates nothing. Only an eviction takes away the room for accepted writes.
+    /// Checks the result of a call that allocates nothing. Only an eviction takes away the room for accepted
+    /// writes.
     fn within_quota(&self, verb: &str, path: &str, outcome: Outcome) -> Outcome {
         if outcome == Err(FsError::QuotaExceeded) && !self.mount.risk.may_be_evicted() {
             self.record(|state| state.complaints.push(format!("{verb} {path} got EDQUOT")));
@@ -175,7 +178,8 @@ impl Server<'_> {
         Ok(())
     }
 
-    /// Goes on as a server would that ignores errors. The handles of files that the new owner has not written must fail too.
+    /// Goes on as a server would that ignores errors. The handles of files that the new owner has not written
+    /// must fail too.
     async fn work_late(&self) {
         while self
             .service
@@ -216,7 +220,8 @@ impl Server<'_> {
                     let punch = Box::pin(heap.punch_hole(offset, length));
                     (HEAP, self.change(HEAP, block..block + 1, NOTHING, punch))
                 }
-                // A late rename cannot tell that a free name was used in between, so only the first server removes it.
+                // A late rename cannot tell that a free name was used in between, so only the first server
+                // removes it.
                 Action::Remove if self.generation == 0 => (MANIFEST, Box::pin(self.remove_manifest())),
                 Action::Rename | Action::Remove => (MANIFEST, Box::pin(self.replace_manifest())),
                 Action::FillQuota => return self.fill_quota().await,

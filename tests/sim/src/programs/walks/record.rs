@@ -1,12 +1,13 @@
 //! The calls on one file of the tree, and the rules for what they may see.
 //!
-//! The content is one to three equal pieces, whose length is fixed for the file. A rewrite is a truncation and a write, so concurrent
-//! rewrites may leave the end of the longer one behind the shorter one, as on any filesystem. The rules are:
+//! The content is one to three equal pieces, whose length is fixed for the file. A rewrite is a truncation
+//! and a write, so concurrent rewrites may leave the end of the longer one behind the shorter one, as on any
+//! filesystem. The rules are:
 //!
 //! - The mode and the first piece are linearizable registers.
 //! - Every piece, and the size, come from a rewrite that no other has replaced. Only concurrent rewrites mix.
-//! - The file is empty only during a rewrite, or after one that did not return or whose mount may be evicted. A crash after the
-//!   `close` leaves the old or the new content.
+//! - The file is empty only during a rewrite, or after one that did not return or whose mount may be evicted.
+//!   A crash after the `close` leaves the old or the new content.
 
 use crate::files::Mount;
 use crate::linearizable::History;
@@ -88,7 +89,8 @@ impl Record {
         Ok(())
     }
 
-    /// Returns the value that must exist in the end, in place or in the recovery directory, if one rewrite was clearly the last.
+    /// Returns the value that must exist in the end, in place or in the recovery directory, if one rewrite
+    /// was clearly the last.
     pub fn survivor(&self) -> Option<u32> {
         let (last, earlier) = self.content.writes.split_last()?;
         let (_, receipt) = last.change.returned?;
@@ -152,7 +154,8 @@ mod tests {
     const OLD: u32 = 3;
     const NEW: u32 = 7;
 
-    /// `OLD` is written from second 0 to 2, and `NEW` from `began_s` to 5 on a mount with `risk`. Another mount reads at `read_s`.
+    /// `OLD` is written from second 0 to 2, and `NEW` from `began_s` to 5 on a mount with `risk`. Another
+    /// mount reads at `read_s`.
     fn allows(risk: &'static Risk, began_s: u64, read_s: u64, values: &[u32]) -> bool {
         let (mut record, at) = (Record::new(1), Duration::from_secs);
         for (value, began_s, returned_s, risk) in [(OLD, 0, 2, Risk::new(false)), (NEW, began_s, 5, risk)] {

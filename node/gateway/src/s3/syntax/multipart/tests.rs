@@ -18,7 +18,8 @@ fn headers(pairs: Pairs) -> HeaderMap {
         .collect()
 }
 
-/// Completes an upload whose parts all have `size` bytes and the SHA-256 `[1; 32]`. `extra` is added to each `Part` element.
+/// Completes an upload whose parts all have `size` bytes and the SHA-256 `[1; 32]`. `extra` is added to each
+/// `Part` element.
 fn complete(numbers: &[u16], extra: &str, size: u64, pairs: Pairs) -> Result<Option<Checksum>, Code> {
     let etag = "07".repeat(16);
     let element = |number| {
