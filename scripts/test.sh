@@ -248,6 +248,10 @@ simulations() {
   simulate --hardware --count 3 --twice
   simulate --hardware --count $((count / 6 + 1))
 }
+random_simulations() {
+  simulate --seed "$seed" --count 1000
+  simulate --hardware --seed "$seed" --count 1000
+}
 
 first() {
   build
@@ -306,14 +310,14 @@ case $part in
     while [ $SECONDS -lt $end ]; do
       seed=$(new_seed)
       export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed
+      meanwhile random_simulations 19
       run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
       step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all
       test_all_packages --seed "$seed" --cuts 20 --delay 30
       # The last release whose CA stayed on one machine.
       previous=458bb50 test_packages
       test_packages --scenario containers --engine docker ${nomad:+--nomad "$nomad"}
-      simulate --seed "$seed" --count 1000
-      simulate --hardware --seed "$seed" --count 1000
+      finish random_simulations
     done
     ;;
 esac
