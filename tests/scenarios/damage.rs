@@ -191,6 +191,20 @@ fn p7_a_hundred_flipped_bits_in_the_metadata_are_healed_and_never_seen() {
     flip_bits(&stage("hundred-flips"), 100);
 }
 
+/// Until the new incarnation votes, the old one is still a voter at the same address.
+#[test]
+fn audit_counts_rebuilt_node_once() {
+    let sandbox = stage("audit-rebuilt");
+    let cluster = Cluster::start(&sandbox);
+    assert_same_metadata(&cluster);
+    let slot = cluster.leader() % 3 + 1;
+    cluster.kill(slot);
+    std::fs::remove_dir_all(cluster.data_directory(slot)).expect("wipe");
+    cluster.start_node(slot);
+    cluster.wait_ready();
+    assert_same_metadata(&cluster);
+}
+
 /// Corrupts a block of a node's metadata that holds names, and that is not needed to open it.
 fn damage_names(sandbox: &Sandbox, cluster: &Cluster, slot: usize) {
     const DIRENTS: redb::TableDefinition<&[u8], &[u8]> = redb::TableDefinition::new("dirents");

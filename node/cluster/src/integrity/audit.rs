@@ -253,7 +253,7 @@ impl Auditor {
     }
 
     async fn ask(&self, member: &Member, index: u64) -> Option<Sha256> {
-        let peer = self.context.transport.peer(member, Purpose::Control);
+        let peer = self.context.transport.member(member, Purpose::Control);
         let send = async |mut peer: Peer| peer.state_digest(wire::StateDigestRequest { index }).await;
         let digest = rpc::call(peer, REPLY_TIMEOUT, send).await.ok()?.sha256;
         digest.as_ref().try_into().ok().map(Sha256)
