@@ -60,6 +60,7 @@ fn links_of_2_mbit_are_used_fully_and_nothing_is_sent_twice() {
 }
 
 #[test]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn links_of_10_mbit_are_used_fully_and_nothing_is_sent_twice() {
     write_and_read_at(10, 3, 24 * MIB);
 }
@@ -75,6 +76,7 @@ fn links_of_10_mbit_are_used_fully_with_more_nodes_than_replicas() {
 }
 
 #[test]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn links_of_2_mbit_are_used_fully_with_more_nodes_than_replicas() {
     write_and_read_at(2, 5, 24 * MIB);
 }

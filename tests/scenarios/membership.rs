@@ -22,6 +22,7 @@ fn p7_one_three_five_three_nodes_under_load() {
 }
 
 #[test]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
 fn p7_one_three_five_three_nodes_under_load_without_a_table() {
     grow_and_shrink("hashed");
 }

@@ -125,9 +125,18 @@ END
 }
 
 #[test]
-fn an_editor_saves_a_thousand_times_and_no_reader_misses_the_file() {
-    const SAVES: usize = 1000;
-    let sandbox = Sandbox::light("webdav-editor");
+fn reader_never_misses_saved_file() {
+    save_beside_reader(200);
+}
+
+#[test]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
+fn reader_never_misses_file_in_thousand_saves() {
+    save_beside_reader(1000);
+}
+
+fn save_beside_reader(saves: usize) {
+    let sandbox = Sandbox::light(&format!("webdav-editor-{saves}"));
     let cluster = Cluster::start(&sandbox);
     let (mount, http) = (cluster.mount_by_default(), cluster.http(1));
     let version = |number: usize| number.to_string().repeat(5000);
@@ -150,7 +159,7 @@ fn an_editor_saves_a_thousand_times_and_no_reader_misses_the_file() {
             looks
         });
         let tell = Finally(|| is_saved.store(true, Ordering::SeqCst));
-        for number in 1..=SAVES {
+        for number in 1..=saves {
             let locked = http.ask_with("LOCK", "/dav/document", &[], lock).expect(&[200]);
             let token = locked.header("lock-token").expect("a token").to_string();
             http.ask_with("PUT", "/dav/document.new", &[], &version(number))
@@ -164,9 +173,9 @@ fn an_editor_saves_a_thousand_times_and_no_reader_misses_the_file() {
         }
         drop(tell);
         let looks: usize = reader.join().expect("the reader");
-        eprintln!("measured: {looks} looks during {SAVES} saves");
+        eprintln!("measured: {looks} looks during {saves} saves");
         assert!(looks > 100);
     });
-    assert!(fs::read_to_string(mount.path("document")).expect("read") == version(SAVES));
+    assert!(fs::read_to_string(mount.path("document")).expect("read") == version(saves));
     mount.unmount();
 }

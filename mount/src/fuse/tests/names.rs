@@ -70,6 +70,16 @@ async fn put(fs: &Arc<Filesystem<Connection>>, name: &[u8], bytes: &[u8]) {
 
 #[test]
 fn each_open_of_a_name_that_is_replaced_gives_a_whole_version() {
+    open_replaced_name(600);
+}
+
+#[test]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
+fn open_replaced_name_3000_times() {
+    open_replaced_name(3000);
+}
+
+fn open_replaced_name(rounds: usize) {
     let cluster = MemoryCluster::new();
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     other
@@ -86,7 +96,7 @@ fn each_open_of_a_name_that_is_replaced_gives_a_whole_version() {
                 .unwrap();
         },
         || {
-            for round in 0..3000 {
+            for round in 0..rounds {
                 let text =
                     fs::read_to_string(one.path("file")).unwrap_or_else(|e| panic!("round {round}: {e}"));
                 assert!(text.starts_with("version"), "{text}");
@@ -100,6 +110,16 @@ fn each_open_of_a_name_that_is_replaced_gives_a_whole_version() {
 
 #[test]
 fn a_name_that_comes_and_goes_can_be_opened_for_creation() {
+    create_vanishing_name(600);
+}
+
+#[test]
+#[ignore = "slow; `scripts/test.sh soak` runs it"]
+fn create_vanishing_name_3000_times() {
+    create_vanishing_name(3000);
+}
+
+fn create_vanishing_name(rounds: usize) {
     let cluster = MemoryCluster::new();
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     meanwhile(
@@ -115,7 +135,7 @@ fn a_name_that_comes_and_goes_can_be_opened_for_creation() {
             ));
         },
         || {
-            for round in 0..3000 {
+            for round in 0..rounds {
                 let mut options = File::options();
                 let options = options.create(true).write(true);
                 let options = match round % 3 {
