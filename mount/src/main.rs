@@ -125,19 +125,25 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
         start_logging(request, log);
         Readiness::unobserved()
     } else {
-        if let Err(error) = systemd::leave_session(&request.source, mount_point.path()) {
+        let has_scope = systemd::leave_session(&request.source, mount_point.path()).unwrap_or_else(|error| {
             eprintln!(
                 "quorumfs-mount: the mount stays in this login session, so at shutdown it may stop before the services that use it; \
                  mount it again when systemd works: {error:#}"
             );
-        }
+            false
+        });
         match daemon::into_background(log).context("cannot start the background process")? {
             Side::Parent(waiting) => {
                 let report =
                     waiting.wait(|reason| eprintln!("quorumfs-mount: waiting for the cluster: {reason}"));
                 return Ok(match report.context("cannot wait for the mount process")? {
                     Some(failure) => fail(failure.exit_code, &failure.message),
-                    None => ExitCode::SUCCESS,
+                    None => {
+                        if has_scope {
+                            systemd::wait_until_noticed(mount_point.path());
+                        }
+                        ExitCode::SUCCESS
+                    }
                 });
             }
             Side::Child(readiness) => {

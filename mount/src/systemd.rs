@@ -14,7 +14,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 
@@ -22,24 +22,25 @@ use crate::mountpoint::FILESYSTEM_TYPE;
 
 /// Maximum time that one of systemd's programs may be silent.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const OWN_GROUPS: &str = "/proc/self/cgroup";
 const HIERARCHIES: &str = "/sys/fs/cgroup";
 
 /// Hands this process and its later children to systemd, if it is about to mount `source` on `directory` in a
-/// login session.
-pub fn leave_session(source: &str, directory: &Path) -> anyhow::Result<()> {
+/// login session. Returns whether it has done so.
+pub fn leave_session(source: &str, directory: &Path) -> anyhow::Result<bool> {
     let namespace = |process| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
     // Only root can order a unit among the system's, and systemd sees only the mounts of its own namespace.
     if !nix::unistd::geteuid().is_root()
         || !Path::new("/run/systemd/system").is_dir()
         || namespace("self") != namespace("1")
     {
-        return Ok(());
+        return Ok(false);
     }
     let groups = fs::read_to_string(OWN_GROUPS).unwrap_or_default();
     if !is_session(&groups, fs::File::open("/dev/tty").is_ok()) {
-        return Ok(());
+        return Ok(false);
     }
     let users = units_to_outlast(source, directory)?;
     // `systemd-run` can put only itself into a scope, and the mount must survive its failure. It therefore
@@ -59,7 +60,23 @@ pub fn leave_session(source: &str, directory: &Path) -> anyhow::Result<()> {
     for file in scope {
         fs::write(&file, "0").with_context(|| format!("cannot write {}", file.display()))?;
     }
-    Ok(())
+    Ok(true)
+}
+
+/// Waits until systemd has noticed the mount on `directory`, without which it orders nothing at shutdown.
+/// After a burst of mounts, systemd ignores the mount table for a second.
+pub fn wait_until_noticed(directory: &Path) {
+    let began = Instant::now();
+    while began.elapsed() < REPLY_TIMEOUT {
+        let mut command = Command::new("systemctl");
+        command
+            .args(["show", "--value", "--property=ActiveState"])
+            .arg(directory);
+        if !Helper::run(command).is_ok_and(|state| matches!(state.trim(), "inactive" | "failed")) {
+            return;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 /// Whether a process with these control `groups` belongs to a login session.

@@ -156,8 +156,11 @@ class Lifecycle:
 
     def mount_by_hand(self) -> None:
         """Mounts in a login session, with and without a line in fstab, and starts a service on each mount."""
+        # systemd notices a mount late if it follows a burst of others.
+        burst = "for n in 1 2 3 4 5 6; do mount -t tmpfs none /mnt/by-hand; umount /mnt/by-hand; done"
         self.desk.run(f"""umount {SHARED}; mkdir /mnt/by-hand; systemd-run --scope --unit session-1 sh -ec '
-            mount {SHARED}; quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/by-hand'""")
+            mount {SHARED}; {burst}; quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/by-hand
+            systemctl is-active /mnt/by-hand'""")
         for name, directory in (("listed", SHARED), ("unlisted", "/mnt/by-hand")):
             self.desk.run(f"cat >/run/systemd/system/{name}.service; systemctl start {name}", SERVICE.format(directory))
 
