@@ -197,7 +197,12 @@ async fn play(round: &Round, site: &Site, mount: &Mount) {
         tokio::join!(
             Box::pin(changes::make(site, round.change, subject)),
             Box::pin(losses::suffer(site, round, subject)),
-            futures::future::join_all(round.outages.iter().map(|outage| outages::strike(site, *outage))),
+            futures::future::join_all(
+                round
+                    .outages
+                    .iter()
+                    .map(|outage| outages::strike(site, round, *outage))
+            ),
         );
         is_over.set(true);
     };

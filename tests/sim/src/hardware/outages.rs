@@ -7,7 +7,7 @@ use quorumfs_machines::{Health, Link, Machine};
 use rand::{random_bool, random_range};
 use serde_json::json;
 
-use super::plan::{Outage, some_flush_time};
+use super::plan::{Outage, Round, some_flush_time};
 use crate::cues;
 use crate::faults::{both_ways, cut, paused, with_links};
 use crate::plan::one_of;
@@ -18,10 +18,12 @@ use crate::truth::site::{Host, Site};
 
 /// A little less than the reserve of a home disk, so that the log still has space.
 const FULL_HOME_FREE_BYTES: u64 = 15 << 20;
+/// Less than the 5 s after which a read fails if no holder of its chunk can be reached.
+const OUTAGE_MS_MAX: u64 = 4_000;
 
 /// Sometimes lasts longer than an election, the removal of excess replicas, and the wait before a rebuild.
 async fn a_while() {
-    sleep_up_to(4_000).await;
+    sleep_up_to(OUTAGE_MS_MAX).await;
 }
 
 pub async fn down(site: &Site, host: &Host, how: fn(Machine)) {
@@ -30,13 +32,23 @@ pub async fn down(site: &Site, host: &Host, how: fn(Machine)) {
     site.nodes.revive(host.node);
 }
 
-/// A false claim keeps the disk hanging, until [`claims::watch_outages`] fails the run.
-async fn freeze(site: &Site, host: &Host) {
+async fn freeze(site: &Site, round: &Round, host: &Host) {
     let home = host.node.machine.root_volume();
     host.is_frozen.set(true);
     home.set_health(one_of(&[Health::Frozen, Health::Frozen, Health::Hung]));
+    sleep_ms(OUTAGE_MS_MAX).await;
+    // Two replicas tolerate one failure, and this node may have the only one that the round's loss leaves.
+    if round.loss.is_none() || site.replicas.get().min(site.data_slots().len()) > 2 {
+        wait_for_true_claims(site).await;
+    }
+    home.set_health(Health::Working);
+    host.is_frozen.set(false);
+}
+
+/// A false claim keeps the disk hanging, until [`claims::watch_outages`] fails the run.
+async fn wait_for_true_claims(site: &Site) {
     // Until the other outages have ended, a claim may be modest because of them.
-    sleep_ms(10_000).await;
+    sleep_ms(6_000).await;
     for other in site.members() {
         while let Ok(status) = site.nodes.get(other.node, "/status").await
             && claims::check(site, &status, &claims::working_slots(site)).is_err()
@@ -44,12 +56,10 @@ async fn freeze(site: &Site, host: &Host) {
             sleep_ms(1_000).await;
         }
     }
-    home.set_health(Health::Working);
-    host.is_frozen.set(false);
 }
 
 /// Returns when the outage has ended.
-pub async fn strike(site: &Site, outage: Outage) {
+pub async fn strike(site: &Site, round: &Round, outage: Outage) {
     let active = cues::some_steps().await;
     if random_bool(0.5) {
         sleep_up_to(30).await;
@@ -100,7 +110,7 @@ pub async fn strike(site: &Site, outage: Outage) {
                 }
             }
         }
-        Outage::Freeze => freeze(site, host).await,
+        Outage::Freeze => freeze(site, round, host).await,
         Outage::Full => {
             site.filled.borrow_mut().insert(host.node.slot);
             let volumes = Vec::from_iter(host.disks.borrow().iter().map(|disk| disk.volume.clone()));
