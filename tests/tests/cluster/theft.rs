@@ -175,6 +175,8 @@ fn stolen_client_loses_issued_credentials() {
         said.contains("\"spare\"") && said.contains("\"late\"") && !said.contains("\"work\""),
         "{said}"
     );
+    // A node records the certificates that were presented to it in the background.
+    eventually(a, "quorumfs tls list | grep -E '^[0-9a-f]+ +a '");
     run(
         a,
         "quorumfs tls list | grep 'spare.*guest'; quorumfs tls revoke spare; fails 'uses this key' quorumfs tls revoke a",
