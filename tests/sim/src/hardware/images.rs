@@ -17,7 +17,7 @@ use crate::files::{Mount, Outcome};
 use crate::nodes::{Node, run_rejoin};
 use crate::time::{sleep_ms, sleep_up_to, wait_until};
 use crate::trace::tell_fault;
-use crate::truth::site::{Host, Site};
+use crate::truth::site::{Host, Site, View};
 use crate::truth::{damage, oracle, user};
 
 /// Time after which an applied entry is known to be committed even after a power failure.
@@ -51,9 +51,21 @@ pub async fn restore_member(site: &Site) -> Outcome {
     make_history(site, false).await
 }
 
+/// A node that has just returned from an outage may be about to get its vote back.
+async fn wait_for_steady_voters(site: &Site) -> View {
+    wait_until("the voters stay the same", async || {
+        let view = site.wait_for_view().await;
+        wait_for_whole_log(site).await;
+        sleep_ms(3_000).await;
+        anyhow::ensure!(site.wait_for_view().await == view, "they were {view:?}");
+        Ok(view)
+    })
+    .await
+}
+
 /// Forks the history, waits until the status says so, and keeps the history of one side.
 pub async fn fork_history(site: &Site, purges: Option<Side>, keeps: Side) -> Outcome {
-    let view = site.wait_for_view().await;
+    let view = wait_for_steady_voters(site).await;
     if view.f == 0 {
         return Ok(());
     }
