@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use quorumfs_machines::{Hardware, Link};
+use quorumfs_machines::Hardware;
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::http::Reply;
@@ -11,25 +11,13 @@ use serde_json::{Value, json};
 
 use super::lan::{Lan, MIB};
 use super::mount::Mount;
-use super::stage::{machine_of, stage};
+use super::stage::{machine_of, set_distance, stage};
 
 const ROUTE: &str = "/membership/transfer-leader";
 /// Probes every half second shorten the window of round trips from 60 s to 6 s.
 const FAST_PROBES: [&str; 2] = ["--probe-interval-ms", "500"];
 /// With fast probes, this is longer than an automatic transfer takes.
 const DECISION_TIME: Duration = Duration::from_secs(45);
-
-/// Sets the one-way delay between a node and all others. Each packet takes from half of it to all of it.
-fn set_distance(cluster: &Cluster, slot: usize, delay_ms: u64) {
-    let link = Link {
-        delay: Duration::from_millis(delay_ms),
-        ..Link::default()
-    };
-    for other in cluster.slots().filter(|other| *other != slot) {
-        machine_of(cluster, slot).set_link(machine_of(cluster, other), link);
-        machine_of(cluster, other).set_link(machine_of(cluster, slot), link);
-    }
-}
 
 fn transfer(cluster: &Cluster, through: usize, to: usize) -> Reply {
     cluster.http(through).post(ROUTE, json!({"slot": to}).to_string())

@@ -45,6 +45,7 @@ mod service;
 mod sessions;
 mod stage;
 mod sweep;
+mod tokens;
 mod voters;
 mod webdav;
 mod year;

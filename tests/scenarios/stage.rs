@@ -7,6 +7,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
 use std::sync::{Arc, Once, OnceLock};
+use std::time::Duration;
 
 use clap::Parser as _;
 use nix::sys::signal::Signal;
@@ -90,6 +91,18 @@ pub fn set_cut(one: Machine, other: Machine, is_cut: bool) {
     };
     one.set_link(other, link);
     other.set_link(one, link);
+}
+
+/// Sets the one-way delay between a node and all others. Each packet takes from half of it to all of it.
+pub fn set_distance(cluster: &Cluster, slot: usize, delay_ms: u64) {
+    let link = Link {
+        delay: Duration::from_millis(delay_ms),
+        ..Link::default()
+    };
+    for other in cluster.slots().filter(|other| *other != slot) {
+        machine_of(cluster, slot).set_link(machine_of(cluster, other), link);
+        machine_of(cluster, other).set_link(machine_of(cluster, slot), link);
+    }
 }
 
 #[derive(Debug)]

@@ -94,6 +94,10 @@ fn add_errors(operation: &mut Operation, is_public: bool) {
     if !is_public {
         add("401", "The token is missing or invalid");
         add("403", "The token does not permit this request");
+        add(
+            "503",
+            "The node is still starting, or needs a majority to check the token",
+        );
     }
     if let Some(RefOr::T(body)) = &operation.request_body
         && body.content.contains_key(JSON)

@@ -114,7 +114,10 @@ pub(super) fn routes() -> super::Routes {
     )
 )]
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
-    let view = parts(&node)?.context.view();
+    let context = &parts(&node)?.context;
+    // Commands find a token's ID in this list. Without a majority, an outdated one is better than none.
+    let _ = context.catch_up().await;
+    let view = context.view();
     blocking(move || all_tokens(&view))
         .await?
         .map(Json)
@@ -521,7 +524,7 @@ async fn s3_keys_of_caller(
     Extension(urls): Extension<Urls>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    s3_keys(&node, authorizer.key_holder(headers)?, urls).await
+    s3_keys(&node, authorizer.key_holder(headers).await?, urls).await
 }
 
 /// Returns the S3 keys of any API token.

@@ -80,10 +80,11 @@ impl Authorizer {
     }
 
     /// Authenticates a request for the S3 keys of its own token, and returns the token's ID.
-    pub(in crate::api) fn key_holder(&self, mut headers: HeaderMap) -> Result<TokenId, ApiError> {
+    pub(in crate::api) async fn key_holder(&self, mut headers: HeaderMap) -> Result<TokenId, ApiError> {
         // Scripts cannot read the cookie, so they must not be able to exchange it for keys.
         headers.remove(COOKIE);
         let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
+        self.catch_up_unless_known(&token).await?;
         self.permission(&token)?;
         if token.id == OwnToken::ID {
             return Err(ErrorCode::LocalToken

@@ -1,7 +1,7 @@
-//! Limits how outdated the tokens are against which this node checks S3 keys and share links.
+//! Limits how outdated the tokens are against which this node checks credentials.
 //!
-//! A node serves files through the leader even while its own metadata lags, so it would otherwise honour a
-//! revoked token for as long.
+//! A node serves files through the leader even while its own metadata lags, so it would otherwise reject a
+//! new token, and honour the S3 keys and share links of a revoked one, for as long.
 //!
 //! Invariant: at most one call to the leader is in progress, because unauthenticated requests can cause one.
 

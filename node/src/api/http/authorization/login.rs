@@ -11,7 +11,6 @@ use axum::response::IntoResponse;
 use axum::{Json, Router};
 use bytes::Bytes;
 use quorumfs_api::access::{LoginRequest, Permitted};
-use quorumfs_api::errors;
 
 use super::{Authorizer, COOKIE_NAME, refused, request_token, scope_name};
 use quorumfs_node_gateway::files::error::ApiError;
@@ -46,7 +45,7 @@ pub(super) fn routes(authorizer: Arc<Authorizer>) -> Router {
     responses(
         (status = 204, description = "The cookie is set"),
         (status = 401, description = "The token is unknown"),
-        errors::Starting,
+        (status = 503, description = "The node is still starting, or needs a majority to check the token"),
     )
 )]
 pub(in crate::api) async fn login(
@@ -59,6 +58,7 @@ pub(in crate::api) async fn login(
     let token = token
         .parse()
         .map_err(|_| refused("the supplied credential is not a token").hint("a token begins with qfs_"))?;
+    authorizer.catch_up_unless_known(&token).await?;
     authorizer.permission(&token)?;
     Ok(cookie(&authorizer, &token.to_string(), AGE_S_MAX))
 }
@@ -72,7 +72,7 @@ pub(in crate::api) async fn login(
         (status = 200, description = "The token's scope and directory", body = Permitted),
         (status = 401, description = "The token is missing or invalid"),
         (status = 404, description = "Authentication is disabled on this node"),
-        errors::Starting,
+        (status = 503, description = "The node is still starting, or needs a majority to check the token"),
     )
 )]
 pub(in crate::api) async fn permission(
@@ -80,6 +80,7 @@ pub(in crate::api) async fn permission(
     headers: HeaderMap,
 ) -> Result<Json<Permitted>, ApiError> {
     let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
+    authorizer.catch_up_for(&headers).await?;
     let permission = authorizer.permission(&token)?;
     Ok(Json(Permitted {
         scope: scope_name(permission.scope),

@@ -5,7 +5,9 @@
 //! `POST /login` sets. [`requirement_of`] determines the permission that a request needs, and the request is
 //! allowed if either credential grants it.
 //!
-//! Token digests are stored in the replicated metadata, so every node can check them even without a quorum.
+//! Token digests are stored in the replicated metadata, so a node accepts the tokens that it knows even
+//! without a quorum. It catches up with the leader before it rejects one as unknown.
+//!
 //! Each node also has a local admin token in its data directory, which is used to create the first tokens
 //! ([`own_token`]). With `--open`, no request needs a credential. S3 keys and share links are [`derived`]
 //! from tokens. The token of a backup job has no scope: it permits only the requests that [`is_for_job`]
@@ -22,7 +24,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::header::{HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use headers::authorization::{Authorization, Basic, Bearer};
@@ -179,6 +181,33 @@ impl Authorizer {
         is_open
     }
 
+    /// Catches up with the leader if this node does not know `token`, which another node may have just
+    /// created. Fails with 503 if it cannot.
+    async fn catch_up_unless_known(&self, token: &TokenText) -> Result<(), ApiError> {
+        // `permission` reports a node that is starting or cannot read its metadata.
+        let is_unknown = token.id != OwnToken::ID
+            && self.view().is_ok_and(|view| match view.backup_job(token.id) {
+                Some(job) => !token.has_digest(&job.settings.secret),
+                None => matches!(view.token(token.id), Ok(None)),
+            });
+        if is_unknown {
+            self.freshness.require(&self.node, Duration::ZERO).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::catch_up_unless_known`], for the token of a request. The token in a cookie has passed a
+    /// login and is not new. It is rejected at once, so that the dashboard can ask for another one even
+    /// without a quorum.
+    async fn catch_up_for(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        match request_token(headers) {
+            Ok(Some(token)) if headers.contains_key(AUTHORIZATION) => {
+                self.catch_up_unless_known(&token).await
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this
     /// node is still starting or cannot read its metadata. The local admin token works in both of those
     /// states.
@@ -261,6 +290,9 @@ async fn check(
     if is_public(endpoint_of(request.uri())) {
         return Ok(next.run(request).await);
     }
+    if depends_on_token(&authorizer, &request) {
+        authorizer.catch_up_for(request.headers()).await?;
+    }
     // Even an open node must notice a job's token, because it selects the directory that is backed up.
     if let Some(job) = authorizer.backup_job(request.headers()) {
         if !is_for_job(&job, request.method(), request.uri()) {
@@ -335,6 +367,23 @@ async fn check(
             .insert(PermittedDirectory(permission.directory));
     }
     run_as_owner(&authorizer, request, next).await
+}
+
+/// Whether a token can affect the outcome of `request`. Even one that is not required selects the owner of
+/// new files, or the directory of a backup job. Monitoring and administration must not wait for a majority
+/// because of a token that they do not need.
+fn depends_on_token(authorizer: &Authorizer, request: &Request) -> bool {
+    let certificate = request.extensions().get::<Arc<ClientCertificate>>();
+    let without_token = match certificate {
+        _ if authorizer.is_open() => Permission::everywhere(TokenScope::Admin),
+        Some(shown) if shown.is_accepted() => permission_of(role_of(&shown.certificate)),
+        _ => return true,
+    };
+    match requirement_of(request.method(), request.uri(), request.headers()) {
+        _ if matches!(endpoint_of(request.uri()), "backups" | "snapshots") => true,
+        Ok(required @ Requirement::Cluster(_)) => !without_token.covers(&required),
+        _ => true,
+    }
 }
 
 /// Runs a request that has been permitted. The owner of its token applies even if the request did not need
