@@ -118,6 +118,17 @@ impl Upload {
         has_response
     }
 
+    /// Returns the status of the rejection.
+    fn send_until_rejected(mut self) -> String {
+        // The node buffers up to 64 MiB, and the sockets some more.
+        let is_stopped = (0..128).any(|_| {
+            self.send(1);
+            self.has_response()
+        });
+        assert!(is_stopped, "the upload was not stopped");
+        self.status()
+    }
+
     fn status(self) -> String {
         let mut line = String::new();
         BufReader::new(self.0).read_line(&mut line).expect("a response");
@@ -142,14 +153,11 @@ fn uploads_stop_near_their_quota() {
         (http.address(), "/upload/bucket/new/key", "507"),
         (http.address(), "/dav/bucket/key", "507"),
     ] {
-        let mut upload = Upload::begin(address, target);
-        // The node buffers up to 64 MiB, and the sockets some more.
-        let is_stopped = (0..128).any(|_| {
-            upload.send(1);
-            upload.has_response()
-        });
-        assert!(is_stopped, "{target}");
-        assert_eq!(upload.status(), status, "{target}");
+        assert_eq!(
+            Upload::begin(address, target).send_until_rejected(),
+            status,
+            "{target}"
+        );
     }
     for _ in 0..3 {
         s3.put("/bucket/key", vec![7; 11 * MIB]).expect(&[200]);
@@ -167,4 +175,19 @@ fn uploads_stop_near_their_quota() {
         .expect_error(403, "QuotaExceeded");
     first.send(0);
     assert_eq!(first.status(), "201");
+}
+
+#[test]
+fn rejected_upload_frees_its_quota() {
+    let sandbox = Sandbox::light("rejected-upload");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (http, mount) = (cluster.http(1), cluster.mount());
+    create_limited(&mount.path("limited"), 12);
+    // In some rounds, the rejected upload still has commits in flight.
+    for _ in 0..20 {
+        let rejected = Upload::begin(http.address(), "/upload/limited/file");
+        assert_eq!(rejected.send_until_rejected(), "507");
+        http.post("/upload/limited/file", vec![7; 11 * MIB])
+            .expect(&[201]);
+    }
 }
