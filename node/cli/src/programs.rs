@@ -2,7 +2,8 @@
 //!
 //! Invariant: none of them gets this process's environment, which may contain an administrator's token.
 
-use std::path::PathBuf;
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
@@ -28,6 +29,20 @@ pub fn find(name: &str) -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("PATH")?)
         .map(|directory| directory.join(name))
         .find(|program| program.is_file())
+}
+
+/// Returns a command for `program` whose processes outlive this service. Under systemd, they get a scope with
+/// these unit properties.
+pub fn outside_service(program: impl AsRef<OsStr>, description: &str, properties: &[&str]) -> Command {
+    if !Path::new("/run/systemd/system").exists() {
+        return Command::new(program);
+    }
+    let mut command = Command::new("systemd-run");
+    command
+        .args(["--scope", "--quiet", "--collect", "--description", description])
+        .args(properties.iter().map(|property| format!("--property={property}")))
+        .arg(program);
+    command
 }
 
 /// Runs a command. Fails with the program's own message.

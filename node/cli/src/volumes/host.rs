@@ -33,7 +33,7 @@ use super::request::VolumeName;
 use super::turns::Turns;
 use crate::file_errors::{FileContext as _, if_exists};
 use crate::output::complain;
-use crate::programs::{mount_program, run, run_within};
+use crate::programs::{mount_program, outside_service, run, run_within};
 
 const MOUNT_POINT: &str = "mount";
 const USERS: &str = "users";
@@ -46,14 +46,10 @@ const TOKENS: &str = ".tokens";
 /// Maximum time that an unmount waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The arguments of `systemd-run` that move a mount out of the plugin's service, whose processes end with it.
-/// At shutdown, the mount stops after the engines, and while it can still reach the cluster.
-const SCOPE: [&str; 5] = [
-    "--scope",
-    "--quiet",
-    "--collect",
-    "--property=After=network.target network-online.target quorumfs-node.service",
-    "--property=Before=quorumfs-volumes.service",
+/// At shutdown, a mount stops after the engines, and while it can still reach the cluster.
+const MOUNT_ORDER: [&str; 2] = [
+    "After=network.target network-online.target quorumfs-node.service",
+    "Before=quorumfs-volumes.service",
 ];
 
 /// The result of an attempt to end a mount.
@@ -313,14 +309,7 @@ impl Host {
         let path = self.path(name, MOUNT_POINT);
         fs::create_dir_all(&path).or_cannot("create", &path)?;
         remove(&self.path(name, OLD_TOKEN))?;
-        let mut command = Command::new(&self.program);
-        if Path::new("/run/systemd/system").exists() {
-            command = Command::new("systemd-run");
-            command
-                .args(SCOPE)
-                .arg(format!("--description=QuorumFS volume {name}"))
-                .arg(&self.program);
-        }
+        let mut command = outside_service(&self.program, &format!("QuorumFS volume {name}"), &MOUNT_ORDER);
         let further = self.mount_options.as_deref().unwrap_or("defaults");
         let mut options = format!(
             "nosuid,nodev,{further},{options},fsname={},token-file={}",

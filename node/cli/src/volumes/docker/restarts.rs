@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::file_errors::FileContext as _;
 use crate::output::complain;
-use crate::programs::{self, run_within};
+use crate::programs::{self, outside_service, run_within};
 use crate::volumes::binds::namespace_of;
 use crate::volumes::host::Host;
 use crate::volumes::request::VolumeName;
@@ -150,7 +150,11 @@ impl Restarts {
 
 impl Engine {
     fn run(self, arguments: &[&str]) -> anyhow::Result<String> {
-        run_within(Command::new(self.to_string()).args(arguments), ENGINE_TIMEOUT)
+        self.run_as(Command::new(self.to_string()), arguments)
+    }
+
+    fn run_as(self, mut command: Command, arguments: &[&str]) -> anyhow::Result<String> {
+        run_within(command.args(arguments), ENGINE_TIMEOUT)
             .and_then(|output| output.context("it has not finished in time"))
             .with_context(|| format!("`{self} {}` failed", arguments[0]))
     }
@@ -197,7 +201,12 @@ impl Engine {
     /// Starts a container, unless somebody has removed it.
     fn start(self, id: &str) -> anyhow::Result<()> {
         if self.run(&["ps", "--all", "--quiet", "--no-trunc"])?.contains(id) {
-            self.run(&["start", id])?;
+            // If a container's monitor gets no cgroup of its own, Podman leaves it in the caller's. It would
+            // do so for every container if it saw the variable that `systemd-run` sets.
+            let order = ["After=quorumfs-volumes.service"];
+            let mut command = outside_service("env", &format!("Container {id}"), &order);
+            command.args(["--unset=INVOCATION_ID", &self.to_string()]);
+            self.run_as(command, &["start", id])?;
         }
         Ok(())
     }
