@@ -13,6 +13,8 @@ use quorumfs_api::transfer::SavedSettings;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use serde::{Deserialize, Serialize};
 
+use super::omissions::Omissions;
+
 pub(super) const COMPLETE: &str = "snapshot.json";
 pub(super) const IN_FLIGHT: &str = "receiving.json";
 pub(super) const FILES: &str = "files";
@@ -61,6 +63,8 @@ pub(super) struct Pulled {
     pub(super) skipped: u64,
     pub(super) skipped_paths: Vec<String>,
     pub(super) settings: SavedSettings,
+    /// Earlier releases did not record them.
+    pub(super) omissions: Option<Omissions>,
 }
 
 /// Identifies a snapshot. The time is included because names can be reused.
@@ -133,10 +137,9 @@ pub(super) fn lock_plain(dir: &Path) -> anyhow::Result<File> {
     // Keep other users out: the backup contains setuid programs and device nodes from other machines.
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let locked = File::open(dir)?;
-    locked
-        .try_lock()
-        .ok()
-        .context("another stream is already being received there")?;
+    locked.try_lock().ok().context(
+        "another stream is already being received there, or a restore or verification is reading it",
+    )?;
     match Description::of(dir)? {
         None if is_plain_backup(&dir.join(LATEST)) => {
             bail!("it belongs to a backup job; use `quorumfs backup run`, or choose a new directory")

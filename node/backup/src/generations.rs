@@ -2,7 +2,8 @@
 //! unchanged files by hard links.
 //!
 //! Invariants: a generation appears and disappears by one rename, and never changes in between. Its name
-//! comes from this machine's clock, and sorts after all earlier ones even if that clock is wrong.
+//! comes from this machine's clock, and sorts after all earlier ones even if that clock is wrong. A reader has a
+//! shared lock on the backup's directory, and whoever removes or updates that has an exclusive one.
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -18,6 +19,7 @@ use super::description::{
     COMPLETE, Description, FILES, IN_FLIGHT, LATEST, MANIFEST, NAME_FORMAT, is_plain_backup, time_of,
 };
 use super::local::{create_private_dirs, has_own_filesystem, is_disk_full, open_up, remove};
+use super::omissions::Omissions;
 use super::pull::{self, CORRUPT, Listing, Outcome, Places, Pull, STAGING};
 use super::unpack::{Removal, STAGING_PREFIX};
 use super::{s3_list, side_file};
@@ -50,17 +52,27 @@ pub struct Generation {
     pub skipped: u64,
     /// Whether the transfer has finished, and skipped nothing.
     pub is_complete: bool,
+    /// What it lacks, or has only as an older copy.
+    pub omissions: Omissions,
+    /// The lock that [`find`] takes.
+    #[serde(skip)]
+    _pin: Option<File>,
 }
 
 impl Generation {
     fn read(path: &Path) -> anyhow::Result<Generation> {
         let path = path.canonicalize().or_cannot("read", path)?;
+        let description =
+            Description::of(&path)?.with_context(|| format!("{} has no {COMPLETE}", path.display()))?;
+        let is_finished = !path.join(IN_FLIGHT).exists();
+        let mut omissions = Omissions::of(&path, &description);
+        omissions.is_exhaustive &= is_finished;
         let Description {
             snapshot,
             filesystem,
             pulled,
             ..
-        } = Description::of(&path)?.with_context(|| format!("{} has no {COMPLETE}", path.display()))?;
+        } = description;
         let skipped = pulled.as_ref().map_or(0, |pulled| pulled.skipped);
         Ok(Generation {
             name: path
@@ -75,7 +87,9 @@ impl Generation {
             bytes: pulled.as_ref().map(|pulled| pulled.bytes),
             directory: pulled.map(|pulled| pulled.directory).unwrap_or_default(),
             skipped,
-            is_complete: skipped == 0 && !path.join(IN_FLIGHT).exists(),
+            is_complete: skipped == 0 && is_finished,
+            omissions,
+            _pin: None,
             path,
         })
     }
@@ -115,25 +129,61 @@ pub fn generations(dir: &Path) -> anyhow::Result<Vec<Generation>> {
     Ok(names_in(dir)?.iter().filter_map(read).collect())
 }
 
-/// Returns the generation `name` in `dir`, or the newest. `dir` may also be a single backup.
-pub fn find(dir: &Path, name: Option<&str>) -> anyhow::Result<Generation> {
-    let mut all = generations(dir)?.into_iter();
-    match name {
-        Some(LATEST) | None => match all.next_back() {
-            None if is_plain_backup(dir) => Generation::read(dir),
-            newest => newest.with_context(|| {
-                format!(
-                    "{} contains no backup; check that its disk is mounted, or wait for its first run to finish",
-                    dir.display()
-                )
-            }),
-        },
-        Some(name) => all.find(|generation| generation.name == name).with_context(|| {
+/// Returns the newest generation in `dir`, which may also be a single backup, without locking it.
+pub fn newest(dir: &Path) -> anyhow::Result<Generation> {
+    match generations(dir)?.pop() {
+        None if is_plain_backup(dir) => Generation::read(dir),
+        newest => newest.with_context(|| {
             format!(
-                "{} has no generation '{name}'; `quorumfs backup list` shows them",
+                "{} contains no backup; check that its disk is mounted, or wait for its first run to finish",
                 dir.display()
             )
         }),
+    }
+}
+
+/// Returns the generation `name` in `dir`, or the newest. `dir` may also be a single backup. While the result
+/// lives, the backup is neither pruned nor updated.
+pub fn find(dir: &Path, name: Option<&str>) -> anyhow::Result<Generation> {
+    let choose = || match name {
+        Some(LATEST) | None => newest(dir),
+        Some(name) => {
+            let found = generations(dir)?
+                .into_iter()
+                .find(|generation| generation.name == name);
+            found.with_context(|| {
+                format!(
+                    "{} has no generation '{name}'; `quorumfs backup list` shows them",
+                    dir.display()
+                )
+            })
+        }
+    };
+    let pin = |Generation { path, .. }| {
+        let pin = lock(&path, File::try_lock_shared)?.with_context(|| {
+            format!(
+                "{} is being updated or deleted; try again when that has finished",
+                path.display()
+            )
+        })?;
+        // The backup may have changed or gone before it was locked.
+        anyhow::Ok(Generation {
+            _pin: Some(pin),
+            ..Generation::read(&path)?
+        })
+    };
+    // A run may have replaced the newest generation meanwhile.
+    pin(choose()?).or_else(|_| pin(choose()?))
+}
+
+/// Locks the directory `dir`, unless another process prevents that. Linux keeps the locks of a directory in
+/// memory, so this also works on a read-only disk.
+fn lock(dir: &Path, attempt: fn(&File) -> Result<(), TryLockError>) -> anyhow::Result<Option<File>> {
+    let opened = File::open(dir).or_cannot("open", dir)?;
+    match attempt(&opened) {
+        Ok(()) => Ok(Some(opened)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error).or_cannot("lock", dir),
     }
 }
 
@@ -147,11 +197,12 @@ impl Destination {
     /// Opens the destination `dir`, and locks it while the result lives.
     pub fn lock(dir: &Path) -> anyhow::Result<Destination> {
         let dir = dir.canonicalize().or_cannot("open", dir)?;
-        let locked = File::open(&dir).or_cannot("open", &dir)?;
-        match locked.try_lock() {
-            Ok(()) => Ok(Destination { dir, locked }),
-            Err(TryLockError::WouldBlock) => bail!("another backup is running in {}", dir.display()),
-            Err(TryLockError::Error(error)) => Err(error).or_cannot("lock", &dir),
+        match lock(&dir, File::try_lock)? {
+            Some(locked) => Ok(Destination { dir, locked }),
+            None => bail!(
+                "another backup is running in {}, or a restore is reading it",
+                dir.display()
+            ),
         }
     }
 
@@ -278,14 +329,19 @@ impl Destination {
         names.truncate(names.len().saturating_sub(keep.max(1)));
         names.retain(|name| Some(name) != spared.as_ref());
         let removing = self.dir.join(REMOVING);
-        for name in &names {
-            let generation = self.dir.join(name);
+        let mut removed = Vec::new();
+        for name in names {
+            let generation = self.dir.join(&name);
+            let Some(_lock) = lock(&generation, File::try_lock)? else {
+                continue;
+            };
             remove(&removing).or_cannot("remove", &removing)?;
             fs::rename(&generation, &removing).or_cannot("remove", &generation)?;
             self.locked.sync_all()?;
             remove(&removing).or_cannot("remove", &removing)?;
+            removed.push(name);
         }
-        Ok(names)
+        Ok(removed)
     }
 }
 
@@ -311,6 +367,17 @@ mod tests {
             [names[0].clone(), names[2].clone()]
         );
         assert_eq!(find(dir.path(), None).unwrap().name, names[4]);
+    }
+
+    #[test]
+    fn pruning_waits_for_readers() {
+        let dir = tempfile::tempdir().unwrap();
+        let destination = Destination::lock(dir.path()).unwrap();
+        let names = [0, 0].map(|skipped| add(&destination, skipped));
+        let readers = [0, 1].map(|_| find(dir.path(), Some(&names[0])).unwrap());
+        assert!(destination.prune(1).unwrap().is_empty());
+        drop(readers);
+        assert_eq!(destination.prune(1).unwrap(), names[..1]);
     }
 
     #[test]

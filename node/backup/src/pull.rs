@@ -34,6 +34,7 @@ use super::install::{self, Installer};
 use super::local::{below, create_private_dirs, has_own_filesystem, is_disk_full, remove, shown, sync};
 use super::manifest::Backup;
 use super::metadata::MTIME_ERROR_S;
+use super::omissions::Omissions;
 use super::records::Writer;
 use super::s3_list;
 use super::staging::Staging;
@@ -159,9 +160,14 @@ impl Listing {
                 }
                 Listed::End if !inodes.is_empty() => break,
                 Listed::Failed(reason) => bail!("cannot list the snapshot: {reason}"),
-                Listed::End | Listed::Overview(_) => bail!("the node's listing is invalid"),
+                Listed::End | Listed::Overview(_) | Listed::Purged(_) => {
+                    bail!("the node's listing is invalid")
+                }
             }
             saved.push(&listed)?;
+        }
+        if self.overview.lists_purged {
+            saved.push(&self.frames.next::<Listed>()?)?;
         }
         saved.finish()?;
         inodes.sort_unstable();
@@ -178,11 +184,12 @@ impl Listing {
 
     fn description(&self, pulled: Pulled, findings: &Findings) -> Description {
         let SnapshotView { name, time, .. } = self.overview.snapshot.clone();
+        let excluded = findings.omissions.excluded.iter().take(NAMED_MAX);
         Description {
             format: FORMAT_WHOLE,
             snapshot: Identity { name, time },
             since: None,
-            excluded: findings.excluded.iter().take(NAMED_MAX).cloned().collect(),
+            excluded: Vec::from_iter(excluded.map(|one| String::from_utf8_lossy(&one.path).into_owned())),
             staging: None,
             filesystem: self.overview.filesystem.clone(),
             pulled: Some(pulled),
@@ -228,9 +235,12 @@ pub(super) fn run(
         Some(before) if listing.has(&before.snapshot)? => Some(&before.snapshot.name),
         _ => None,
     };
-    match before.as_ref().map(|before| &before.filesystem) {
+    let known = before.as_ref().map(|before| &before.filesystem);
+    let is_other_filesystem =
+        known.is_some_and(|known| known.is_some() && *known != listing.overview.filesystem);
+    match known {
         _ if pull.accepts_other_filesystem => {}
-        Some(known @ Some(_)) if *known != listing.overview.filesystem => bail!(OtherFilesystem::Known),
+        _ if is_other_filesystem => bail!(OtherFilesystem::Known),
         // A job has asked when it adopted the backup.
         Some(None) if base.is_none() && is_in_place => bail!(OtherFilesystem::Unknown),
         _ => {}
@@ -252,6 +262,8 @@ pub(super) fn run(
             places.new.join(FILES).as_os_str().len() + if is_in_place { 2 } else { RENAME_BYTES_MAX };
         let survey = Survey {
             earlier: &earlier,
+            before: before.as_ref(),
+            is_other_filesystem,
             staging: &staging,
             verification: &verification,
             opened_up: is_in_place.then_some(&mut opened_up),
@@ -265,7 +277,7 @@ pub(super) fn run(
         }
         anyhow::Ok((staging, earlier, findings))
     };
-    let (staging, earlier, findings) = match survey(&mut listing) {
+    let (staging, earlier, mut findings) = match survey(&mut listing) {
         // The files of an interrupted run may have filled the disk, and no longer be needed.
         Err(error) if is_disk_full(&error) => {
             remove(&staging_dir)?;
@@ -290,14 +302,14 @@ pub(super) fn run(
         staging: &staging,
         reasons: Mutex::default(),
     };
-    let fetch = || {
+    let mut fetch = || {
         fetcher.run(Round::Compare)?;
         if removal == Removal::First {
             install::remove_first(&earlier, &staging)?;
         }
         fetcher.run(Round::Fetch)?;
         fetcher.run(Round::Retry)?;
-        skip_missing(&fetcher)
+        skip_missing(&fetcher, &mut findings.omissions)
     };
     // A sync after a failure saves the next run from comparing these files.
     let (fetched, synced) = (fetch(), staging.sync());
@@ -326,6 +338,7 @@ pub(super) fn run(
         skipped,
         skipped_paths: skipped_paths.clone(),
         settings: std::mem::take(&mut listing.overview.settings),
+        omissions: Some(findings.omissions.clone()),
     };
     listing
         .description(pulled, &findings)
@@ -386,7 +399,7 @@ fn warn_of(findings: &Findings) {
 
 /// Names the entries that could not be fetched, and stages their earlier copies. Returns their number and the
 /// first paths.
-fn skip_missing(fetcher: &Fetcher) -> anyhow::Result<(u64, Vec<String>)> {
+fn skip_missing(fetcher: &Fetcher, omissions: &mut Omissions) -> anyhow::Result<(u64, Vec<String>)> {
     let (mut count, mut paths) = (0, Vec::new());
     for wanted in fetcher.missing()? {
         let wanted = wanted?;
@@ -407,6 +420,9 @@ fn skip_missing(fetcher: &Fetcher) -> anyhow::Result<(u64, Vec<String>)> {
             None => fetcher.staging.forget(wanted.version.inode)?,
         }
         count += 1;
+        omissions.add(&wanted.path);
+        // Only the first name of a file is wanted.
+        omissions.is_exhaustive &= !wanted.version.is_linked;
         if paths.len() < NAMED_MAX {
             let reason = fetcher
                 .reasons

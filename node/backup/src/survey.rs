@@ -16,9 +16,11 @@ use quorumfs_proto::{FileKind, Name};
 use serde::{Deserialize, Serialize};
 
 use super::connection::Progress;
+use super::description::Description;
 use super::digest::Digest;
-use super::local::{child, is_real_directory, open_up, shown};
+use super::local::{child, is_real_directory, open_up};
 use super::manifest::{Backup, Record};
+use super::omissions::{Contents, Excluded, Omissions};
 use super::records::{self, Writer};
 use super::staging::Staging;
 use super::{metadata, s3_list};
@@ -28,6 +30,8 @@ pub(super) const PLAN: &str = "plan";
 pub(super) const WANTED: &str = "wanted";
 /// Every file is reread once in this many runs.
 const VERIFICATION_RUNS: u64 = 30;
+/// The files of a moved excluded directory are staged under numbers from here on, which no listing has.
+const CARRIED: u64 = 1 << 63;
 
 /// A step of the plan. A directory is followed by all its entries, and comes after its parent.
 #[derive(Deserialize, Serialize)]
@@ -80,7 +84,7 @@ pub(super) struct Findings {
     /// The number of paths that are too long, and the first of them.
     pub(super) too_long: u64,
     pub(super) first_too_long: Option<Vec<u8>>,
-    pub(super) excluded: Vec<String>,
+    pub(super) omissions: Omissions,
 }
 
 /// The directories that an ordinary user had to open up. Dropping this closes them again.
@@ -99,6 +103,9 @@ impl Drop for OpenedUp {
 
 pub(super) struct Survey<'a> {
     pub(super) earlier: &'a Backup,
+    pub(super) before: Option<&'a Description>,
+    /// Whether the inode numbers in the earlier backup are those of another filesystem.
+    pub(super) is_other_filesystem: bool,
     pub(super) staging: &'a Staging,
     pub(super) verification: &'a Verification,
     /// Present if the earlier backup is updated in place.
@@ -113,6 +120,8 @@ struct Output {
     findings: Findings,
     /// The inodes with several names that have been handled.
     linked: HashSet<u64>,
+    /// The number of entries that excluded directories have kept.
+    carried: u64,
     progress: Progress,
 }
 
@@ -128,16 +137,26 @@ impl Survey<'_> {
             wanted: Writer::create(&dir.join(WANTED))?,
             findings: Findings::default(),
             linked: HashSet::new(),
+            carried: 0,
             progress: Progress::new("verified", None),
         };
         let mut current = None;
+        let mut knows_purged = false;
+        out.findings.omissions.is_exhaustive = true;
         for listed in records::read_all(&dir.join(LISTING))? {
+            let listed = listed?.1;
+            if let Listed::Purged(Some(paths)) = &listed {
+                paths
+                    .iter()
+                    .for_each(|path| out.findings.omissions.add(&joined(path)));
+                knows_purged = true;
+            }
             let Listed::Entries {
                 path,
                 directory,
                 is_excluded,
                 entries,
-            } = listed?.1
+            } = listed
             else {
                 continue;
             };
@@ -150,8 +169,12 @@ impl Survey<'_> {
             }
             let entries = if is_excluded { Vec::new() } else { entries };
             for (name, version) in entries {
+                let is_parent_kept = path.len() <= self.path_bytes_max;
                 let path = child(&path, name.as_bytes());
                 if path.len() > self.path_bytes_max {
+                    if is_parent_kept {
+                        out.findings.omissions.add(&path);
+                    }
                     out.findings.too_long += 1;
                     out.findings.first_too_long.get_or_insert(path);
                 } else if version.kind == FileKind::Directory {
@@ -163,9 +186,17 @@ impl Survey<'_> {
             }
             current = Some(path);
         }
+        out.findings.omissions.is_exhaustive &= knows_purged;
         out.plan.finish()?;
         out.wanted.finish()?;
         Ok(out.findings)
+    }
+
+    fn records_of(&self, version: &Version) -> Vec<Record> {
+        if self.is_other_filesystem {
+            return Vec::new();
+        }
+        self.earlier.of_inode(version)
     }
 
     /// Returns the place of the earlier backup's directory at `path`, which can then be read.
@@ -206,7 +237,7 @@ impl Survey<'_> {
         if version.is_linked && !out.linked.insert(version.inode) {
             return Ok(Step::Staged(path, version));
         }
-        let mut records = self.earlier.of_inode(&version);
+        let mut records = self.records_of(&version);
         records.sort_by_key(|record| (record.version != version, record.path != path));
         let (mut intact, mut corrupt) = (None, None);
         for record in records {
@@ -299,50 +330,91 @@ impl Survey<'_> {
         record.has_data_at(place) && !(is_due && is_altered(record, place))
     }
 
-    /// Plans to keep the last copy of an excluded directory, unless another directory had that path.
+    /// Plans to keep the last copy of an excluded directory, wherever it was, and notes the age of that copy.
     fn keep_excluded(&mut self, top: &[u8], version: &Version, out: &mut Output) -> io::Result<()> {
-        out.findings
-            .excluded
-            .push(String::from_utf8_lossy(top).into_owned());
-        out.progress.warn(&format!(
-            "{} is excluded from snapshots, so its contents are not backed up",
-            shown(top)
-        ));
+        let known = self
+            .records_of(version)
+            .into_iter()
+            .min_by_key(|record| record.path != top);
+        // A backup without a manifest knows no inodes.
+        let is_unknown = || {
+            let record = self.earlier.at_path(top);
+            !self.is_other_filesystem && record.is_none_or(|record| record.version.inode == 0)
+        };
+        let from = known
+            .map(|record| record.path)
+            .or_else(|| is_unknown().then(|| top.to_vec()));
+        let carried = out.carried;
+        if let Some(from) = &from {
+            self.carry(from, top, out)?;
+        }
+        let excluded = match from.zip(self.before) {
+            Some((from, before)) if out.carried > carried => {
+                Omissions::of(&self.earlier.dir, before).carried(&from, top, &before.snapshot.time)
+            }
+            _ => vec![Excluded {
+                path: top.to_vec(),
+                contents: if out.carried > carried {
+                    Contents::UnknownAge
+                } else {
+                    Contents::Empty
+                },
+            }],
+        };
+        excluded
+            .iter()
+            .for_each(|one| out.progress.warn(&one.to_string()));
+        out.findings.omissions.excluded.extend(excluded);
+        Ok(())
+    }
+
+    /// Plans to have the contents of the earlier backup's directory `from` in `to`.
+    fn carry(&mut self, from: &[u8], to: &[u8], out: &mut Output) -> io::Result<()> {
         // A backup without a manifest has its S3 metadata only in the list.
         let mut s3_values = HashMap::new();
-        match self.earlier.at_path(top) {
-            Some(record) if record.version.inode != version.inode => return Ok(()),
-            Some(_) => {}
-            None => {
-                for line in s3_list::lines(&self.earlier.dir.join(s3_list::COMPLETE))? {
-                    let line = line?;
-                    let (path, value) = s3_list::parse(&line);
-                    if path.starts_with(top) {
-                        s3_values.insert(path, String::from_utf8_lossy(value).into_owned());
-                    }
+        if self.earlier.at_path(from).is_none() {
+            for line in s3_list::lines(&self.earlier.dir.join(s3_list::COMPLETE))? {
+                let line = line?;
+                let (path, value) = s3_list::parse(&line);
+                if path.starts_with(from) {
+                    s3_values.insert(path, String::from_utf8_lossy(value).into_owned());
                 }
             }
         }
-        let mut left = vec![(top.to_vec(), None::<Record>)];
-        while let Some((path, record)) = left.pop() {
-            let Some(place) = self.enter(&path)? else {
+        let mut left = vec![(from.to_vec(), to.to_vec(), None::<Record>)];
+        while let Some((old, new, record)) = left.pop() {
+            let Some(place) = self.enter(&old)? else {
                 continue;
             };
             if let Some(record) = record {
                 out.plan
-                    .push(&Step::Directory(path.clone(), record.version, Some(record)))?;
+                    .push(&Step::Directory(new.clone(), record.version, Some(record)))?;
             }
             for entry in place.read_dir()? {
-                let path = child(&path, entry?.file_name().as_bytes());
-                let Some(mut record) = self.earlier.describe(&path)? else {
+                let entry = entry?;
+                let [old, new] = [&old, &new].map(|parent| child(parent, entry.file_name().as_bytes()));
+                let Some(mut record) = self.earlier.describe(&old)? else {
                     continue;
                 };
-                record.details.s3 = record.details.s3.or(s3_values.remove(&path));
-                if record.version.kind == FileKind::Directory {
-                    out.plan.push(&Step::Subdirectory(path.clone()))?;
-                    left.push((path, Some(record)));
-                } else {
+                record.details.s3 = record.details.s3.or(s3_values.remove(&old));
+                out.carried += 1;
+                if new.len() > self.path_bytes_max {
+                    out.findings.too_long += 1;
+                    out.findings.first_too_long.get_or_insert(new);
+                } else if record.version.kind == FileKind::Directory {
+                    out.plan.push(&Step::Subdirectory(new.clone()))?;
+                    left.push((old, new, Some(record)));
+                } else if old == new {
                     out.plan.push(&Step::Kept(record, None))?;
+                } else {
+                    let mut staged = record.version;
+                    staged.inode = if staged.is_linked {
+                        CARRIED | staged.inode
+                    } else {
+                        u64::MAX - out.carried
+                    };
+                    self.staging.adopt(staged.inode, &entry.path(), record)?;
+                    out.plan.push(&Step::Unchanged(new, staged))?;
                 }
             }
         }

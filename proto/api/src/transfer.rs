@@ -46,6 +46,9 @@ pub enum Listed {
     End,
     /// The listing has failed for this reason.
     Failed(String),
+    /// The paths that were purged from the snapshot; `None` if they have changed during the listing. It
+    /// follows `End`, where earlier releases stop reading.
+    Purged(Option<Vec<Vec<Name>>>),
 }
 
 /// Identifies the state of an inode.
@@ -78,6 +81,9 @@ pub struct Overview {
     pub directory: String,
     /// The settings at the time of the listing.
     pub settings: SavedSettings,
+    /// Whether the listing has [`Listed::Purged`].
+    #[serde(default)]
+    pub lists_purged: bool,
 }
 
 /// The settings that a backup saves. Paths are percent-encoded, and begin at the top of the backup.

@@ -93,6 +93,7 @@ async fn overview(source: &Source) -> Result<Overview, ApiError> {
         filesystem: facts.filesystem_id,
         directory: display(&joined(&home)),
         settings,
+        lists_purged: true,
     })
 }
 
@@ -106,7 +107,9 @@ fn frames(
         let access = &source.access;
         let omitted = Omitted::of(access, Some(source.snapshot.id)).await?;
         let mut left = vec![(Vec::<Name>::new(), source.top.inode, version_of(&source.top))];
+        let mut purged = Vec::new();
         while let Some((path, inode, directory)) = left.pop() {
+            purged.extend(omitted.purged_in(inode).map(|name| [&path[..], std::slice::from_ref(name)].concat()));
             let mut pages = Entries::of(inode);
             // An empty directory gets a frame too.
             while !pages.is_finished() {
@@ -126,7 +129,8 @@ fn frames(
                 yield frame(&Listed::Entries { path: path.clone(), directory, is_excluded, entries }).into();
             }
         }
+        let is_current = Omitted::of(access, Some(source.snapshot.id)).await.is_ok_and(|now| now == omitted);
         source.require_snapshot().await?;
-        yield frame(&Listed::End).into();
+        yield [frame(&Listed::End), frame(&Listed::Purged(is_current.then_some(purged)))].concat().into();
     }
 }

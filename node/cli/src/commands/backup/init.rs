@@ -189,7 +189,7 @@ fn prepare(
         if let Ok(Some(old)) = Marker::read(dir) {
             old.require_same_source(dir, contact)?;
             marker.has_consent = old.has_consent;
-        } else if let Ok(newest) = quorumfs_backup::find(dir, None) {
+        } else if let Ok(newest) = quorumfs_backup::newest(dir) {
             // An older version did not record the filesystem, but its script kept the last snapshot.
             let has_snapshot = || {
                 let found = node.get::<SnapshotView>(&format!("/snapshots/{}", encoded(&newest.snapshot)));
