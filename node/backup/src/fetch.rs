@@ -23,16 +23,15 @@ use super::digest::{self, Digest, Hasher};
 use super::local::{self, close, is_disk_full, is_zero, open_own, punch, shown};
 use super::manifest::{Backup, Record};
 use super::records;
+use super::reuse::Reusable;
 use super::staging::Staging;
-use super::survey::{WANTED, Wanted};
+use super::survey::{SMALL_BYTES_MAX, WANTED, Wanted};
 
 const THREADS: usize = 2;
 /// The limits of one request: its entries, the size of their files, and its own size before the last entry.
 const BATCH_ENTRIES_MAX: usize = 2048;
 const BATCH_DATA_BYTES_MAX: u64 = 64 << 20;
 const BATCH_REQUEST_BYTES_MAX: usize = 2 << 20;
-/// A changed file of at most this size is fetched whole.
-const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// The maximum number of unreadable entries whose reason is kept.
 const REASONS_MAX: usize = 1000;
 /// A round continues after an interruption if it had received this much.
@@ -58,6 +57,7 @@ pub(super) struct Fetcher<'a> {
     pub(super) has_base: bool,
     pub(super) earlier: &'a Backup,
     pub(super) staging: &'a Staging,
+    pub(super) reusable: &'a Reusable,
     /// The reasons why inodes could not be read.
     pub(super) reasons: Mutex<HashMap<u64, String>>,
 }
@@ -201,7 +201,10 @@ impl Fetcher<'_> {
             let received = self.receive(&mut frames, &wanted, &target, progress, has_failed);
             match received.with_context(|| format!("cannot fetch {}", shown(&wanted.path)))? {
                 None => {}
-                Some((details, digest)) if matches!(target, Target::None | Target::New) => {
+                Some((details, digest))
+                    if matches!(target, Target::None | Target::New)
+                        && self.reusable.since(details.mtime.seconds).next().is_none() =>
+                {
                     self.finish(wanted, target, details, digest)?;
                 }
                 Some((details, digest)) => slow.push((wanted, target, details, digest)),
@@ -227,7 +230,10 @@ impl Fetcher<'_> {
             return Ok((Has::Nothing, Target::None));
         }
         let candidate = wanted.earlier.as_ref();
-        let earlier = candidate.and_then(|candidate| self.earlier.locate(&candidate.path));
+        let earlier = candidate.and_then(|candidate| {
+            let older = candidate.generation.and_then(|index| self.reusable.get(index));
+            older.unwrap_or(self.earlier).locate(&candidate.path)
+        });
         let earlier = earlier
             .filter(|(_, found)| found.is_file())
             .map(|(place, _)| place);
@@ -380,7 +386,10 @@ impl Fetcher<'_> {
             }
             _ => {}
         }
-        self.staging.set_ready(inode, record)
+        match self.reusable.twin_of(&record) {
+            Some(place) => self.staging.adopt(inode, &place, record),
+            None => self.staging.set_ready(inode, record),
+        }
     }
 }
 

@@ -2,10 +2,11 @@
 //! unchanged files by hard links.
 //!
 //! Invariants: a generation appears and disappears by one rename, and never changes in between. Its name
-//! comes from this machine's clock, and sorts after all earlier ones even if that clock is wrong. A reader has a
-//! shared lock on the backup's directory, and whoever removes or updates that has an exclusive one.
+//! comes from this machine's clock, and sorts after all earlier ones even if that clock is wrong. A reader
+//! has a shared lock on the backup's directory, and whoever removes or updates that has an exclusive one.
 
 use std::fs::{self, File, TryLockError};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
@@ -18,9 +19,11 @@ use serde::Serialize;
 use super::description::{
     COMPLETE, Description, FILES, IN_FLIGHT, LATEST, MANIFEST, NAME_FORMAT, is_plain_backup, time_of,
 };
-use super::local::{create_private_dirs, has_own_filesystem, is_disk_full, open_up, remove};
+use super::local::{below, create_private_dirs, has_own_filesystem, is_disk_full, open_up, remove};
 use super::omissions::Omissions;
 use super::pull::{self, CORRUPT, Listing, Outcome, Places, Pull, STAGING};
+use super::retention::Retention;
+use super::reuse::Reusable;
 use super::unpack::{Removal, STAGING_PREFIX};
 use super::{s3_list, side_file};
 
@@ -95,7 +98,7 @@ impl Generation {
     }
 
     /// Returns the directory to which runs of this backup write.
-    pub(super) fn destination(&self) -> &Path {
+    pub fn destination(&self) -> &Path {
         match self.path.parent() {
             Some(parent) if time_of(&self.name).is_some() => parent,
             _ => &self.path,
@@ -115,6 +118,23 @@ fn names_in(dir: &Path) -> anyhow::Result<Vec<String>> {
         }
     }
     names.sort();
+    Ok(names)
+}
+
+/// Returns the names of the generation at `path` and of those that share one of its files at `paths`.
+pub(super) fn sharing(path: &Path, paths: &[Vec<u8>]) -> anyhow::Result<Vec<String>> {
+    let inode = |generation: &Path, file: &[u8]| {
+        let found = below(&generation.join(FILES), file).symlink_metadata();
+        found.ok().filter(fs::Metadata::is_file).map(|found| found.ino())
+    };
+    let dir = path.parent().unwrap_or(path);
+    let mut names = names_in(dir)?;
+    names.retain(|name| {
+        let other = dir.join(name);
+        let is_shared =
+            |file: &Vec<u8>| inode(path, file).is_some_and(|own| inode(&other, file) == Some(own));
+        other == path || paths.iter().any(is_shared)
+    });
     Ok(names)
 }
 
@@ -262,38 +282,45 @@ impl Destination {
 
     /// Pulls a snapshot into a new generation, which is durable and published when this returns.
     pub fn receive(&self, node: &Node, pull: &Pull) -> anyhow::Result<(Generation, Outcome)> {
+        let incoming = self.dir.join(INCOMING);
         let receive = || {
             if self.dir.join(ADOPTING).try_exists()? {
                 self.adopt()?;
             }
-            let incoming = self.dir.join(INCOMING);
             // A run that was interrupted at its very end has a complete generation, and no staging directory
             // to resume from.
             if incoming.join(COMPLETE).try_exists()? {
                 pull::remove_leftovers(&incoming)?;
                 self.publish(&incoming)?;
             }
-            // This only makes space. A file that cannot be removed must not stop the backups, and pruning
-            // reports it.
-            let _ = remove(&self.dir.join(REMOVING));
             remove(&incoming.join(FILES)).or_cannot("remove", &incoming.join(FILES))?;
             create_private_dirs(&incoming)?;
-            let newest = generations(&self.dir)?.pop().map(|newest| newest.path);
+            let mut all = generations(&self.dir)?;
+            let reusable = Reusable::of(all.iter().map(|one| (one.path.as_path(), one.time.as_str())));
+            let newest = all.pop().map(|newest| newest.path);
             let places = Places {
                 earlier: &newest.unwrap_or_else(|| incoming.join("none")),
                 new: &incoming,
                 top: &self.dir,
+                reusable: &reusable,
             };
-            let outcome = pull::run(Listing::begin(node, pull)?, pull, &places, Removal::Last)?;
+            let mut outcome = pull::run(Listing::begin(node, pull)?, pull, &places, Removal::Last)?;
+            if let Some(paths) = &outcome.corrupt_paths {
+                outcome.corrupt_generations = sharing(places.earlier, paths)?;
+            }
             let generation = self.publish(&incoming)?;
             remove(&self.dir.join(CORRUPT))?;
             anyhow::Ok((generation, outcome))
         };
         receive().map_err(|error| {
             if is_disk_full(&error) {
+                // Another job may need the space. If this fails, the next run resumes.
+                if !incoming.join(COMPLETE).exists() {
+                    let _ = remove(&incoming);
+                }
                 let dir = self.dir.display();
                 return error.context(format!(
-                    "the disk of {dir} is full; free some space, or delete old generations"
+                    "the disk of {dir} is full; free some space, or delete old generations with `quorumfs backup prune`"
                 ));
             }
             error
@@ -319,27 +346,39 @@ impl Destination {
         Generation::read(&self.dir.join(name))
     }
 
-    /// Removes all but the newest `keep` generations, and returns their names. The newest complete generation
-    /// always stays.
-    pub fn prune(&self, keep: usize) -> anyhow::Result<Vec<String>> {
-        let mut names = names_in(&self.dir)?;
-        let is_complete =
-            |name: &&String| Generation::read(&self.dir.join(name)).is_ok_and(|found| found.is_complete);
-        let spared = names.iter().rfind(is_complete).cloned();
-        names.truncate(names.len().saturating_sub(keep.max(1)));
-        names.retain(|name| Some(name) != spared.as_ref());
+    /// Returns the generations that `policy` does not keep. The newest complete one always stays.
+    pub fn expired(&self, policy: Retention) -> anyhow::Result<Vec<String>> {
+        let names = names_in(&self.dir)?;
+        let mut times = Vec::new();
+        let mut spared = None;
+        for name in &names {
+            let found = Generation::read(&self.dir.join(name)).ok();
+            if found.as_ref().is_some_and(|found| found.is_complete) {
+                spared = Some(name);
+            }
+            // A description that cannot be read must not cost a generation its place.
+            let time = found.and_then(|found| found.time.parse().ok());
+            times.push(time.or_else(|| time_of(name)).unwrap_or_default());
+        }
+        let all = names.iter().zip(policy.keeps(&times));
+        let expired = all.filter(|(name, is_kept)| !is_kept && Some(*name) != spared);
+        Ok(expired.map(|(name, _)| name.clone()).collect())
+    }
+
+    /// Removes the generations `names`, except those that are being read. Returns the removed ones.
+    pub fn remove(&self, names: &[String]) -> anyhow::Result<Vec<String>> {
         let removing = self.dir.join(REMOVING);
+        remove(&removing).or_cannot("remove", &removing)?;
         let mut removed = Vec::new();
         for name in names {
-            let generation = self.dir.join(&name);
+            let generation = self.dir.join(name);
             let Some(_lock) = lock(&generation, File::try_lock)? else {
                 continue;
             };
-            remove(&removing).or_cannot("remove", &removing)?;
             fs::rename(&generation, &removing).or_cannot("remove", &generation)?;
             self.locked.sync_all()?;
             remove(&removing).or_cannot("remove", &removing)?;
-            removed.push(name);
+            removed.push(name.clone());
         }
         Ok(removed)
     }
@@ -357,15 +396,21 @@ mod tests {
         destination.publish(&built).unwrap().name
     }
 
+    fn prune(destination: &Destination, keep: u32) -> Vec<String> {
+        let policy = Retention {
+            keep,
+            keep_weekly: 0,
+            keep_monthly: 0,
+        };
+        destination.remove(&destination.expired(policy).unwrap()).unwrap()
+    }
+
     #[test]
     fn pruning_spares_newest_complete() {
         let dir = tempfile::tempdir().unwrap();
         let destination = Destination::lock(dir.path()).unwrap();
         let names = [0, 0, 1, 1, 1].map(|skipped| add(&destination, skipped));
-        assert_eq!(
-            destination.prune(2).unwrap(),
-            [names[0].clone(), names[2].clone()]
-        );
+        assert_eq!(prune(&destination, 2), [names[0].clone(), names[2].clone()]);
         assert_eq!(find(dir.path(), None).unwrap().name, names[4]);
     }
 
@@ -375,9 +420,9 @@ mod tests {
         let destination = Destination::lock(dir.path()).unwrap();
         let names = [0, 0].map(|skipped| add(&destination, skipped));
         let readers = [0, 1].map(|_| find(dir.path(), Some(&names[0])).unwrap());
-        assert!(destination.prune(1).unwrap().is_empty());
+        assert!(prune(&destination, 1).is_empty());
         drop(readers);
-        assert_eq!(destination.prune(1).unwrap(), names[..1]);
+        assert_eq!(prune(&destination, 1), names[..1]);
     }
 
     #[test]

@@ -6,8 +6,10 @@
 //! Invariant: the cluster chooses neither a local path nor a command.
 
 pub mod contact;
+pub mod corruption;
 pub mod invitation;
 pub mod local;
 pub mod marker;
+pub mod probe;
 pub mod schedule;
 pub mod timer;

@@ -13,6 +13,7 @@
 )]
 
 mod base;
+mod changes;
 mod connection;
 mod description;
 mod digest;
@@ -27,6 +28,8 @@ mod omissions;
 mod pull;
 mod records;
 mod restore;
+mod retention;
+mod reuse;
 mod s3_list;
 pub mod s3_restore;
 mod settings;
@@ -40,12 +43,14 @@ mod unpack;
 mod verify;
 
 pub use base::Unusable;
+pub use changes::Changes;
 pub use connection::Meter;
 pub use description::{interrupted, is_plain_backup, last_received};
 pub use generations::{Destination, Generation, find, generations, newest};
 pub use omissions::{Excluded, Omissions};
 pub use pull::{OtherFilesystem, Outcome, Pull, pull_into, url_of};
 pub use restore::{Restore, Restored, restore_files};
+pub use retention::Retention;
 pub use settings::restore_settings;
 pub use stream::receive;
 pub use unpack::Removal;

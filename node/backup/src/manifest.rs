@@ -99,6 +99,10 @@ impl Backup {
         backup
     }
 
+    pub(super) fn record_count(&self) -> u64 {
+        self.by_inode.len() as u64
+    }
+
     /// Returns the intact records, with their offsets.
     pub(super) fn records(&self) -> impl Iterator<Item = (u64, Record)> + use<> {
         let all = self

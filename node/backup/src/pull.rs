@@ -25,6 +25,7 @@ use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::{complain, printable};
 use serde::Serialize;
 
+use super::changes::Changes;
 use super::connection::{Frames, Meter};
 use super::description::{
     COMPLETE, Description, FILES, FORMAT_WHOLE, IN_FLIGHT, Identity, Pulled, lock_plain,
@@ -36,6 +37,7 @@ use super::manifest::Backup;
 use super::metadata::MTIME_ERROR_S;
 use super::omissions::Omissions;
 use super::records::Writer;
+use super::reuse::Reusable;
 use super::s3_list;
 use super::staging::Staging;
 use super::survey::{Findings, LISTING, OpenedUp, PLAN, Survey, Verification, WANTED};
@@ -79,6 +81,13 @@ pub struct Outcome {
     pub verified: u64,
     /// The number of corrupt files that were fetched again.
     pub repaired: u64,
+    /// The first of them; present if those or the earlier manifest are corrupt.
+    #[serde(skip)]
+    pub(super) corrupt_paths: Option<Vec<Vec<u8>>>,
+    /// The earlier generations that stay corrupt.
+    pub corrupt_generations: Vec<String>,
+    /// Unknown without an earlier backup that has a manifest.
+    pub changes: Option<Changes>,
 }
 
 /// The snapshot may belong to a new, empty cluster, which must not erase the backup unasked.
@@ -103,6 +112,7 @@ pub(super) struct Places<'a> {
     pub(super) new: &'a Path,
     /// The directory that contains [`CORRUPT`].
     pub(super) top: &'a Path,
+    pub(super) reusable: &'a Reusable,
 }
 
 /// A listing that has begun.
@@ -206,6 +216,7 @@ pub fn pull_into(node: &Node, pull: &Pull, dir: &Path, removal: Removal) -> anyh
         earlier: &real,
         new: &real,
         top: &real,
+        reusable: &Reusable::default(),
     };
     run(listing, pull, &places, removal).map_err(|error| {
         let remedy = match removal {
@@ -264,6 +275,7 @@ pub(super) fn run(
             earlier: &earlier,
             before: before.as_ref(),
             is_other_filesystem,
+            reusable: places.reusable,
             staging: &staging,
             verification: &verification,
             opened_up: is_in_place.then_some(&mut opened_up),
@@ -300,6 +312,7 @@ pub(super) fn run(
         has_base: base.is_some(),
         earlier: &earlier,
         staging: &staging,
+        reusable: places.reusable,
         reasons: Mutex::default(),
     };
     let mut fetch = || {
@@ -315,6 +328,19 @@ pub(super) fn run(
     let (fetched, synced) = (fetch(), staging.sync());
     let (skipped, skipped_paths) = fetched?;
     synced?;
+    let pulled_before = before.as_ref().and_then(|before| before.pulled.as_ref());
+    let has_lost_records = verification.changed_since_s.is_none()
+        && pulled_before.is_some_and(|before| before.entries != earlier.record_count());
+    if has_lost_records {
+        complain!(
+            "the manifest of {} is corrupt, so its files were compared in full",
+            places.earlier.display()
+        );
+    }
+    let changes = pulled_before
+        .filter(|_| !has_lost_records)
+        .map(|before| Changes::count(&earlier, before.files, &staging))
+        .transpose()?;
 
     if is_in_place {
         listing
@@ -356,6 +382,9 @@ pub(super) fn run(
         skipped_paths,
         verified: findings.verified,
         repaired: findings.corrupt,
+        corrupt_paths: (findings.corrupt > 0 || has_lost_records).then_some(findings.corrupt_paths),
+        corrupt_generations: Vec::new(),
+        changes,
     })
 }
 
@@ -381,11 +410,11 @@ fn verification(places: &Places, before: Option<&Description>) -> anyhow::Result
 }
 
 fn warn_of(findings: &Findings) {
-    if findings.corrupt > 0 {
+    if let Some(first) = findings.corrupt_paths.first() {
         complain!(
             "the backup has corrupt, modified or missing files ({}, such as {}); comparing those files in full with the cluster",
             findings.corrupt,
-            shown(&findings.first_corrupt)
+            shown(first)
         );
     }
     if let Some(first) = &findings.first_too_long {

@@ -22,6 +22,7 @@ use super::local::{child, is_real_directory, open_up};
 use super::manifest::{Backup, Record};
 use super::omissions::{Contents, Excluded, Omissions};
 use super::records::{self, Writer};
+use super::reuse::Reusable;
 use super::staging::Staging;
 use super::{metadata, s3_list};
 
@@ -32,6 +33,10 @@ pub(super) const WANTED: &str = "wanted";
 const VERIFICATION_RUNS: u64 = 30;
 /// The files of a moved excluded directory are staged under numbers from here on, which no listing has.
 const CARRIED: u64 = 1 << 63;
+/// The maximum number of corrupt files that are looked for in the other generations.
+pub(super) const CORRUPT_PATHS_MAX: usize = 1000;
+/// A changed file of at most this size is fetched whole.
+pub(super) const SMALL_BYTES_MAX: u64 = 64 << 10;
 
 /// A step of the plan. A directory is followed by all its entries, and comes after its parent.
 #[derive(Deserialize, Serialize)]
@@ -63,6 +68,8 @@ pub(super) struct Candidate {
     pub(super) size: u64,
     /// Present if the manifest knows the file as an earlier version of the same inode.
     pub(super) known: Option<(Version, Digest)>,
+    /// Present if the entry is in this [`Reusable`] generation instead.
+    pub(super) generation: Option<usize>,
 }
 
 /// The files to reread.
@@ -80,7 +87,7 @@ pub(super) struct Findings {
     pub(super) verified: u64,
     /// The number of entries that differ from the manifest, and the first of them.
     pub(super) corrupt: u64,
-    pub(super) first_corrupt: Vec<u8>,
+    pub(super) corrupt_paths: Vec<Vec<u8>>,
     /// The number of paths that are too long, and the first of them.
     pub(super) too_long: u64,
     pub(super) first_too_long: Option<Vec<u8>>,
@@ -106,6 +113,7 @@ pub(super) struct Survey<'a> {
     pub(super) before: Option<&'a Description>,
     /// Whether the inode numbers in the earlier backup are those of another filesystem.
     pub(super) is_other_filesystem: bool,
+    pub(super) reusable: &'a Reusable,
     pub(super) staging: &'a Staging,
     pub(super) verification: &'a Verification,
     /// Present if the earlier backup is updated in place.
@@ -263,17 +271,38 @@ impl Survey<'_> {
                 known: record.digest.map(|digest| (record.version, digest)),
                 size: record.version.size,
                 path: record.path,
+                generation: None,
             }),
             None => {
                 if let Some(corrupt) = &corrupt {
                     self.note_corrupt(corrupt, &version, &mut out.findings)?;
                 }
                 let mut paths = corrupt.into_iter().chain([path.clone()]);
-                paths.find_map(|path| {
+                let newest = paths.find_map(|path| {
                     let (_, found) = self.earlier.locate(&path).filter(|(_, found)| found.is_file())?;
                     let (size, known) = (found.len(), None);
-                    (version.kind == FileKind::File).then_some(Candidate { path, size, known })
-                })
+                    (version.kind == FileKind::File).then_some(Candidate {
+                        path,
+                        size,
+                        known,
+                        generation: None,
+                    })
+                });
+                let size = version.size;
+                let needs_older =
+                    size > SMALL_BYTES_MAX && newest.as_ref().is_none_or(|newest| newest.size != size);
+                match needs_older
+                    .then(|| self.reusable.with_size(&path, size))
+                    .flatten()
+                {
+                    None => newest,
+                    generation => Some(Candidate {
+                        path: path.clone(),
+                        size,
+                        known: None,
+                        generation,
+                    }),
+                }
             }
         };
         if !self.staging.has(&version)? {
@@ -295,8 +324,8 @@ impl Survey<'_> {
         self.staging.forget(version.inode)?;
         // After an interrupted update, a difference is no sign of corruption.
         if self.verification.changed_since_s.is_none() {
-            if findings.corrupt == 0 {
-                findings.first_corrupt = path.to_vec();
+            if findings.corrupt_paths.len() < CORRUPT_PATHS_MAX {
+                findings.corrupt_paths.push(path.to_vec());
             }
             findings.corrupt += 1;
         }

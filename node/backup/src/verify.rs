@@ -9,11 +9,11 @@ use serde::Serialize;
 
 use super::connection::Progress;
 use super::description::{Description, IN_FLIGHT, MANIFEST};
-use super::generations::Generation;
+use super::generations::{Generation, sharing};
 use super::local::shown;
 use super::manifest::Backup;
 use super::pull::CORRUPT;
-use super::survey::is_altered;
+use super::survey::{CORRUPT_PATHS_MAX, is_altered};
 
 /// The maximum number of corrupt paths that are named.
 const NAMED_MAX: usize = 100;
@@ -29,6 +29,8 @@ pub struct Verification {
     pub corrupt: u64,
     /// The first of the corrupt paths.
     pub corrupt_paths: Vec<String>,
+    /// If it is a corrupt generation, its name and those of the generations that share its corrupt files.
+    pub corrupt_generations: Vec<String>,
 }
 
 /// Verifies `generation`, names its corrupt files, and notes them for the next run, which fetches them again.
@@ -49,6 +51,7 @@ pub fn verify(generation: &Generation) -> anyhow::Result<Verification> {
         Progress::new("verified", Some(pulled.bytes)),
     );
     let (mut result, mut inodes, mut entries) = (Verification::default(), String::new(), 0);
+    let mut paths = Vec::new();
     for (_, record) in backup.records() {
         let is_intact = match backup.locate(&record.path) {
             Some((place, found)) => {
@@ -75,6 +78,9 @@ pub fn verify(generation: &Generation) -> anyhow::Result<Verification> {
                 ));
                 result.corrupt_paths.push(shown(&record.path));
             }
+            if paths.len() < CORRUPT_PATHS_MAX {
+                paths.push(record.path);
+            }
         }
     }
     if entries != pulled.entries {
@@ -96,6 +102,9 @@ pub fn verify(generation: &Generation) -> anyhow::Result<Verification> {
                 "cannot note the corrupt files for the next run, so it may take 30 runs to repair them: {error}"
             );
         }
+    }
+    if result.corrupt > 0 && generation.destination() != generation.path {
+        result.corrupt_generations = sharing(&generation.path, &paths)?;
     }
     Ok(result)
 }

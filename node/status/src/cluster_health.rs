@@ -120,7 +120,7 @@ pub fn assess(mut facts: Facts) -> Assessment {
         low_space
             .iter()
             .chain(&facts.recovered_files())
-            .chain(&facts.overdue_backups())
+            .chain(&facts.backup_problems())
             .map(Finding::alert),
     );
     let health = ClusterHealth {
@@ -326,19 +326,23 @@ impl Facts {
     }
 
     /// A node without a leader may have missed the last successes.
-    fn overdue_backups(&self) -> Vec<Finding<'_>> {
+    fn backup_problems(&self) -> Vec<Finding<'_>> {
         let overdue = self
             .backups
             .iter()
             .filter(|job| job.overdue && self.is_informed());
-        overdue.map(Finding::BackupOverdue).collect()
+        let corrupt = self.backups.iter().filter(|job| job.is_corrupt());
+        overdue
+            .map(Finding::BackupOverdue)
+            .chain(corrupt.map(Finding::BackupCorrupt))
+            .collect()
     }
 
     fn notices(&self) -> Vec<String> {
         // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it
         // is healthy.
         let mut notices = Vec::from_iter(self.recovered_files().as_ref().map(Finding::text));
-        notices.extend(self.overdue_backups().iter().map(Finding::text));
+        notices.extend(self.backup_problems().iter().map(Finding::text));
         notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
         notices.extend(
             self.hardware

@@ -65,6 +65,19 @@ pub struct BackupJobView {
     pub overdue: bool,
 }
 
+/// The beginning of a job's last error while its destination has corrupt generations. The backup machine
+/// reports it again after each run.
+pub const CORRUPT_GENERATIONS: &str = "the backup has corrupt generations";
+
+impl BackupJobView {
+    /// Whether the backup machine reports [`CORRUPT_GENERATIONS`].
+    pub fn is_corrupt(&self) -> bool {
+        self.last_error
+            .as_ref()
+            .is_some_and(|error| error.starts_with(CORRUPT_GENERATIONS))
+    }
+}
+
 /// A job, and how its destination reaches the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct BackupContact {

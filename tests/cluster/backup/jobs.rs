@@ -365,6 +365,88 @@ fn bad_job_input_is_explained() {
 }
 
 #[test]
+fn deletion_spares_first_generation() {
+    let sandbox = Sandbox::light("job-tiers");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    run(
+        &sandbox,
+        &cluster,
+        r#"head -c 1M /dev/urandom >data; quorumfs put data large; echo one | quorumfs put - small
+        set_up vault disk >said; grep '30 generations, plus 8 weekly, plus 12 monthly' said
+        quorumfs backup init --job vault --keep 1 --keep-monthly 2 --no-timer; quorumfs backup run vault; first=$(ls -d disk/2*)
+        quorumfs rm large; echo two | quorumfs put - small; quorumfs backup run vault | grep '1 changed, 1 disappeared'
+        quorumfs backup run vault; test -e $first/files/large
+        quorumfs backup restore disk --generation ${first#disk/} --overwrite
+        quorumfs --json backup run vault | grep -E '"received_bytes":[0-9]{1,4}[,}]'
+        for file in large small; do test disk/latest/files/$file -ef $first/files/$file; done
+        quorumfs backup prune vault --keep 1 --dry-run | grep ${first#disk/}
+        fails 'is reading it' flock -s $first quorumfs backup prune vault --keep 1
+        fails newest quorumfs backup prune vault --generation $(readlink disk/latest)
+        quorumfs backup prune vault --keep 1; test $(ls -d disk/2* | wc -l) = 1"#,
+    );
+}
+
+#[test]
+fn full_disk_is_left_usable() {
+    let sandbox = Sandbox::light("job-full");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let script = format!(
+        "mkdir '{0}'; ln -s '{0}' usb; set_up vault usb/vault; night() {{ head -c 6M /dev/urandom | quorumfs put - image; }}
+        for number in 1 2; do night; quorumfs backup run vault; done
+        night; fails 'backup prune' quorumfs backup run vault; test ! -e usb/vault/.incoming
+        quorumfs backup init --job vault --keep 1 --no-timer; quorumfs backup run vault
+        fails accept-system-disk quorumfs backup init /no-such-disk/vault --job vault --no-timer",
+        sandbox.small_disk("small", 16).display()
+    );
+    run(&sandbox, &cluster, &script);
+}
+
+#[test]
+fn corruption_is_a_lasting_problem() {
+    let sandbox = Sandbox::light("job-rot");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    run(
+        &sandbox,
+        &cluster,
+        r#"alarms() { test $(quorumfs --json status | grep -c backup_corrupt) = $1; }
+        echo one | quorumfs put - file; set_up vault disk; quorumfs backup run vault; quorumfs backup run vault; alarms 0
+        echo rot >>disk/latest/files/file; quorumfs backup run vault; alarms 1
+        quorumfs backup run vault; quorumfs backup verify vault; alarms 1
+        set -- $(quorumfs backup list vault | grep corrupt | grep -o '^ *2[^ ]*'); test $# = 2
+        quorumfs backup prune vault --generation $2; alarms 1; quorumfs backup prune vault --generation $1; alarms 0
+        echo rot >>disk/latest/files/file; fails corrupt quorumfs backup verify vault --acknowledge; alarms 1
+        quorumfs backup run vault; quorumfs backup verify vault --acknowledge; alarms 0
+        truncate -s -1 disk/latest/manifest; quorumfs backup run vault; alarms 1"#,
+    );
+}
+
+#[test]
+fn generation_records_its_omissions() {
+    let sandbox = Sandbox::light("job-omissions");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let run = |script: &str| run(&sandbox, &cluster, script);
+    run("echo one | quorumfs put - team/db/part/table; echo secret | quorumfs put - other/secret
+        set_up vault disk; quorumfs backup run vault; quorumfs snapshot exclude team/db; quorumfs backup run vault");
+    rename_team(&cluster);
+    run("quorumfs backup run vault; test disk/latest/files/archive/db/part/table -ef $(ls -d disk/2* | head -1)/files/team/db/part/table
+        quorumfs backup list vault | grep 'archive/db .* from 2'; quorumfs backup verify vault 2>&1 | grep 'archive/db .* from 2'
+        quorumfs snapshot create kept; quorumfs snapshot purge other/secret --yes; quorumfs snapshot send kept --to plain
+        fails 'being updated' flock plain quorumfs backup verify plain; flock -s plain quorumfs backup verify plain
+        fails 'is reading it' flock -s plain quorumfs snapshot send kept --to plain");
+    let all: Value = serde_json::from_str(&run("quorumfs --json backup list vault")).expect("JSON");
+    assert_eq!(
+        all[2]["omissions"]["excluded"],
+        json!([{"path": "archive/db", "contents": {"from": all[0]["time"]}}])
+    );
+    let plain: Value = serde_json::from_str(&run("cat plain/snapshot.json")).expect("JSON");
+    let excluded = json!([{"path": "archive/db", "contents": "empty"}]);
+    assert_eq!(
+        plain["pulled"]["omissions"],
+        json!({"excluded": excluded, "paths": ["other/secret"], "is_exhaustive": true})
+    );
+}
+
+#[test]
 fn restore_keeps_newer_settings() {
     let sandbox = Sandbox::light("backup-newer-settings");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

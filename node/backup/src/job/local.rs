@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::invitation::JobInvitation;
 use super::schedule::Schedule;
+use crate::retention::Retention;
 
 const SYSTEM_DIRECTORY: &str = "/var/lib/quorumfs-backup";
 const FILE: &str = "job.json";
@@ -37,8 +38,12 @@ pub struct LocalJob {
     pub destinations: Vec<PathBuf>,
     /// The program that makes the backup instead, with its arguments.
     pub command: Vec<String>,
-    /// The number of generations to keep.
-    pub keep: u32,
+    /// The generations to keep.
+    #[serde(flatten)]
+    pub retention: Retention,
+    /// Whether the user knows that a destination is on the system disk.
+    #[serde(default)]
+    pub uses_system_disk: bool,
     /// The rate limit; 0 for none.
     pub bytes_per_s: u64,
     /// When the next backup is due.

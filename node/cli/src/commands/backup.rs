@@ -8,6 +8,7 @@
 //! Invariant: the cluster chooses neither a local path nor a command.
 
 mod init;
+mod prune;
 mod report;
 mod restore;
 mod run;
@@ -19,10 +20,10 @@ use clap::{Args, Subcommand, value_parser};
 use jiff::civil::Time;
 use quorumfs_api::backups::{BackupContact, BackupJobRequest, NAME_RULE, NewBackupJob, is_job_name};
 use quorumfs_api_client::{Connection, Node, decode};
+use quorumfs_backup::Retention;
 use quorumfs_backup::job::contact::knows_cluster;
 use quorumfs_backup::job::invitation::JobInvitation;
 use quorumfs_backup::job::local::Store;
-use quorumfs_backup::job::marker::locate;
 use quorumfs_backup::job::{schedule, timer};
 use quorumfs_local::output::{complain, say};
 use serde_json::json;
@@ -58,7 +59,18 @@ pub enum BackupAction {
         backup: Option<PathBuf>,
     },
     /// Read a generation, and compare it with its checksums. Exits with 1 if files are corrupt.
-    Verify(GenerationArgs),
+    Verify {
+        #[command(flatten)]
+        source: GenerationArgs,
+        /// If this generation is intact, end the cluster's alarm about the job's corrupt ones, and keep them.
+        #[arg(long)]
+        acknowledge: bool,
+    },
+    /// On the backup machine: delete generations now, to make space. The job's settings stay as they are.
+    ///
+    /// Without options, it deletes those that the job does not keep. The newest generation and the newest
+    /// complete one always stay.
+    Prune(PruneArgs),
     /// Copy a generation into a cluster, with its quotas, settings and S3 metadata, or into a local
     /// directory.
     ///
@@ -93,6 +105,7 @@ pub struct AddJobArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("command", |command| command.conflicts_with("KeepArgs")))]
 pub struct InitJobArgs {
     /// Directory for the generations. It is created if its parent exists.
     #[arg(required_unless_present_any = ["command", "job"], conflicts_with = "command")]
@@ -100,9 +113,11 @@ pub struct InitJobArgs {
     /// Change a job that this machine already has, instead of reading an invitation.
     #[arg(long, value_name = "NAME", value_parser = job_name)]
     pub job: Option<String>,
-    /// Number of generations to keep; 30 for a new job.
-    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u32).range(1..), conflicts_with = "command")]
-    pub keep: Option<u32>,
+    #[command(flatten)]
+    pub keep: KeepArgs,
+    /// Let an existing job write to the disk of the operating system.
+    #[arg(long)]
+    pub accept_system_disk: bool,
     /// Local time at which a daily backup is due; 02:00 for a new job. Other intervals are counted from this
     /// time.
     #[arg(long, value_name = "HH:MM", value_parser = time_of_day)]
@@ -112,6 +127,50 @@ pub struct InitJobArgs {
     pub no_timer: bool,
     #[command(flatten)]
     pub options: RunOptions,
+}
+
+#[derive(Debug, Args)]
+pub struct KeepArgs {
+    /// Keep this many of the newest generations, and only the weekly and monthly ones that are given with it.
+    /// By default, a new job keeps 30, plus 8 weekly and 12 monthly ones.
+    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u32).range(1..))]
+    pub keep: Option<u32>,
+    /// Also keep the first generation of this many weeks.
+    #[arg(long, value_name = "COUNT")]
+    pub keep_weekly: Option<u32>,
+    /// Also keep the first generation of this many months.
+    #[arg(long, value_name = "COUNT")]
+    pub keep_monthly: Option<u32>,
+}
+
+impl KeepArgs {
+    fn applied_to(&self, known: Retention) -> Retention {
+        let base = self.keep.map_or(known, |keep| Retention {
+            keep,
+            keep_weekly: 0,
+            keep_monthly: 0,
+        });
+        Retention {
+            keep: base.keep,
+            keep_weekly: self.keep_weekly.unwrap_or(base.keep_weekly),
+            keep_monthly: self.keep_monthly.unwrap_or(base.keep_monthly),
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct PruneArgs {
+    /// The job's name.
+    #[arg(value_parser = job_name)]
+    pub name: String,
+    #[command(flatten)]
+    pub keep: KeepArgs,
+    /// Delete only this generation. May be repeated.
+    #[arg(long, value_name = "NAME", conflicts_with = "KeepArgs")]
+    pub generation: Vec<String>,
+    /// Show what would be deleted, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 #[derive(Debug, Args)]
@@ -180,8 +239,11 @@ pub fn run(connection: &Connection, wanted: &BackupArgs, json: bool) -> anyhow::
         BackupAction::Init(job) => init::run(store, job, &connection.node, json)?,
         BackupAction::Run(job) => return run::run(store, job, json),
         BackupAction::List { backup: None } => return report::jobs(connection, store, json),
-        BackupAction::List { backup: Some(backup) } => report::generations(&locate(store, backup)?.0, json)?,
-        BackupAction::Verify(source) => return report::verify(store, source, json),
+        BackupAction::List { backup: Some(backup) } => report::generations(store, backup, json)?,
+        BackupAction::Verify { source, acknowledge } => {
+            return report::verify(store, source, *acknowledge, json);
+        }
+        BackupAction::Prune(wanted) => return prune::run(store, wanted, json),
         BackupAction::Restore(options) => return restore::run(connection, store, options, json),
         BackupAction::Remove { name } => remove(connection, store, name)?,
     }

@@ -115,6 +115,7 @@ pub(super) enum Finding<'a> {
         incidents: u64,
     },
     BackupOverdue(&'a BackupJobView),
+    BackupCorrupt(&'a BackupJobView),
 }
 
 impl Finding<'_> {
@@ -131,7 +132,9 @@ impl Finding<'_> {
             (Finding::CertificateExpiring(_, _, Some(end)), ..) => {
                 format!("the certificate of {}", end.holder)
             }
-            (Finding::BackupOverdue(job), ..) => format!("{topic} {}", job.name),
+            (Finding::BackupOverdue(job) | Finding::BackupCorrupt(job), ..) => {
+                format!("{topic} {}", job.name)
+            }
             (_, Some(slot), Some(disk)) => format!("node {slot} {topic} {disk}"),
             (_, Some(slot), None) => format!("node {slot} {topic}"),
             (_, None, _) => topic.to_string(),
@@ -182,6 +185,7 @@ impl Finding<'_> {
             Finding::SpaceLow { .. } => ("space_low", "low space", None),
             Finding::RecoveredFiles { .. } => ("recovered_files", "recovered files", None),
             Finding::BackupOverdue(_) => ("backup_overdue", "backup", None),
+            Finding::BackupCorrupt(_) => ("backup_corrupt", "corrupt backup", None),
         }
     }
 
@@ -299,6 +303,11 @@ impl Finding<'_> {
                 advice.unwrap_or("add a disk or a node, or delete files")
             ),
             Finding::BackupOverdue(job) => overdue(job),
+            Finding::BackupCorrupt(BackupJobView { name, .. }) => format!(
+                "the backup {name} has corrupt generations, which `quorumfs backup list {name}` on its machine shows; check or \
+                 replace the disk, then delete them with `quorumfs backup prune`, or keep them with `quorumfs backup verify \
+                 {name} --acknowledge`"
+            ),
             Finding::RecoveredFiles { incidents } => format!(
                 "recovered files need attention: /{RECOVERY_DIRECTORY} in the root of the cluster has files from {} in which a mount \
                  could not commit its deferred changes; as root, move back what you want to keep, then remove the directory",

@@ -13,21 +13,20 @@ use nix::unistd::{AccessFlags, access};
 use quorumfs_api::backups::BackupContact;
 use quorumfs_api::snapshots::SnapshotView;
 use quorumfs_api_client::{Node, encoded};
-use quorumfs_backup::Destination;
 use quorumfs_backup::job::invitation::JobInvitation;
 use quorumfs_backup::job::local::{LocalJob, Store, random_text};
 use quorumfs_backup::job::marker::{CONSENT, Marker};
 use quorumfs_backup::job::schedule::Schedule;
-use quorumfs_backup::job::{contact, timer};
+use quorumfs_backup::job::{contact, probe, timer};
+use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::invitation::BACKUP_PREFIX;
-use quorumfs_local::output::say;
+use quorumfs_local::output::{complain, say};
 use quorumfs_local::paste;
 use quorumfs_local::programs::mount_program;
 use serde_json::json;
 
 use super::{InitJobArgs, report};
 
-const DEFAULT_KEEP: u32 = 30;
 const DEFAULT_OFFSET_S: i32 = 2 * 3600;
 
 pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool) -> anyhow::Result<()> {
@@ -57,6 +56,7 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
     if let Some(dir) = &wanted.dir {
         let dir = std::path::absolute(dir)?;
         require_unused(store, &name, &dir)?;
+        check_system_disk(&mut job, &dir, wanted.accept_system_disk)?;
         prepare(&dir, &job, &node, &contact, options.accept_other_filesystem)?;
         job.destinations.retain(|known| *known != dir);
         job.destinations.insert(0, dir);
@@ -71,7 +71,7 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
     if wanted.dir.is_some() || !options.command.is_empty() {
         (job.schedule.stored_s, job.schedule.failed_s) = (None, None);
     }
-    job.keep = wanted.keep.unwrap_or(job.keep);
+    job.retention = wanted.keep.applied_to(job.retention);
     job.bytes_per_s = options.limit_rate.unwrap_or(job.bytes_per_s);
     job.schedule.interval_s = contact.job.interval_s;
     if let Some(at) = wanted.at {
@@ -89,7 +89,7 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
     }
     let target = match job.destinations.first() {
         Some(dir) if job.command.is_empty() => {
-            format!("to {}, and keeps {} generations", dir.display(), job.keep)
+            format!("to {}, and keeps {}", dir.display(), job.retention)
         }
         _ => format!("with {}", job.command.first().map_or("", String::as_str)),
     };
@@ -124,7 +124,8 @@ fn invited(known: Option<LocalJob>, access: JobInvitation) -> LocalJob {
             filesystem: String::new(),
             destinations: Vec::new(),
             command: Vec::new(),
-            keep: DEFAULT_KEEP,
+            retention: Retention::DEFAULT,
+            uses_system_disk: false,
             bytes_per_s: 0,
             schedule: Schedule {
                 offset_s: DEFAULT_OFFSET_S,
@@ -169,6 +170,30 @@ fn require_unused(store: &Store, name: &str, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Warns if `dir` is on the system disk, and fails if the job has so far used others: the likely cause is
+/// that its disk is not mounted.
+fn check_system_disk(job: &mut LocalJob, dir: &Path, has_consent: bool) -> anyhow::Result<()> {
+    if !probe::is_on_system_disk(dir) {
+        job.uses_system_disk = false;
+        return Ok(());
+    }
+    let is_there =
+        |known: &PathBuf| probe::is_on_system_disk(known) && matches!(Marker::read(known), Ok(Some(_)));
+    let dir = dir.display();
+    ensure!(
+        has_consent
+            || job.uses_system_disk
+            || job.destinations.is_empty()
+            || job.destinations.iter().any(is_there),
+        "{dir} is on the system disk, unlike the job's backups so far; mount the backup disk, or add --accept-system-disk"
+    );
+    complain!(
+        "{dir} is on the system disk, which the backup may fill; if it should be on another disk, mount that and repeat this"
+    );
+    job.uses_system_disk = true;
+    Ok(())
+}
+
 /// Creates or adopts the destination, and marks it.
 fn prepare(
     dir: &Path,
@@ -177,13 +202,19 @@ fn prepare(
     contact: &BackupContact,
     has_consent: bool,
 ) -> anyhow::Result<()> {
-    if !dir.is_dir() {
+    let is_new = !dir.is_dir();
+    if is_new {
         // A backup contains every user's setuid programs and devices.
         let created = DirBuilder::new().mode(0o700).create(dir);
         created
             .with_context(|| format!("cannot create {}; check that its disk is mounted", dir.display()))?;
     }
     let destination = Destination::lock(dir)?;
+    probe::require_suitable(dir).inspect_err(|_| {
+        if is_new {
+            let _ = std::fs::remove_dir(dir);
+        }
+    })?;
     let mut marker = Marker::new(job, contact, has_consent);
     if !has_consent {
         if let Ok(Some(old)) = Marker::read(dir) {

@@ -7,7 +7,8 @@ use bytesize::ByteSize;
 use quorumfs_api::backups::BackupJobView;
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_backup::job::contact::{self, knows_cluster};
-use quorumfs_backup::job::local::Store;
+use quorumfs_backup::job::corruption::Corruption;
+use quorumfs_backup::job::local::{LocalJob, Store};
 use quorumfs_backup::job::marker::{Marker, locate};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::local_time::shown;
@@ -110,10 +111,29 @@ pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Resul
     })
 }
 
-pub fn generations(dir: &Path, json: bool) -> anyhow::Result<()> {
-    let all = quorumfs_backup::generations(dir)?;
+/// Returns the job of this machine that writes to `dir`, if any.
+fn job_of(store: &Store, dir: &Path) -> Option<LocalJob> {
+    let marker = Marker::read(dir).ok()??;
+    store
+        .find(&marker.job)
+        .ok()?
+        .filter(|job| job.filesystem == marker.filesystem)
+}
+
+pub fn generations(store: &Store, backup: &Path, json: bool) -> anyhow::Result<()> {
+    let (dir, job) = locate(store, backup)?;
+    let all = quorumfs_backup::generations(&dir)?;
+    let corrupt = match job.or_else(|| job_of(store, &dir)) {
+        Some(job) => Corruption::of(store, &job).generations()?,
+        None => Vec::new(),
+    };
     if json {
-        say!("{}", json!(all));
+        let described = all.iter().map(|generation| {
+            let mut described = json!(generation);
+            described["is_known_corrupt"] = corrupt.contains(&generation.name).into();
+            described
+        });
+        say!("{}", json!(Vec::from_iter(described)));
         return Ok(());
     }
     if all.is_empty() {
@@ -129,10 +149,14 @@ pub fn generations(dir: &Path, json: bool) -> anyhow::Result<()> {
     ];
     let rows = all.iter().map(|generation| {
         let remark = match (generation.is_complete, generation.skipped) {
-            (true, _) => String::new(),
-            (false, 0) => "incomplete".to_string(),
-            (false, count) => format!("{count} skipped"),
+            (true, _) => None,
+            (false, 0) => Some("incomplete".to_string()),
+            (false, count) => Some(format!("{count} skipped")),
         };
+        let mut remarks = Vec::from_iter(corrupt.contains(&generation.name).then(|| "corrupt".to_string()));
+        remarks.extend(remark);
+        let excluded = generation.omissions.excluded.len();
+        remarks.extend((excluded > 0).then(|| format!("{excluded} excluded")));
         [
             generation.name.clone(),
             printable(&shown(&generation.time)),
@@ -142,15 +166,27 @@ pub fn generations(dir: &Path, json: bool) -> anyhow::Result<()> {
             generation
                 .bytes
                 .map_or_else(|| "?".to_string(), |bytes| ByteSize(bytes).to_string()),
-            remark,
+            remarks.join("; "),
         ]
     });
     print(&table(2, columns, rows));
+    for excluded in all
+        .last()
+        .into_iter()
+        .flat_map(|newest| &newest.omissions.excluded)
+    {
+        say!("In the newest generation, {excluded}.");
+    }
     Ok(())
 }
 
 /// Verifies a generation and, if this machine has its job, tells the cluster the result.
-pub fn verify(store: &Store, source: &GenerationArgs, json: bool) -> anyhow::Result<ExitCode> {
+pub fn verify(
+    store: &Store,
+    source: &GenerationArgs,
+    acknowledges: bool,
+    json: bool,
+) -> anyhow::Result<ExitCode> {
     let (dir, job) = locate(store, &source.backup)?;
     let generation = quorumfs_backup::find(&dir, source.generation.as_deref())?;
     let found = quorumfs_backup::verify(&generation)?;
@@ -172,21 +208,30 @@ pub fn verify(store: &Store, source: &GenerationArgs, json: bool) -> anyhow::Res
     } else {
         say!("{summary}; check the disk. The next run fetches them again if the cluster still has them.");
     }
-    let marked = || {
-        let marker = Marker::read(&dir).ok()??;
-        store
-            .find(&marker.job)
-            .ok()?
-            .filter(|job| job.filesystem == marker.filesystem)
-    };
-    if let Some(mut job) = job.or_else(marked) {
+    for excluded in &generation.omissions.excluded {
+        complain!("{excluded}");
+    }
+    let job = job.or_else(|| job_of(store, generation.destination()));
+    anyhow::ensure!(
+        job.is_some() || !acknowledges,
+        "this machine has no job for {}, so there is no alarm to end",
+        dir.display()
+    );
+    if let Some(mut job) = job {
+        let corruption = Corruption::of(store, &job);
+        match found.corrupt {
+            0 if acknowledges => corruption.forget(&corruption.generations()?)?,
+            0 => corruption.forget(std::slice::from_ref(&generation.name))?,
+            _ => corruption.note(&found.corrupt_generations)?,
+        }
         let action = if found.corrupt == 0 {
             "verification"
         } else {
             "finish"
         };
         let told = contact::connect(&mut job)
-            .and_then(|(node, _)| contact::change(&mut job, &node, action, &json!({"error": summary})));
+            .and_then(|(node, _)| contact::change(&mut job, &node, action, &json!({"error": summary})))
+            .and_then(|_| corruption.announce(&mut job));
         if let Err(error) = told {
             complain!("the cluster has not recorded this result: {error:#}");
         }

@@ -4,7 +4,7 @@
 //! - The cluster takes no snapshot for a destination that is absent.
 //! - Success is reported only for a backup that is durable and complete. Every failure is reported if the
 //!   cluster can be reached; if not, its alarm notices the silence.
-//! - Generations are pruned only after a new one was published.
+//! - A run deletes only the generations that the job does not keep, even if the disk is full.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -20,6 +20,7 @@ use quorumfs_api::backups::{BackupBegin, BackupContact, BackupFinish, BackupJobV
 use quorumfs_api::transfer::{FRAME_BYTES_MAX, Listed, Overview};
 use quorumfs_api_client::{Node, decode};
 use quorumfs_backup::job::contact;
+use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::{LocalJob, Running, Store, random_text};
 use quorumfs_backup::job::marker::{self, CONSENT, Marker};
 use quorumfs_backup::{Destination, Generation, OtherFilesystem, Outcome, Pull, url_of};
@@ -61,6 +62,9 @@ pub fn run(store: &Store, wanted: &RunJobArgs, json: bool) -> anyhow::Result<Exi
     let connected = contact::connect(&mut job);
     store.save(&job)?;
     if wanted.if_due && !job.schedule.is_due(began_s, &TimeZone::system()) {
+        if let Ok((_, contact)) = &connected {
+            announce_corruption(store, &mut job, contact);
+        }
         return Ok(ExitCode::SUCCESS);
     }
     let (node, contact) = connected?;
@@ -85,7 +89,19 @@ pub fn run(store: &Store, wanted: &RunJobArgs, json: bool) -> anyhow::Result<Exi
     if let Err(error) = &result {
         run.report_failure(error);
     }
+    announce_corruption(store, &mut run.job, &run.contact);
     result
+}
+
+/// Renews the alarm that the report of a run has replaced, or catches up on a change that the cluster missed.
+fn announce_corruption(store: &Store, job: &mut LocalJob, contact: &BackupContact) {
+    let corruption = Corruption::of(store, job);
+    let is_intact = corruption.generations().is_ok_and(|names| names.is_empty());
+    if (!is_intact || contact.job.is_corrupt())
+        && let Err(error) = corruption.announce(job)
+    {
+        complain!("cannot tell the cluster which generations are corrupt: {error:#}");
+    }
 }
 
 impl Run<'_> {
@@ -148,6 +164,14 @@ impl Run<'_> {
             marker.require_same_source(&dir, &self.contact)?;
         }
         let destination = Destination::lock(&dir)?;
+        let corruption = Corruption::of(self.store, &self.job);
+        let retention = self.job.retention;
+        let prune = || {
+            let pruned = destination.remove(&destination.expired(retention)?)?;
+            corruption.forget(&pruned).map(|()| pruned)
+        };
+        // This only makes space. A failure must not stop the backups, and the second attempt reports it.
+        let mut pruned = prune().unwrap_or_default();
         let earlier = snapshots_of(&dir);
         let snapshot = self.begin(false)?;
         // Each run would copy all earlier generations. A second cluster may have an older snapshot with the
@@ -164,6 +188,7 @@ impl Run<'_> {
             accepts_other_filesystem: has_consent,
         };
         let (generation, outcome) = self.receive(&destination, &pull)?;
+        corruption.note(&outcome.corrupt_generations)?;
         if has_consent {
             Marker::new(&self.job, &self.contact, false).write(&dir)?;
         }
@@ -172,7 +197,7 @@ impl Run<'_> {
             .first()
             .map(|first| format!("skipped {}, such as {first}", files(outcome.skipped)));
         self.finish(true, skipped)?;
-        let pruned = destination.prune(self.job.keep as usize)?;
+        pruned.extend(prune()?);
         if json {
             say!(
                 "{}",
@@ -180,8 +205,14 @@ impl Run<'_> {
             );
         } else {
             let [size, received] = [outcome.bytes, outcome.received_bytes].map(ByteSize);
+            let changes = outcome.changes.as_ref().map_or(String::new(), |changes| {
+                format!(
+                    "; {} changed, {} disappeared",
+                    changes.changed, changes.disappeared
+                )
+            });
             say!(
-                "{}: {} with {size}; {received} received",
+                "{}: {} with {size}{changes}; {received} received",
                 generation.path.display(),
                 files(outcome.files)
             );

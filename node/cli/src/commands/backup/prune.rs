@@ -1,0 +1,67 @@
+//! `quorumfs backup prune`: deletes generations on request. It needs neither the cluster nor free space.
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use quorumfs_backup::job::corruption::Corruption;
+use quorumfs_backup::job::local::Store;
+use quorumfs_backup::job::marker;
+use quorumfs_backup::{Destination, Retention};
+use quorumfs_local::exit_codes::ATTENTION;
+use quorumfs_local::output::{complain, say};
+use serde_json::json;
+
+use super::PruneArgs;
+
+pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<ExitCode> {
+    let mut job = store.get(&wanted.name)?;
+    let destination = Destination::lock(&marker::find(&job)?.0)?;
+    let names = if wanted.generation.is_empty() {
+        destination.expired(wanted.keep.applied_to(job.retention))?
+    } else {
+        let mut older = destination.expired(Retention {
+            keep: 1,
+            keep_weekly: 0,
+            keep_monthly: 0,
+        })?;
+        for name in &wanted.generation {
+            ensure!(
+                older.contains(name),
+                "'{name}' is no generation, or is the newest or the newest complete one; `quorumfs backup list {}` shows them",
+                wanted.name
+            );
+        }
+        older.retain(|name| wanted.generation.contains(name));
+        older
+    };
+    let pruned = if wanted.dry_run {
+        names.clone()
+    } else {
+        let corruption = Corruption::of(store, &job);
+        let was_corrupt = !corruption.generations()?.is_empty();
+        let pruned = destination.remove(&names)?;
+        corruption.forget(&pruned)?;
+        if was_corrupt && let Err(error) = corruption.announce(&mut job) {
+            complain!("the cluster hears of this with the next run: {error:#}");
+        }
+        pruned
+    };
+    if json {
+        say!("{}", json!({"pruned": pruned, "dry_run": wanted.dry_run}));
+    } else if names.is_empty() {
+        say!("There is nothing to delete; --keep or --generation selects more.");
+    } else {
+        let verb = if wanted.dry_run { "Would delete" } else { "Deleted" };
+        for name in &pruned {
+            say!("{verb} {name}.");
+        }
+    }
+    for name in names.iter().filter(|name| !pruned.contains(name)) {
+        complain!("{name} stays, because a restore or verification is reading it; try again afterwards");
+    }
+    Ok(if pruned == names {
+        ExitCode::SUCCESS
+    } else {
+        ATTENTION.into()
+    })
+}
