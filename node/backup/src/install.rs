@@ -18,6 +18,7 @@ use anyhow::{Context as _, ensure};
 use quorumfs_api::transfer::{Details, Version};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
+use quorumfs_local::tree::Entry;
 use quorumfs_proto::FileKind;
 
 use super::description::{FILES, MANIFEST};
@@ -242,10 +243,10 @@ impl Installer<'_> {
 
     fn set_directory(&mut self, mut record: Record) -> anyhow::Result<()> {
         let (place, details) = (self.directory_at(&record.path)?, self.local_details(&record));
-        if !self.is_in_place || !metadata::is_at(&details, &place)? {
-            metadata::set(&details, &place).or_cannot("write", &place)?;
+        if !self.is_in_place || !metadata::is_at(&details, &Entry::open(&place)?)? {
+            metadata::set(&details, &Entry::open(&place)?).or_cannot("write", &place)?;
         }
-        record.is_stored = metadata::is_stored(&record.details, &place)?;
+        record.is_stored = metadata::is_stored(&record.details, &Entry::open(&place)?)?;
         if self
             .earlier
             .of_inode(&record.version)
@@ -326,10 +327,10 @@ impl Installer<'_> {
             kind => create_special(&copy, kind, target, *device)?,
         };
         if is_created {
-            metadata::set(&self.local_details(record), &copy)?;
+            metadata::set(&self.local_details(record), &Entry::open(&copy)?)?;
             replace(&copy, place)?;
         }
-        record.is_stored = is_created && metadata::is_stored(&record.details, place)?;
+        record.is_stored = is_created && metadata::is_stored(&record.details, &Entry::open(place)?)?;
         self.list(record).map(|()| is_created)
     }
 
@@ -361,7 +362,7 @@ impl Installer<'_> {
                     &record.details.target,
                     record.details.device,
                 )? {
-                    metadata::set(&self.local_details(&record), &source)?;
+                    metadata::set(&self.local_details(&record), &Entry::open(&source)?)?;
                 }
             }
             source
@@ -374,7 +375,7 @@ impl Installer<'_> {
             }
             Err(_) => return self.copy_to(&source, &mut record, place),
         };
-        record.is_stored = metadata::is_stored(&record.details, place)?;
+        record.is_stored = metadata::is_stored(&record.details, &Entry::open(place)?)?;
         if is_first && !is_unchanged {
             self.warn_unless_stored(&record);
         }
@@ -394,7 +395,8 @@ impl Installer<'_> {
         if found.nlink() > 1 {
             let is_own = self.claimed.insert(found.ino());
             // A copy could not store more of the metadata.
-            let is_final = (is_unchanged && !record.is_stored) || metadata::is_at(&details, &source)?;
+            let is_final =
+                (is_unchanged && !record.is_stored) || metadata::is_at(&details, &Entry::open(&source)?)?;
             if is_own && is_final && found.nlink() <= SHARED_LINKS_MAX {
                 return Ok(());
             }
@@ -410,7 +412,7 @@ impl Installer<'_> {
                 self.staging.set_ready(inode, record.clone())?;
             }
         }
-        metadata::set(&details, &source)
+        metadata::set(&details, &Entry::open(&source)?)
     }
 
     /// Makes `place` a name of the file at `source`.

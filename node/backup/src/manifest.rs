@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use quorumfs_api::transfer::{Details, Version};
+use quorumfs_local::tree::Entry;
 use quorumfs_proto::FileKind;
 use serde::{Deserialize, Serialize};
 
@@ -164,7 +165,7 @@ impl Backup {
                 content_version: 0,
                 fingerprint: UNKNOWN,
             },
-            details: metadata::read(&place, &found)?,
+            details: metadata::read(&Entry::open(&place)?)?,
             digest: digest.transpose()?,
             is_stored: true,
         };

@@ -1,12 +1,14 @@
 //! Reads, compares and sets the mode, owner, modification time and extended attributes of local files.
+//!
+//! Invariant: [`set`] changes the mode last, so a private entry stays private until it has all its metadata.
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use quorumfs_api::transfer::Details;
+use quorumfs_local::tree::Entry;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
@@ -14,11 +16,14 @@ use rustix::io::Errno;
 
 use super::local::is_root;
 
+pub(super) const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// Some filesystems round times to two seconds.
 pub(super) const MTIME_ERROR_S: u64 = 2;
 
-/// Returns the metadata of the local file at `path`.
-pub(super) fn read(path: &Path, found: &fs::Metadata) -> io::Result<Details> {
+/// Returns the metadata of `entry`.
+pub(super) fn read(entry: &Entry) -> io::Result<Details> {
+    let path = entry.path();
+    let found = entry.file().metadata()?;
     let names = xattr_names(path)?
         .into_iter()
         .filter(|name| name != b"security.selinux");
@@ -26,13 +31,13 @@ pub(super) fn read(path: &Path, found: &fs::Metadata) -> io::Result<Details> {
     let mut details = Details {
         mode: found.mode() & 0o7777,
         owner: (found.uid(), found.gid()),
-        mtime: mtime_of(found),
+        mtime: mtime_of(&found),
         device: (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev())),
         xattrs: names.map(with_value).collect::<Result<_, _>>()?,
         ..Details::default()
     };
     if found.is_symlink() {
-        details.target = path.read_link()?.into_os_string().into_vec();
+        details.target = entry.target()?;
     }
     Ok(details)
 }
@@ -50,9 +55,10 @@ fn mode_for(details: &Details, has_owner: bool) -> u32 {
     details.mode & if has_owner { 0o7777 } else { 0o1777 }
 }
 
-/// Whether the file at `path` has `details`, apart from anything that this user or filesystem cannot set.
-pub(super) fn is_at(details: &Details, path: &Path) -> io::Result<bool> {
-    let found = path.symlink_metadata()?;
+/// Whether `entry` has `details`, apart from anything that this user or filesystem cannot set.
+pub(super) fn is_at(details: &Details, entry: &Entry) -> io::Result<bool> {
+    let path = entry.path();
+    let found = entry.file().metadata()?;
     let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| match xattr(path, name) {
         Ok(value) => value == *wanted,
         Err(Errno::NODATA) => !(is_root() || name.starts_with(b"user.") || name.starts_with(b"system.")),
@@ -67,9 +73,10 @@ pub(super) fn is_at(details: &Details, path: &Path) -> io::Result<bool> {
     )
 }
 
-/// Whether the file at `path` has all of `details`, so that the side file need not have them.
-pub(super) fn is_stored(details: &Details, path: &Path) -> io::Result<bool> {
-    let found = path.symlink_metadata()?;
+/// Whether `entry` has all of `details`, so that the side file need not have them.
+pub(super) fn is_stored(details: &Details, entry: &Entry) -> io::Result<bool> {
+    let path = entry.path();
+    let found = entry.file().metadata()?;
     let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| xattr(path, name).as_ref() == Ok(wanted);
     Ok((found.is_symlink() || details.mode == found.mode() & 0o7777)
         && details.owner == (found.uid(), found.gid())
@@ -77,27 +84,33 @@ pub(super) fn is_stored(details: &Details, path: &Path) -> io::Result<bool> {
         && details.xattrs.iter().all(has_value))
 }
 
-/// Gives the file at `path` as much of `details` as this user and filesystem can. [`is_stored`] tells whether
+/// Gives `entry` as much of `details` as this user and filesystem can. [`is_stored`] tells whether
 /// that was everything.
-pub(super) fn set(details: &Details, path: &Path) -> io::Result<()> {
+pub(super) fn set(details: &Details, entry: &Entry) -> io::Result<()> {
+    let path = entry.path();
+    let found = entry.file().metadata()?;
     let (user, group) = details.owner;
-    let has_owner = is_root() && if_supported(std::os::unix::fs::lchown(path, Some(user), Some(group)))?;
-    let is_symlink = path.symlink_metadata()?.is_symlink();
+    // A change of owner also removes capabilities, so it precedes the attributes.
+    let has_owner = is_root()
+        && (details.owner == (found.uid(), found.gid())
+            || if_supported(std::os::unix::fs::chown(path, Some(user), Some(group)))?);
+    let mut mode = found.mode() & 0o7777;
     // An ordinary user can change extended attributes only with write permission.
-    if !is_root() && !is_symlink {
-        if_supported(fs::set_permissions(path, Permissions::from_mode(0o700)))?;
+    if !is_root() && !found.is_symlink() && mode & 0o200 == 0 {
+        mode |= 0o200;
+        if_supported(fs::set_permissions(path, Permissions::from_mode(mode)))?;
     }
     for name in replaceable_xattrs(path)? {
-        rustix::fs::lremovexattr(path, name)?;
+        rustix::fs::removexattr(path, name)?;
     }
-    // Reverse order sets `user.` attributes before the ACL, which may take away the owner's permission to set
-    // them. A failure is left to the side file: ext4 reports a large attribute like a full disk.
-    for (name, value) in details.xattrs.iter().rev() {
-        let _ = rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty());
-    }
-    if !is_symlink {
-        let mode = Permissions::from_mode(mode_for(details, has_owner));
-        if_supported(fs::set_permissions(path, mode))?;
+    // A failure is left to the side file: ext4 reports a large attribute like a full disk.
+    for (name, value) in &details.xattrs {
+        let value = if name == ACCESS_ACL {
+            &acl_with_mode(value, mode)
+        } else {
+            value
+        };
+        let _ = rustix::fs::setxattr(path, &name[..], value, XattrFlags::empty());
     }
     let times = Timestamps {
         last_access: Timespec {
@@ -109,12 +122,36 @@ pub(super) fn set(details: &Details, path: &Path) -> io::Result<()> {
             tv_nsec: details.mtime.nanoseconds.into(),
         },
     };
-    Ok(rustix::fs::utimensat(
-        CWD,
-        path,
-        &times,
-        AtFlags::SYMLINK_NOFOLLOW,
-    )?)
+    rustix::fs::utimensat(CWD, path, &times, AtFlags::empty())?;
+    if !found.is_symlink() {
+        let mode = Permissions::from_mode(mode_for(details, has_owner));
+        if_supported(fs::set_permissions(path, mode))?;
+    }
+    Ok(())
+}
+
+/// Returns `acl` as chmod(2) would leave it, so that setting it does not change the file's `mode`.
+fn acl_with_mode(acl: &[u8], mode: u32) -> Vec<u8> {
+    const HEADER_BYTES: usize = 4;
+    const OWNER: u8 = 0x01;
+    const MASK: u8 = 0x10;
+    const OTHERS: u8 = 0x20;
+    let mut acl = acl.to_vec();
+    // An entry has a tag and permissions of two little-endian bytes each, and an ID.
+    for entry in acl
+        .get_mut(HEADER_BYTES..)
+        .unwrap_or_default()
+        .chunks_exact_mut(8)
+    {
+        let shift = match entry[0] {
+            OWNER => 6,
+            MASK => 3,
+            OTHERS => 0,
+            _ => continue,
+        };
+        entry[2] = (mode >> shift & 0o7) as u8;
+    }
+    acl
 }
 
 /// Returns `false` for the errors with which a filesystem or a user namespace rejects an owner or a mode.
@@ -127,17 +164,17 @@ fn if_supported(result: io::Result<()>) -> io::Result<bool> {
 
 fn xattr(path: &Path, name: &[u8]) -> Result<Vec<u8>, Errno> {
     let mut value = vec![0; XATTR_VALUE_BYTES_MAX];
-    let length = rustix::fs::lgetxattr(path, name, &mut value[..])?;
+    let length = rustix::fs::getxattr(path, name, &mut value[..])?;
     Ok(value[..length].to_vec())
 }
 
 fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     // Most files have none, and need no buffer.
-    if matches!(rustix::fs::llistxattr_query(path), Ok(0) | Err(Errno::OPNOTSUPP)) {
+    if matches!(rustix::fs::listxattr_query(path), Ok(0) | Err(Errno::OPNOTSUPP)) {
         return Ok(Vec::new());
     }
     let mut names = vec![0; XATTR_LIST_BYTES_MAX];
-    let length = rustix::fs::llistxattr(path, &mut names[..])?;
+    let length = rustix::fs::listxattr(path, &mut names[..])?;
     let names = names[..length].split(|byte| *byte == 0);
     Ok(names.filter(|name| !name.is_empty()).map(Vec::from).collect())
 }

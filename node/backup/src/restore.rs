@@ -16,6 +16,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::transfer::Details;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
+use quorumfs_local::tree::Entry;
 use quorumfs_proto::FileKind;
 use serde::Serialize;
 
@@ -233,7 +234,7 @@ impl Restorer<'_> {
         let found = if_exists(source.symlink_metadata())?;
         let (kind, details) = match (&found, saved) {
             (Some(found), saved) => {
-                let (kind, own) = (kind_of(found), metadata::read(&source, found)?);
+                let (kind, own) = (kind_of(found), metadata::read(&Entry::open(&source)?)?);
                 match saved.filter(|(saved, _)| *saved == kind) {
                     Some((_, saved)) => (
                         kind,
@@ -253,7 +254,7 @@ impl Restorer<'_> {
             match existing {
                 Some(existing) if existing.is_dir() => {
                     let closed = open_up(to, &existing)?;
-                    if !self.options.overwrite && is_customized(to, &existing, &details)? {
+                    if !self.options.overwrite && is_customized(to, &details)? {
                         self.progress.warn(&format!(
                             "{}: the existing directory keeps its owner, mode and attributes; --overwrite restores them",
                             shown(path)
@@ -277,8 +278,9 @@ impl Restorer<'_> {
         if is_same && self.options.overwrite {
             // An earlier restore may have copied a corrupt file, which has the right size and time.
             let digest = |place: &Path| digest::of_file(&open_own(place)?);
-            is_same =
-                kind == FileKind::File && metadata::is_at(&details, to)? && digest(to)? == digest(&source)?;
+            is_same = kind == FileKind::File
+                && metadata::is_at(&details, &Entry::open(to)?)?
+                && digest(to)? == digest(&source)?;
         }
         let number = found.map(|found| found.ino());
         let mut checked = Ok(());
@@ -371,9 +373,9 @@ impl Restorer<'_> {
     }
 
     fn set(&self, details: &Details, place: &Path) -> anyhow::Result<()> {
-        metadata::set(details, place)?;
+        metadata::set(details, &Entry::open(place)?)?;
         ensure!(
-            !is_root() || metadata::is_stored(details, place)?,
+            !is_root() || metadata::is_stored(details, &Entry::open(place)?)?,
             "it was restored, but this filesystem cannot store all its metadata"
         );
         Ok(())
@@ -382,8 +384,8 @@ impl Restorer<'_> {
 
 /// Whether the directory at `place` is in use, with permissions that differ from `details`. Those with which
 /// a restore creates directories and their parents do not count, so that it can be repeated.
-fn is_customized(place: &Path, found: &fs::Metadata, details: &Details) -> io::Result<bool> {
-    let own = metadata::read(place, found)?;
+fn is_customized(place: &Path, details: &Details) -> io::Result<bool> {
+    let own = metadata::read(&Entry::open(place)?)?;
     let is_as_created =
         own.owner.0 == nix::unistd::geteuid().as_raw() && [0o700, 0o755].contains(&(own.mode & 0o1777));
     let is_same = metadata::is_at(
@@ -391,7 +393,7 @@ fn is_customized(place: &Path, found: &fs::Metadata, details: &Details) -> io::R
             mtime: own.mtime,
             ..details.clone()
         },
-        place,
+        &Entry::open(place)?,
     )?;
     Ok(!is_as_created && !is_same && place.read_dir()?.next().is_some())
 }

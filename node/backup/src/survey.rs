@@ -12,6 +12,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use quorumfs_api::transfer::{Listed, Version};
+use quorumfs_local::tree::Entry;
 use quorumfs_proto::{FileKind, Name};
 use serde::{Deserialize, Serialize};
 
@@ -339,7 +340,8 @@ impl Survey<'_> {
     }
 
     fn has_details(&self, record: &Record, place: &Path, found: &fs::Metadata) -> io::Result<bool> {
-        Ok(!self.may_be_newer(found) || (found.is_file() && metadata::is_at(&record.details, place)?))
+        Ok(!self.may_be_newer(found)
+            || (found.is_file() && metadata::is_at(&record.details, &Entry::open(place)?)?))
     }
 
     fn is_intact(&self, record: &Record, place: &Path, found: &fs::Metadata, out: &mut Output) -> bool {
@@ -458,6 +460,9 @@ pub(super) fn is_altered(record: &Record, place: &Path) -> bool {
             .read_link()
             .is_ok_and(|target| target.as_os_str().as_bytes() == record.details.target)
     };
-    (record.is_stored && !metadata::is_stored(&record.details, place).unwrap_or(false))
+    (record.is_stored
+        && !Entry::open(place)
+            .and_then(|entry| metadata::is_stored(&record.details, &entry))
+            .unwrap_or(false))
         || (record.version.kind == FileKind::Symlink && !has_target())
 }

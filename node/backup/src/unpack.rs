@@ -23,6 +23,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorumfs_api::transfer::Details;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::complain;
+use quorumfs_local::tree;
 use quorumfs_proto::{FileKind, Timestamp};
 use tar::{Entry, EntryType};
 
@@ -179,7 +180,7 @@ impl Tree {
                 "{} is no longer a directory",
                 path.display()
             );
-            metadata::set(&details, &path).or_cannot("write", &path)?;
+            metadata::set(&details, &tree::Entry::open(&path)?).or_cannot("write", &path)?;
             self.note_metadata(&path, &details)?;
         }
         Ok(())
@@ -188,7 +189,7 @@ impl Tree {
     /// Saves the metadata of the entry at `path` in the side file if the entry lacks some of it, and
     /// otherwise cancels earlier lines.
     fn note_metadata(&mut self, path: &Path, details: &Details) -> anyhow::Result<()> {
-        let is_stored = metadata::is_stored(details, path)?;
+        let is_stored = metadata::is_stored(details, &tree::Entry::open(path)?)?;
         if is_stored && !self.has_side_file {
             return Ok(());
         }
@@ -250,7 +251,7 @@ impl Tree {
                 create_private_dirs(path)?;
                 // Root needs no permissions, so even a killed receiver leaves the directory with its own.
                 if is_root() {
-                    metadata::set(&metadata, path)?;
+                    metadata::set(&metadata, &tree::Entry::open(path)?)?;
                 }
             }
             self.directories.push((path.to_path_buf(), metadata));
@@ -332,7 +333,7 @@ impl Tree {
     fn reuse(&self, place: &Path, path: &Path, metadata: &Details) -> anyhow::Result<()> {
         let found = place.metadata()?;
         // The base may be hard-linked into older generations of the backup (`cp -al`), which must not change.
-        if found.nlink() > 1 && !metadata::is_at(metadata, place)? {
+        if found.nlink() > 1 && !metadata::is_at(metadata, &tree::Entry::open(place)?)? {
             return Ok(copy_sparse(place, path)?.sync_data()?);
         }
         fs::hard_link(place, path)?;
@@ -412,7 +413,7 @@ impl Tree {
             }
             other => bail!("the stream contains an entry of the unsupported type {other:?}"),
         }
-        metadata::set(metadata, path)?;
+        metadata::set(metadata, &tree::Entry::open(path)?)?;
         Ok(true)
     }
 }

@@ -20,4 +20,5 @@ pub mod settings;
 pub mod system;
 pub mod tar_members;
 pub mod temporary_mount;
+pub mod tree;
 pub mod updatedb;
