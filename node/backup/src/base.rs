@@ -3,6 +3,8 @@
 //!
 //! `node/docs/internals/formats.md` describes the pax records. A base is used only if its size and
 //! modification time are what the sender expects.
+//!
+//! The tar stream is frozen: it keeps working as released, and gets no new features. Those go into the pull.
 
 use std::fs;
 use std::io::Read;

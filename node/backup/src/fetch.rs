@@ -7,7 +7,6 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,6 +15,7 @@ use parking_lot::Mutex;
 use quorumfs_api::transfer::{BLOCK_BYTES, Details, Fetched, Has, Want};
 use quorumfs_api_client::Node;
 use quorumfs_local::output::complain;
+use quorumfs_local::tree::Place;
 use quorumfs_proto::{FileKind, Name, codec};
 
 use super::connection::{Frames, Interrupted, Meter, Progress};
@@ -70,7 +70,7 @@ enum Target {
     /// The file in the staging directory, with its digest if that is known.
     Staged(Option<Digest>),
     /// A file of the earlier backup, which is only compared.
-    Earlier(PathBuf, Digest),
+    Earlier(Digest),
 }
 
 impl Fetcher<'_> {
@@ -223,6 +223,14 @@ impl Fetcher<'_> {
         }
     }
 
+    /// Returns the place of the file that may have some of the wanted data.
+    fn earlier_file(&self, wanted: &Wanted) -> Option<Place> {
+        let candidate = wanted.earlier.as_ref()?;
+        let older = candidate.generation.and_then(|index| self.reusable.get(index));
+        let (place, found) = older.unwrap_or(self.earlier).locate(&candidate.path)?;
+        found.is_file().then_some(place)
+    }
+
     /// Finds the local data from which `wanted` can be made.
     fn prepare(&self, wanted: &Wanted, round: Round) -> anyhow::Result<(Has, Target)> {
         let (inode, size) = (wanted.version.inode, wanted.version.size);
@@ -230,13 +238,7 @@ impl Fetcher<'_> {
             return Ok((Has::Nothing, Target::None));
         }
         let candidate = wanted.earlier.as_ref();
-        let earlier = candidate.and_then(|candidate| {
-            let older = candidate.generation.and_then(|index| self.reusable.get(index));
-            older.unwrap_or(self.earlier).locate(&candidate.path)
-        });
-        let earlier = earlier
-            .filter(|(_, found)| found.is_file())
-            .map(|(place, _)| place);
+        let earlier = self.earlier_file(wanted);
         let base = match candidate {
             Some(candidate) if self.has_base && round != Round::Retry => candidate.known,
             _ => None,
@@ -244,11 +246,11 @@ impl Fetcher<'_> {
         if round == Round::Compare {
             let place = earlier.context("the earlier version is gone")?;
             if let Some((version, digest)) = base {
-                return Ok((Has::Base(version), Target::Earlier(place, digest)));
+                return Ok((Has::Base(version), Target::Earlier(digest)));
             }
             let blocks = digest::blocks_of(&open_own(&place)?)?;
             ensure!(blocks.omitted_from.is_none(), "the file is too large to compare");
-            return Ok((blocks.has, Target::Earlier(place, blocks.digest)));
+            return Ok((blocks.has, Target::Earlier(blocks.digest)));
         }
         let (file, base) = match (self.staging.open_unshared(inode)?, earlier) {
             (Some(partial), _) => (partial, None),
@@ -290,7 +292,7 @@ impl Fetcher<'_> {
         let open = || match target {
             Target::New => Ok(self.staging.create(inode)?),
             Target::Staged(_) => self.staging.open_unshared(inode)?.context(INVALID),
-            Target::None | Target::Earlier(..) => bail!(INVALID),
+            Target::None | Target::Earlier(_) => bail!(INVALID),
         };
         let (mut file, mut buffer, mut end) = (None::<File>, Vec::new(), 0);
         let mut hasher = matches!(target, Target::New).then(Hasher::new);
@@ -358,7 +360,7 @@ impl Fetcher<'_> {
                 Some(changed) => close(changed).map(|()| None)?,
                 None => *unchanged,
             },
-            Target::Earlier(_, digest) => Some(*digest),
+            Target::Earlier(digest) => Some(*digest),
             Target::None => None,
         };
         Ok(Some((details, digest)))
@@ -372,6 +374,9 @@ impl Fetcher<'_> {
         digest: Option<Digest>,
     ) -> io::Result<()> {
         let inode = wanted.version.inode;
+        let earlier = matches!(target, Target::Earlier(_))
+            .then(|| self.earlier_file(&wanted))
+            .flatten();
         let mut record = Record {
             path: wanted.path,
             version: wanted.version,
@@ -380,7 +385,9 @@ impl Fetcher<'_> {
             is_stored: false,
         };
         match target {
-            Target::Earlier(place, _) => return self.staging.adopt(inode, &place, record),
+            Target::Earlier(_) => {
+                return earlier.map_or(Ok(()), |place| self.staging.adopt(inode, &place, record));
+            }
             Target::Staged(_) if digest.is_none() => {
                 record.digest = Some(digest::of_file(&open_own(&self.staging.place(inode))?)?);
             }

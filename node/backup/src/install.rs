@@ -2,31 +2,31 @@
 //! lists that describe it. This needs no network, and copies data only if a file that is shared must get
 //! other metadata.
 //!
-//! Invariants: only a directory with no symbolic link on its way is written to, whatever paths and links the
-//! listing has. The metadata of a file that has a name outside this backup, as in a published generation,
-//! never changes.
+//! Invariants: nothing outside `files` is reached, whatever paths and links the listing has. The metadata of a
+//! file that has a name outside this backup, as in a published generation, never changes. An entry never
+//! replaces one whose name only the disk takes for the same.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fs;
-use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{bail, ensure};
 use quorumfs_api::transfer::{Details, Version};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
-use quorumfs_local::tree::Entry;
+use quorumfs_local::tree::{Directory, Entry, split};
 use quorumfs_proto::FileKind;
+use rustix::io::Errno;
 
-use super::description::{FILES, MANIFEST};
+use super::description::MANIFEST;
 use super::local::{
-    below, close, copy_sparse, create_private_dirs, create_special, is_real_directory, is_root, open_up,
-    remove, shown,
+    below, close, copy_sparse, create_private_dirs, create_special, is_root, open_up, remove, shown,
 };
 use super::manifest::{Backup, Record, UNKNOWN};
+use super::pull::NAMED_MAX;
 use super::records::{self, Writer};
 use super::staging::Staging;
 use super::survey::{PLAN, Step};
@@ -57,59 +57,65 @@ pub(super) fn publish_lists(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The names that a directory must keep, as hashes.
-#[derive(Default)]
-struct Names(HashSet<u64>, RandomState);
+/// The directory whose steps are being taken.
+struct Current {
+    directory: Directory,
+    /// For messages.
+    place: PathBuf,
+    /// The names that it had before, and that the plan has not kept so far.
+    others: HashSet<Vec<u8>>,
+}
 
-impl Names {
-    fn add(&mut self, place: &Path) {
-        self.0.insert(self.1.hash_one(place.file_name()));
+impl Current {
+    fn open(backup: &Backup, path: &[u8]) -> io::Result<Current> {
+        let place = backup.place(path)?;
+        let directory = Directory::at(&place)?;
+        open_up(directory.entry().path(), &directory.entry().file().metadata()?)?;
+        Ok(Current {
+            others: HashSet::from_iter(directory.names()?),
+            place: below(&backup.files, path),
+            directory,
+        })
     }
 
-    /// Removes the other entries of `directory`, except `staging` and the `lost+found` of its filesystem.
-    fn remove_others(&self, directory: &Path, staging: &Path) -> anyhow::Result<()> {
-        let spared = [staging, &staging.with_file_name("lost+found")];
-        for entry in directory.read_dir().or_cannot("read", directory)? {
-            let place = entry?.path();
-            if !self.0.contains(&self.1.hash_one(place.file_name())) && !spared.contains(&place.as_path()) {
-                remove(&place).or_cannot("remove", &place)?;
+    /// Removes the other entries, except `staging` and the `lost+found` of its filesystem.
+    fn remove_others(&mut self, staging: &Path) -> anyhow::Result<()> {
+        for name in self.others.drain() {
+            let place = below(&self.place, &name);
+            if place != staging && place != staging.with_file_name("lost+found") {
+                remove(&self.directory.place(&name)?).or_cannot("remove", &place)?;
             }
         }
         Ok(())
     }
 }
 
+fn path_of(step: &Step) -> &[u8] {
+    let (Step::Directory(path, ..)
+    | Step::Subdirectory(path)
+    | Step::Kept(Record { path, .. }, _)
+    | Step::Staged(path, _)
+    | Step::Unchanged(path, _)) = step;
+    path
+}
+
 /// Removes everything from `earlier` that the plan does not keep there, to make space before anything is
 /// fetched.
 pub(super) fn remove_first(earlier: &Backup, staging: &Staging) -> anyhow::Result<()> {
-    let mut current = None::<(PathBuf, Names)>;
-    let steps = records::read_all(&staging.dir.join(PLAN))?;
-    for step in steps.map(|step| step.map(Some)).chain([Ok(None)]) {
-        let next = match (step?.map(|(_, step)| step), &mut current) {
-            (None, _) => None,
-            (Some(Step::Directory(path, ..)), _) => Some((below(&earlier.files, &path), Names::default())),
-            (Some(Step::Staged(_, version)), _) if !staging.has(&version)? => continue,
-            (
-                Some(
-                    Step::Subdirectory(path)
-                    | Step::Staged(path, _)
-                    | Step::Unchanged(path, _)
-                    | Step::Kept(Record { path, .. }, _),
-                ),
-                Some((_, names)),
-            ) => {
-                names.add(&below(&earlier.files, &path));
-                continue;
+    let leave = |left: Option<Current>| left.map_or(Ok(()), |mut left| left.remove_others(&staging.dir));
+    let mut current = None;
+    for step in records::read_all(&staging.dir.join(PLAN))? {
+        match (step?.1, &mut current) {
+            (Step::Directory(path, ..), _) => {
+                leave(current.take())?;
+                current = Current::open(earlier, &path).ok();
             }
-            (_, None) => continue,
-        };
-        if let Some((place, names)) = std::mem::replace(&mut current, next)
-            && is_real_directory(&place)
-        {
-            names.remove_others(&place, &staging.dir)?;
+            (Step::Staged(_, version), _) if !staging.has(&version)? => {}
+            (step, Some(current)) => drop(current.others.remove(split(path_of(&step)).1)),
+            (_, None) => {}
         }
     }
-    Ok(())
+    leave(current)
 }
 
 #[derive(Default)]
@@ -117,13 +123,19 @@ pub(super) struct Totals {
     pub(super) entries: u64,
     pub(super) files: u64,
     pub(super) bytes: u64,
+    /// The entries that are left out with everything below them, because the disk cannot have their names.
+    pub(super) rejected: Vec<Vec<u8>>,
 }
 
 pub(super) struct Installer<'a> {
     earlier: &'a Backup,
     staging: &'a Staging,
-    files: PathBuf,
+    new: Backup,
     is_in_place: bool,
+    /// Whether the metadata of a symbolic link can be set. sshfs would change the link's target instead.
+    sets_links: bool,
+    /// Whether an entry that exists under the name of the current step has exactly that name.
+    may_replace: bool,
     manifest: Writer,
     side_file: Writer,
     s3_list: Writer,
@@ -133,6 +145,8 @@ pub(super) struct Installer<'a> {
     claimed: HashSet<u64>,
     /// The inodes with several names that have their final metadata.
     linked: HashSet<u64>,
+    /// The directories that are rejected, or below one that is.
+    absent: HashSet<Vec<u8>>,
 }
 
 impl Installer<'_> {
@@ -140,10 +154,16 @@ impl Installer<'_> {
     /// directory.
     pub(super) fn run(earlier: &Backup, staging: &Staging, dir: &Path) -> anyhow::Result<Totals> {
         let [manifest, side_file, s3_list] = LISTS.map(|list| Writer::create(&draft_of(dir, list)));
+        let probe = staging.dir.join("probe");
+        let sets_links = std::os::unix::fs::symlink("absent", &probe)
+            .and_then(|()| metadata::set(&Details::default(), &Entry::open(&probe)?));
         let mut installer = Installer {
             earlier,
             staging,
-            files: dir.join(FILES),
+            new: Backup::open(dir, None),
+            sets_links: !sets_links.is_err_and(|error| error.kind() == ErrorKind::NotFound),
+            may_replace: false,
+            absent: HashSet::new(),
             is_in_place: earlier.dir == dir,
             manifest: manifest?,
             side_file: side_file?,
@@ -153,25 +173,30 @@ impl Installer<'_> {
             claimed: HashSet::new(),
             linked: HashSet::new(),
         };
-        create_private_dirs(&installer.files)?;
+        create_private_dirs(&installer.new.files)?;
         // The top may contain the staging directory, and a directory without search permission would hide its
         // subdirectories.
         let mut last = Vec::new();
-        let mut current = None::<(Record, Names)>;
-        for step in records::read_all(&staging.dir.join(PLAN))? {
-            match step?.1 {
-                Step::Directory(path, version, known) => {
-                    installer.leave(current.take(), &mut last)?;
-                    current = Some((installer.enter(path, version, known)?, Names::default()));
-                }
-                step => {
-                    let (_, names) = current.as_mut().context("the listing has no top directory")?;
-                    installer.take(step, names)?;
-                }
+        let mut steps = records::read_all(&staging.dir.join(PLAN))?.peekable();
+        while let Some(step) = steps.next() {
+            let Step::Directory(path, version, known) = step?.1 else {
+                bail!("the listing has no top directory");
+            };
+            let entries =
+                std::iter::from_fn(|| steps.next_if(|step| !matches!(step, Ok((_, Step::Directory(..))))));
+            if !installer.fill(&path, entries.map(|step| Ok(step?.1)))? {
+                continue;
+            }
+            let record = installer.record_of(path, version, known)?;
+            if record.path.is_empty() || (!is_root() && record.details.mode & 0o100 == 0) {
+                last.push(record);
+            } else {
+                installer.set_directory(record)?;
             }
         }
-        installer.leave(current, &mut last)?;
-        if staging.dir.starts_with(&installer.files) {
+        drop(steps);
+        staging.close()?;
+        if staging.dir.starts_with(&installer.new.files) {
             remove(&staging.dir)?;
         }
         for record in last.into_iter().rev() {
@@ -189,19 +214,52 @@ impl Installer<'_> {
         Ok(installer.totals)
     }
 
-    fn directory_at(&self, path: &[u8]) -> anyhow::Result<PathBuf> {
-        let place = below(&self.files, path);
+    /// Takes the steps within the directory at `path`. Returns `false` if the backup lacks it.
+    fn fill(&mut self, path: &[u8], steps: impl Iterator<Item = io::Result<Step>>) -> anyhow::Result<bool> {
+        if self.absent.contains(path) {
+            for step in steps {
+                if let Step::Subdirectory(path) = step? {
+                    self.absent.insert(path);
+                }
+            }
+            return Ok(false);
+        }
+        let place = below(&self.new.files, path);
         ensure!(
-            is_real_directory(&place) && !place.starts_with(&self.staging.dir),
+            !place.starts_with(&self.staging.dir),
             "{} is not a directory of the backup",
             shown(path)
         );
-        Ok(place)
+        let mut current = Current::open(&self.new, path).or_cannot("write", &place)?;
+        let mut rejected = Vec::new();
+        for step in steps {
+            let step = step?;
+            if self.take(&step, &mut current)?.is_some() {
+                rejected.push(step);
+            }
+        }
+        current.remove_others(&self.staging.dir)?;
+        // A name may have collided with one that is gone now, as after a change of its case.
+        for step in rejected {
+            let Some(reason) = self.take(&step, &mut current)? else {
+                continue;
+            };
+            let path = path_of(&step);
+            if self.totals.rejected.len() < NAMED_MAX {
+                complain!(
+                    "skipped {}, because the backup's disk rejects it ({reason}); rename it",
+                    shown(path)
+                );
+            }
+            self.totals.rejected.push(path.to_vec());
+            if matches!(step, Step::Subdirectory(_)) {
+                self.absent.insert(path.to_vec());
+            }
+        }
+        Ok(true)
     }
 
-    fn enter(&self, path: Vec<u8>, version: Version, known: Option<Record>) -> anyhow::Result<Record> {
-        let place = self.directory_at(&path)?;
-        open_up(&place, &place.symlink_metadata()?)?;
+    fn record_of(&self, path: Vec<u8>, version: Version, known: Option<Record>) -> io::Result<Record> {
         let staged = match known {
             None => self.staging.record(&version)?,
             known => known,
@@ -227,26 +285,16 @@ impl Installer<'_> {
         Ok(Record { path, ..record })
     }
 
-    fn leave(&mut self, current: Option<(Record, Names)>, last: &mut Vec<Record>) -> anyhow::Result<()> {
-        let Some((record, names)) = current else {
-            return Ok(());
-        };
-        if self.is_in_place {
-            names.remove_others(&self.directory_at(&record.path)?, &self.staging.dir)?;
-        }
-        if record.path.is_empty() || (!is_root() && record.details.mode & 0o100 == 0) {
-            last.push(record);
-            return Ok(());
-        }
-        self.set_directory(record)
-    }
-
     fn set_directory(&mut self, mut record: Record) -> anyhow::Result<()> {
-        let (place, details) = (self.directory_at(&record.path)?, self.local_details(&record));
-        if !self.is_in_place || !metadata::is_at(&details, &Entry::open(&place)?)? {
-            metadata::set(&details, &Entry::open(&place)?).or_cannot("write", &place)?;
-        }
-        record.is_stored = metadata::is_stored(&record.details, &Entry::open(&place)?)?;
+        let details = self.local_details(&record);
+        let set = self.new.place(&record.path).and_then(|place| {
+            let directory = Directory::at(&place)?;
+            if !self.is_in_place || !metadata::is_at(&details, directory.entry())? {
+                metadata::set(&details, directory.entry())?;
+            }
+            metadata::is_stored(&record.details, directory.entry())
+        });
+        record.is_stored = set.or_cannot("write", &below(&self.new.files, &record.path))?;
         if self
             .earlier
             .of_inode(&record.version)
@@ -273,62 +321,93 @@ impl Installer<'_> {
         details
     }
 
-    /// Takes a step within the current directory.
-    fn take(&mut self, step: Step, names: &mut Names) -> anyhow::Result<()> {
-        let (Step::Directory(path, ..)
-        | Step::Subdirectory(path)
-        | Step::Kept(Record { path, .. }, _)
-        | Step::Staged(path, _)
-        | Step::Unchanged(path, _)) = &step;
-        let is_unchanged = matches!(step, Step::Unchanged(..));
-        let place = below(&self.files, path);
+    /// Takes a step within `current`. Returns the reason if the disk rejects the entry.
+    fn take(&mut self, step: &Step, current: &mut Current) -> anyhow::Result<Option<io::Error>> {
+        let name = split(path_of(step)).1;
+        let shown_place = below(&current.place, name);
         ensure!(
-            place != self.staging.dir,
+            shown_place != self.staging.dir,
             "the snapshot contains {}, a name that this backup needs; rename it",
-            shown(path)
+            shown(path_of(step))
         );
+        let place = current.directory.place(name)?;
+        self.may_replace = current.others.contains(name);
         let is_placed = match step {
             Step::Directory(..) | Step::Subdirectory(_) => self.subdirectory(&place).map(|()| true),
-            Step::Kept(record, local_inode) => self.keep(record, local_inode, &place),
-            Step::Staged(path, version) | Step::Unchanged(path, version) => {
-                self.take_staged(path, &version, &place, is_unchanged)
-            }
+            Step::Kept(record, local_inode) => self.keep(record, *local_inode, &place),
+            Step::Staged(path, version) => self.take_staged(path, version, &place, false),
+            Step::Unchanged(path, version) => self.take_staged(path, version, &place, true),
         };
-        if is_placed.or_cannot("write", &place)? && self.is_in_place {
-            names.add(&place);
+        match is_placed {
+            Err(error) if is_rejection(&error) => return Ok(Some(error)),
+            Ok(true) => drop(current.others.remove(name)),
+            other => drop(other.or_cannot("write", &shown_place)?),
         }
-        Ok(())
+        Ok(None)
+    }
+
+    /// Returns the status of the entry that the current step replaces.
+    fn replaced(&self, place: &Path) -> io::Result<Option<fs::Metadata>> {
+        match if_exists(place.symlink_metadata())? {
+            Some(_) if !self.may_replace => Err(io::Error::new(
+                ErrorKind::InvalidFilename,
+                "its name collides with another there",
+            )),
+            found => Ok(found),
+        }
+    }
+
+    /// Renames `from`, which is not a directory, over whatever is at `place`.
+    fn replace(&self, from: &Path, place: &Path) -> io::Result<()> {
+        if self.replaced(place)?.is_some_and(|found| found.is_dir()) {
+            remove(place)?;
+        }
+        fs::rename(from, place)
     }
 
     fn subdirectory(&self, place: &Path) -> io::Result<()> {
-        if !place.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-            remove(place)?;
-            create_private_dirs(place)?;
+        match self.replaced(place)? {
+            Some(found) if found.is_dir() => Ok(()),
+            Some(_) => remove(place).and_then(|()| create_private_dirs(place)),
+            None => create_private_dirs(place),
         }
-        Ok(())
     }
 
-    fn keep(&mut self, mut record: Record, local_inode: Option<u64>, place: &Path) -> io::Result<bool> {
-        let source = below(&self.earlier.files, &record.path);
+    fn keep(&mut self, record: &Record, local_inode: Option<u64>, place: &Path) -> io::Result<bool> {
         let is_own = local_inode.is_none_or(|number| self.claimed.insert(number));
-        if !(is_own && (self.is_in_place || fs::hard_link(&source, place).is_ok())) {
-            return self.copy_to(&source, &mut record, place);
+        if !(is_own && self.is_in_place && self.may_replace) {
+            let source = self.earlier.place(&record.path)?;
+            if !is_own || fs::hard_link(&source, place).is_err() {
+                return self.copy_to(&source, &mut record.clone(), place);
+            }
         }
-        self.list(&record).map(|()| true)
+        self.list(record).map(|()| true)
+    }
+
+    /// Creates a symbolic link, a FIFO or a device with its metadata. Returns whether that was possible.
+    fn create_special(&self, record: &Record, place: &Path) -> io::Result<bool> {
+        let kind = record.version.kind;
+        remove(place)?;
+        let is_created = create_special(place, kind, &record.details.target, record.details.device)?;
+        if is_created && (self.sets_links || kind != FileKind::Symlink) {
+            metadata::set(&self.local_details(record), &Entry::open(place)?)?;
+        }
+        Ok(is_created)
     }
 
     /// Creates a new inode at `place`, with the data of `source` if it is a regular file. Returns whether
     /// that was possible.
     fn copy_to(&mut self, source: &Path, record: &mut Record, place: &Path) -> io::Result<bool> {
-        let (copy, Details { target, device, .. }) = (self.staging.dir.join("copy"), &record.details);
-        remove(&copy)?;
-        let is_created = match record.version.kind {
-            FileKind::File => close(copy_sparse(source, &copy)?).map(|()| true)?,
-            kind => create_special(&copy, kind, target, *device)?,
+        let copy = self.staging.dir.join("copy");
+        let is_created = if record.version.kind == FileKind::File {
+            remove(&copy)?;
+            close(copy_sparse(source, &copy)?)?;
+            metadata::set(&self.local_details(record), &Entry::open(&copy)?).map(|()| true)?
+        } else {
+            self.create_special(record, &copy)?
         };
         if is_created {
-            metadata::set(&self.local_details(record), &Entry::open(&copy)?)?;
-            replace(&copy, place)?;
+            self.replace(&copy, place)?;
         }
         record.is_stored = is_created && metadata::is_stored(&record.details, &Entry::open(place)?)?;
         self.list(record).map(|()| is_created)
@@ -337,7 +416,7 @@ impl Installer<'_> {
     /// Returns `false` if the entry was unreadable and has no earlier copy, or cannot be created here.
     fn take_staged(
         &mut self,
-        path: Vec<u8>,
+        path: &[u8],
         version: &Version,
         place: &Path,
         is_unchanged: bool,
@@ -345,41 +424,39 @@ impl Installer<'_> {
         let Some(record) = self.staging.record(version)? else {
             return Ok(false);
         };
-        let mut record = Record { path, ..record };
+        let mut record = Record {
+            path: path.to_vec(),
+            ..record
+        };
         let is_first = !version.is_linked || self.linked.insert(version.inode);
         let source = if version.kind == FileKind::File {
             if is_first {
                 self.prepare_file(&record, version.inode, place, is_unchanged)?;
             }
+            // The `files` of a new generation do not outlive an interruption.
+            if self.is_in_place {
+                self.staging.set_unshared(version.inode, false)?;
+            }
             self.staging.place(version.inode)
         } else {
             let source = self.staging.dir.join(format!("special-{}", version.inode));
             if is_first {
-                remove(&source)?;
-                if create_special(
-                    &source,
-                    version.kind,
-                    &record.details.target,
-                    record.details.device,
-                )? {
-                    metadata::set(&self.local_details(&record), &Entry::open(&source)?)?;
-                }
+                self.create_special(&record, &source)?;
             }
             source
         };
-        let is_placed = match self.link(&source, place) {
-            Ok(()) => true,
+        match self.link(&source, place) {
+            Ok(()) => {}
+            Err(error) if is_rejection(&error) => return Err(error),
             // The filesystem has no hard links, or no more for this file.
-            Err(_) if !version.is_linked && version.kind == FileKind::File => {
-                replace(&source, place).map(|()| true)?
-            }
+            Err(_) if !version.is_linked && version.kind == FileKind::File => self.replace(&source, place)?,
             Err(_) => return self.copy_to(&source, &mut record, place),
-        };
+        }
         record.is_stored = metadata::is_stored(&record.details, &Entry::open(place)?)?;
         if is_first && !is_unchanged {
             self.warn_unless_stored(&record);
         }
-        self.list(&record).map(|()| is_placed)
+        self.list(&record).map(|()| true)
     }
 
     /// Gives the staged file `inode` its metadata, after copying it if it is shared.
@@ -392,7 +469,7 @@ impl Installer<'_> {
     ) -> io::Result<()> {
         let (source, details) = (self.staging.place(inode), self.local_details(record));
         let found = source.symlink_metadata()?;
-        if found.nlink() > 1 {
+        if self.staging.is_shared(inode, &found) {
             let is_own = self.claimed.insert(found.ino());
             // A copy could not store more of the metadata.
             let is_final =
@@ -421,13 +498,13 @@ impl Installer<'_> {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
             linked => return linked,
         }
-        if local_inode(source)? == local_inode(place)? {
+        if local_inode(source)? == self.replaced(place)?.map(|found| found.ino()) {
             return Ok(());
         }
         let link = self.staging.dir.join("link");
         remove(&link)?;
         fs::hard_link(source, &link)?;
-        replace(&link, place)
+        self.replace(&link, place)
     }
 
     fn warn_unless_stored(&mut self, record: &Record) {
@@ -466,10 +543,11 @@ fn local_inode(place: &Path) -> io::Result<Option<u64>> {
     Ok(if_exists(place.symlink_metadata())?.map(|found| found.ino()))
 }
 
-/// Renames `from`, which is not a directory, over whatever is at `place`.
-fn replace(from: &Path, place: &Path) -> io::Result<()> {
-    if place.symlink_metadata().is_ok_and(|found| found.is_dir()) {
-        remove(place)?;
-    }
-    fs::rename(from, place)
+/// Whether the disk cannot have a name, or the target of a link. sshfs reports a long name as a bad message.
+fn is_rejection(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::InvalidFilename
+        || matches!(
+            Errno::from_io_error(error),
+            Some(Errno::ILSEQ | Errno::INVAL | Errno::BADMSG)
+        )
 }

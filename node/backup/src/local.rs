@@ -12,10 +12,12 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use nix::libc::{O_NOFOLLOW, S_IRWXU};
 use quorumfs_local::file_errors::if_exists;
 use quorumfs_local::output::printable;
+use quorumfs_local::tree::Directory;
 use quorumfs_proto::FileKind;
 use rustix::fs::{CWD, FileType, Mode};
 use rustix::io::Errno;
@@ -57,13 +59,6 @@ pub(super) fn child(directory: &[u8], name: &[u8]) -> Vec<u8> {
 /// Returns a path in the backup as text for a message.
 pub(super) fn shown(path: &[u8]) -> String {
     format!("/{}", printable(&String::from_utf8_lossy(path)))
-}
-
-/// Whether the absolute path `place` is a directory, with no symbolic link on the way.
-pub(super) fn is_real_directory(place: &Path) -> bool {
-    place
-        .canonicalize()
-        .is_ok_and(|real| real == place && real.is_dir())
 }
 
 pub(super) fn kind_of(found: &fs::Metadata) -> FileKind {
@@ -160,7 +155,7 @@ pub(super) fn open_own(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Recursively removes `path`, including read-only directories.
+/// Recursively removes `path`, including read-only directories and paths beyond `PATH_MAX`.
 pub(super) fn remove(path: &Path) -> io::Result<()> {
     let Some(found) = if_exists(path.symlink_metadata())? else {
         return Ok(());
@@ -169,18 +164,41 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
         return fs::remove_file(path);
     }
     open_up(path, &found)?;
-    // Subdirectories wait, so that only one directory is open at a time.
-    let mut subdirectories = Vec::new();
-    for entry in path.read_dir()? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            subdirectories.push(entry.path());
-        } else {
-            fs::remove_file(entry.path())?;
+    let top = Directory::at(path)?;
+    // Subdirectories wait by their paths, so that a deep tree needs no more descriptors than a flat one.
+    let mut left = vec![(Vec::new(), false)];
+    while let Some((below, is_emptied)) = left.pop() {
+        if is_emptied {
+            remove_emptied(&top.place(&below)?)?;
+            continue;
+        }
+        let directory = top.below(&below)?;
+        for entry in directory.entry().path().read_dir()? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                open_up(&entry.path(), &entry.metadata()?)?;
+                let below = child(&below, entry.file_name().as_bytes());
+                left.extend([(below.clone(), true), (below, false)]);
+            } else {
+                if_exists(fs::remove_file(entry.path()))?;
+            }
         }
     }
-    subdirectories.iter().try_for_each(|path| remove(path))?;
-    fs::remove_dir(path)
+    remove_emptied(path)
+}
+
+/// NFS and FUSE keep a removed file under a hidden name until they learn that it is closed, which may be a
+/// moment after close(2).
+fn remove_emptied(directory: &Path) -> io::Result<()> {
+    for pause_ms in [10, 100, 1_000] {
+        match fs::remove_dir(directory) {
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
+                std::thread::sleep(Duration::from_millis(pause_ms));
+            }
+            removed => return removed,
+        }
+    }
+    fs::remove_dir(directory)
 }
 
 /// Returns the first range from `offset` on that is not a hole.

@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use quorumfs_api::transfer::{Details, Version};
-use quorumfs_local::tree::Entry;
+use quorumfs_local::tree::{Directory, Entry, Place, split};
 use quorumfs_proto::FileKind;
 use serde::{Deserialize, Serialize};
 
 use super::description::{Description, FILES, MANIFEST};
 use super::digest::{self, Digest};
-use super::local::{below, is_real_directory, kind_of, open_own};
+use super::local::{child, kind_of, open_own};
 use super::metadata::{self, MTIME_ERROR_S};
 use super::records;
 
@@ -69,8 +69,8 @@ pub(super) struct Backup {
     by_inode: Vec<(u64, u64)>,
     by_path: Vec<(u64, u64)>,
     hasher: RandomState,
-    /// The last directory that was found to have no symbolic link on its way.
-    checked: Mutex<PathBuf>,
+    /// The directory of the last lookup, with its path relative to `dir`.
+    current: Mutex<Option<(Vec<u8>, Directory)>>,
 }
 
 impl Backup {
@@ -87,7 +87,7 @@ impl Backup {
             by_inode: Vec::new(),
             by_path: Vec::new(),
             hasher: RandomState::new(),
-            checked: Mutex::default(),
+            current: Mutex::default(),
         };
         for (offset, record) in backup.records() {
             backup.by_inode.push((record.version.inode, offset));
@@ -134,14 +134,28 @@ impl Backup {
     }
 
     /// Returns the place and the status of the entry at `path`, if there is one.
-    pub(super) fn locate(&self, path: &[u8]) -> Option<(PathBuf, fs::Metadata)> {
-        let (place, mut checked) = (below(&self.files, path), self.checked.lock());
-        let parent = place.parent()?;
-        if parent.as_os_str() != checked.as_os_str() {
-            *checked = is_real_directory(parent).then(|| parent.to_path_buf())?;
-        }
+    /// A place keeps its directory open, so only a few may be held.
+    pub(super) fn locate(&self, path: &[u8]) -> Option<(Place, fs::Metadata)> {
+        let place = self.place(path).ok()?;
         let found = place.symlink_metadata().ok()?;
         Some((place, found))
+    }
+
+    /// Returns the place of `path`, whose parent must exist.
+    pub(super) fn place(&self, path: &[u8]) -> io::Result<Place> {
+        let path = match path {
+            [] => FILES.into(),
+            _ => child(FILES.as_bytes(), path),
+        };
+        let (parent, name) = split(&path);
+        let mut current = self.current.lock();
+        match &*current {
+            Some((known, directory)) if known == parent => directory.place(name),
+            _ => {
+                let directory = Directory::open(&self.dir)?.below(parent)?;
+                current.insert((parent.to_vec(), directory)).1.place(name)
+            }
+        }
     }
 
     /// Returns a record for the entry at `path`, which is made from the entry itself if the manifest has

@@ -122,7 +122,7 @@ pub(super) fn set(details: &Details, entry: &Entry) -> io::Result<()> {
             tv_nsec: details.mtime.nanoseconds.into(),
         },
     };
-    rustix::fs::utimensat(CWD, path, &times, AtFlags::empty())?;
+    if_supported(rustix::fs::utimensat(CWD, path, &times, AtFlags::empty()).map_err(Into::into))?;
     if !found.is_symlink() {
         let mode = Permissions::from_mode(mode_for(details, has_owner));
         if_supported(fs::set_permissions(path, mode))?;
@@ -154,7 +154,7 @@ fn acl_with_mode(acl: &[u8], mode: u32) -> Vec<u8> {
     acl
 }
 
-/// Returns `false` for the errors with which a filesystem or a user namespace rejects an owner or a mode.
+/// Returns `false` for the errors with which a filesystem or a user namespace rejects an owner, mode or time.
 fn if_supported(result: io::Result<()>) -> io::Result<bool> {
     match result.as_ref().map_err(Errno::from_io_error) {
         Err(Some(Errno::PERM | Errno::OPNOTSUPP | Errno::INVAL)) => Ok(false),

@@ -19,7 +19,7 @@ const PATHS_MAX: usize = 10_000;
 pub struct Omissions {
     /// The directories that are excluded from snapshots.
     pub excluded: Vec<Excluded>,
-    /// The entries that were skipped, purged or too long. A directory stands for everything below it.
+    /// The entries that were skipped or purged. A directory stands for everything below it.
     #[serde(serialize_with = "write_paths", deserialize_with = "read_paths")]
     pub paths: Vec<Vec<u8>>,
     /// Whether nothing else was omitted, except sockets.

@@ -32,7 +32,7 @@ use super::description::{
 };
 use super::fetch::{Fetcher, Round};
 use super::install::{self, Installer};
-use super::local::{below, create_private_dirs, has_own_filesystem, is_disk_full, remove, shown, sync};
+use super::local::{create_private_dirs, has_own_filesystem, is_disk_full, remove, shown, sync};
 use super::manifest::Backup;
 use super::metadata::MTIME_ERROR_S;
 use super::omissions::Omissions;
@@ -47,11 +47,7 @@ pub(super) const STAGING: &str = ".quorumfs-staging";
 /// The file in which `backup verify` lists the inodes that the next run must reread.
 pub(super) const CORRUPT: &str = ".corrupt";
 /// The maximum number of skipped paths that are named.
-const NAMED_MAX: usize = 100;
-/// The part of a path that is shown if it is too long.
-const SHOWN_BYTES_MAX: usize = 300;
-/// A generation's name is up to this much longer than that of the directory in which it is built.
-const RENAME_BYTES_MAX: usize = 16;
+pub(super) const NAMED_MAX: usize = 100;
 
 /// A request to pull a snapshot.
 #[derive(Default)]
@@ -73,7 +69,7 @@ pub struct Outcome {
     pub bytes: u64,
     /// The number of bytes that the node has sent.
     pub received_bytes: u64,
-    /// The number of entries that the cluster could not read, and the first of them.
+    /// The number of entries that the cluster could not read or the disk rejects.
     pub skipped: u64,
     /// The first of the skipped paths.
     pub skipped_paths: Vec<String>,
@@ -269,8 +265,6 @@ pub(super) fn run(
             .try_for_each(|list| remove(&staging_dir.join(list)))?;
         let staging = Staging::open(&staging_dir, &listing.save(&staging_dir)?)?;
         let earlier = Backup::open(places.earlier, before.as_ref());
-        let prefix_bytes =
-            places.new.join(FILES).as_os_str().len() + if is_in_place { 2 } else { RENAME_BYTES_MAX };
         let survey = Survey {
             earlier: &earlier,
             before: before.as_ref(),
@@ -279,7 +273,6 @@ pub(super) fn run(
             staging: &staging,
             verification: &verification,
             opened_up: is_in_place.then_some(&mut opened_up),
-            path_bytes_max: (nix::libc::PATH_MAX as usize).saturating_sub(prefix_bytes),
         };
         let findings = survey.run()?;
         if removal == Removal::First {
@@ -326,7 +319,7 @@ pub(super) fn run(
     };
     // A sync after a failure saves the next run from comparing these files.
     let (fetched, synced) = (fetch(), staging.sync());
-    let (skipped, skipped_paths) = fetched?;
+    let (mut skipped, mut skipped_paths) = fetched?;
     synced?;
     let pulled_before = before.as_ref().and_then(|before| before.pulled.as_ref());
     let has_lost_records = verification.changed_since_s.is_none()
@@ -349,6 +342,13 @@ pub(super) fn run(
     }
     let totals = Installer::run(&earlier, &staging, places.new)?;
     opened_up.0.clear();
+    for path in &totals.rejected {
+        skipped += 1;
+        findings.omissions.add(path);
+        if skipped_paths.len() < NAMED_MAX {
+            skipped_paths.push(shown(path));
+        }
+    }
     if staging_dir.starts_with(places.new.join(FILES)) {
         sync(&File::open(places.new.join(FILES))?)?;
     }
@@ -417,13 +417,6 @@ fn warn_of(findings: &Findings) {
             shown(first)
         );
     }
-    if let Some(first) = &findings.first_too_long {
-        complain!(
-            "skipped {} devices, extended attributes or paths longer than 4,095 bytes, which this user or filesystem cannot create; the first begins with {}",
-            findings.too_long,
-            shown(&first[..first.len().min(SHOWN_BYTES_MAX)])
-        );
-    }
 }
 
 /// Names the entries that could not be fetched, and stages their earlier copies. Returns their number and the
@@ -443,7 +436,7 @@ fn skip_missing(fetcher: &Fetcher, omissions: &mut Omissions) -> anyhow::Result<
         };
         match copy {
             Some(copy) => {
-                let source = below(&fetcher.earlier.files, &copy.path);
+                let source = fetcher.earlier.place(&copy.path)?;
                 fetcher.staging.adopt(wanted.version.inode, &source, copy)?;
             }
             None => fetcher.staging.forget(wanted.version.inode)?,

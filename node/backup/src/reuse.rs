@@ -4,10 +4,12 @@
 
 use std::collections::HashSet;
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use jiff::Timestamp;
+use quorumfs_local::tree::Place;
 
 use super::local::below;
 use super::manifest::{Backup, Record};
@@ -46,7 +48,7 @@ impl Reusable {
 
     /// Returns the place of a file with the path, data and time of `record`. One with another time could not
     /// be shared.
-    pub(super) fn twin_of(&self, record: &Record) -> Option<PathBuf> {
+    pub(super) fn twin_of(&self, record: &Record) -> Option<Place> {
         record.digest?;
         let mut tried = HashSet::new();
         self.since(record.details.mtime.seconds).find_map(|backup| {
@@ -57,8 +59,14 @@ impl Reusable {
     }
 }
 
-fn file_in(backup: &Backup, path: &[u8], size: u64) -> Option<(PathBuf, fs::Metadata)> {
-    // Most lookups fail, which one system call shows.
-    let found = below(&backup.files, path).symlink_metadata().ok()?;
-    (found.is_file() && found.len() == size).then(|| backup.locate(path))?
+fn file_in(backup: &Backup, path: &[u8], size: u64) -> Option<(Place, fs::Metadata)> {
+    // Most lookups fail, which one system call shows unless the path is too long for it.
+    let fits = |found: &fs::Metadata| found.is_file() && found.len() == size;
+    let may_fit = below(&backup.files, path).symlink_metadata().map_or_else(
+        |error| error.kind() == ErrorKind::InvalidFilename,
+        |found| fits(&found),
+    );
+    may_fit
+        .then(|| backup.locate(path))?
+        .filter(|(_, found)| fits(found))
 }

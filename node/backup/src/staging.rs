@@ -6,9 +6,10 @@
 //! as a partial one, is compared with the cluster by blocks.
 //!
 //! Invariants: a later run trusts a record only if the filesystem was synced after it. A file that has
-//! another name, for example in a published generation, is never opened for writing.
+//! another name, for example in a published generation, is never opened for writing. On a filesystem that
+//! hides link counts, as sshfs does, the journal tells which files have none.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -39,6 +40,8 @@ enum Event {
     Forget(u64),
     /// The events before this offset are durable, with their files.
     Synced(u64),
+    /// Whether the file with this inode number has no other name.
+    Unshared(u64, bool),
 }
 
 struct Journal {
@@ -46,6 +49,8 @@ struct Journal {
     end: u64,
     /// The offsets of the events for inodes that are ready.
     ready: HashMap<u64, u64>,
+    /// The files that have no other name, if the filesystem hides link counts.
+    unshared: Option<HashSet<u64>>,
     synced_at: Instant,
     is_synced: bool,
 }
@@ -82,6 +87,7 @@ impl Staging {
         if !path.try_exists()? {
             create_private(&path)?;
         }
+        let mut unshared = HashSet::new();
         let (mut ready, mut synced, mut end) = (HashMap::new(), 0, 0);
         for (offset, event) in records::read_all(&path)?.map_while(Result::ok) {
             end = offset + records::encode(&event).len() as u64;
@@ -89,8 +95,14 @@ impl Staging {
                 Event::Ready(inode, _) => drop(ready.insert(inode, offset)),
                 Event::Forget(inode) => drop(ready.remove(&inode)),
                 Event::Synced(offset) => synced = offset.max(synced),
+                Event::Unshared(inode, true) => drop(unshared.insert(inode)),
+                Event::Unshared(inode, false) => drop(unshared.remove(&inode)),
             }
         }
+        let probe = dir.join("probe");
+        remove(&probe)?;
+        let hides_links = fs::hard_link(&path, &probe).is_ok() && probe.metadata()?.nlink() == 1;
+        remove(&probe)?;
         let file = File::options().read(true).write(true).open(&path)?;
         file.set_len(end)?;
         let outdated =
@@ -99,6 +111,7 @@ impl Staging {
             file,
             end,
             ready,
+            unshared: hides_links.then_some(unshared),
             synced_at: Instant::now(),
             is_synced: true,
         };
@@ -167,6 +180,33 @@ impl Staging {
         Ok(())
     }
 
+    /// Whether the file `inode`, whose status is `found`, may have another name.
+    pub(super) fn is_shared(&self, inode: u64, found: &fs::Metadata) -> bool {
+        let journal = self.journal.lock();
+        found.nlink() > 1
+            || journal
+                .unshared
+                .as_ref()
+                .is_some_and(|known| !known.contains(&inode))
+    }
+
+    /// Notes that the file `inode` is new, or that it is about to get another name.
+    pub(super) fn set_unshared(&self, inode: u64, is_unshared: bool) -> io::Result<()> {
+        let mut journal = self.journal.lock();
+        let is_news = match &mut journal.unshared {
+            Some(known) if is_unshared => known.insert(inode),
+            Some(known) => known.remove(&inode),
+            None => false,
+        };
+        if is_news {
+            journal.append(&Event::Unshared(inode, is_unshared))?;
+            if !is_unshared {
+                journal.file.sync_data()?;
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces the file `inode` with the one that `create` makes.
     fn replace<T>(&self, inode: u64, create: impl Fn(&Path) -> io::Result<T>) -> io::Result<T> {
         self.forget(inode)?;
@@ -182,13 +222,15 @@ impl Staging {
     }
 
     pub(super) fn create(&self, inode: u64) -> io::Result<File> {
-        self.replace(inode, create_private)
+        let file = self.replace(inode, create_private)?;
+        self.set_unshared(inode, true).map(|()| file)
     }
 
     /// Makes the existing entry at `source`, which `record` describes, ready as `inode`.
     pub(super) fn adopt(&self, inode: u64, source: &Path, record: Record) -> io::Result<()> {
         let number = |path: &Path| path.symlink_metadata().map(|found| found.ino()).ok();
         if record.version.kind == FileKind::File && number(&self.place(inode)) != number(source) {
+            self.set_unshared(inode, false)?;
             self.replace(inode, |place| fs::hard_link(source, place))
                 .or_else(|_| self.copy(inode, source))?;
         }
@@ -202,18 +244,25 @@ impl Staging {
         create_private_dirs(&place.with_file_name(""))?;
         remove(&copy)?;
         close(copy_sparse(source, &copy)?)?;
-        fs::rename(copy, place)
+        fs::rename(copy, place)?;
+        self.set_unshared(inode, true)
     }
 
     /// Opens the file `inode` for writing, if it exists and has no other name.
     pub(super) fn open_unshared(&self, inode: u64) -> io::Result<Option<File>> {
         self.forget(inode)?;
         let place = self.place(inode);
-        if if_exists(place.metadata())?.is_none_or(|found| found.nlink() > 1) {
+        if if_exists(place.metadata())?.is_none_or(|found| self.is_shared(inode, &found)) {
             return Ok(None);
         }
         let file = File::options().read(true).write(true).open(place)?;
         Ok((file.metadata()?.nlink() == 1).then_some(file))
+    }
+
+    /// Ends the use of the journal. On NFS and FUSE, a directory cannot be removed while a file in it is open.
+    pub(super) fn close(&self) -> io::Result<()> {
+        let closed = File::open(&self.dir)?;
+        close(std::mem::replace(&mut self.journal.lock().file, closed))
     }
 
     /// Syncs if the last sync is long ago.

@@ -3,6 +3,8 @@
 //! An incremental stream applies only to its base snapshot. After an interruption, `files` is a mix of both
 //! snapshots. A receiver cannot fetch what it lacks, so only a pull, or that stream again with complete files
 //! instead of deltas, can finish it.
+//!
+//! The tar stream is frozen: it keeps working as released, and gets no new features. Those go into the pull.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

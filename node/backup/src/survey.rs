@@ -12,14 +12,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use quorumfs_api::transfer::{Listed, Version};
-use quorumfs_local::tree::Entry;
+use quorumfs_local::tree::{Entry, Place};
 use quorumfs_proto::{FileKind, Name};
 use serde::{Deserialize, Serialize};
 
 use super::connection::Progress;
 use super::description::Description;
 use super::digest::Digest;
-use super::local::{child, is_real_directory, open_up};
+use super::local::{child, open_up};
 use super::manifest::{Backup, Record};
 use super::omissions::{Contents, Excluded, Omissions};
 use super::records::{self, Writer};
@@ -89,20 +89,18 @@ pub(super) struct Findings {
     /// The number of entries that differ from the manifest, and the first of them.
     pub(super) corrupt: u64,
     pub(super) corrupt_paths: Vec<Vec<u8>>,
-    /// The number of paths that are too long, and the first of them.
-    pub(super) too_long: u64,
-    pub(super) first_too_long: Option<Vec<u8>>,
     pub(super) omissions: Omissions,
 }
 
-/// The directories that an ordinary user had to open up. Dropping this closes them again.
+/// The directories that an ordinary user had to open up, and their backup. Dropping this closes them again.
 #[derive(Default)]
-pub(super) struct OpenedUp(pub(super) Vec<(PathBuf, Permissions)>);
+pub(super) struct OpenedUp(pub(super) Vec<(Vec<u8>, Permissions)>, PathBuf);
 
 impl Drop for OpenedUp {
     fn drop(&mut self) {
-        for (place, permissions) in self.0.drain(..).rev() {
-            if is_real_directory(&place) {
+        let backup = Backup::open(&self.1, None);
+        for (path, permissions) in self.0.drain(..).rev() {
+            if let Some((place, _)) = backup.locate(&path).filter(|(_, found)| found.is_dir()) {
                 let _ = fs::set_permissions(place, permissions);
             }
         }
@@ -119,7 +117,6 @@ pub(super) struct Survey<'a> {
     pub(super) verification: &'a Verification,
     /// Present if the earlier backup is updated in place.
     pub(super) opened_up: Option<&'a mut OpenedUp>,
-    pub(super) path_bytes_max: usize,
 }
 
 /// The state of a running survey.
@@ -170,7 +167,7 @@ impl Survey<'_> {
                 continue;
             };
             let path = joined(&path);
-            if current.as_ref() != Some(&path) && path.len() <= self.path_bytes_max {
+            if current.as_ref() != Some(&path) {
                 self.directory(&path, directory, &mut out)?;
                 if is_excluded {
                     self.keep_excluded(&path, &directory, &mut out)?;
@@ -178,15 +175,8 @@ impl Survey<'_> {
             }
             let entries = if is_excluded { Vec::new() } else { entries };
             for (name, version) in entries {
-                let is_parent_kept = path.len() <= self.path_bytes_max;
                 let path = child(&path, name.as_bytes());
-                if path.len() > self.path_bytes_max {
-                    if is_parent_kept {
-                        out.findings.omissions.add(&path);
-                    }
-                    out.findings.too_long += 1;
-                    out.findings.first_too_long.get_or_insert(path);
-                } else if version.kind == FileKind::Directory {
+                if version.kind == FileKind::Directory {
                     out.plan.push(&Step::Subdirectory(path))?;
                 } else {
                     let step = self.entry(path, version, &mut out)?;
@@ -209,14 +199,15 @@ impl Survey<'_> {
     }
 
     /// Returns the place of the earlier backup's directory at `path`, which can then be read.
-    fn enter(&mut self, path: &[u8]) -> io::Result<Option<PathBuf>> {
+    fn enter(&mut self, path: &[u8]) -> io::Result<Option<Place>> {
         let Some((place, found)) = self.earlier.locate(path).filter(|(_, found)| found.is_dir()) else {
             return Ok(None);
         };
         if let Some(opened_up) = &mut self.opened_up
             && let Some(permissions) = open_up(&place, &found)?
         {
-            opened_up.0.push((place.clone(), permissions));
+            opened_up.0.push((path.to_vec(), permissions));
+            opened_up.1.clone_from(&self.earlier.dir);
         }
         Ok(Some(place))
     }
@@ -429,10 +420,7 @@ impl Survey<'_> {
                 };
                 record.details.s3 = record.details.s3.or(s3_values.remove(&old));
                 out.carried += 1;
-                if new.len() > self.path_bytes_max {
-                    out.findings.too_long += 1;
-                    out.findings.first_too_long.get_or_insert(new);
-                } else if record.version.kind == FileKind::Directory {
+                if record.version.kind == FileKind::Directory {
                     out.plan.push(&Step::Subdirectory(new.clone()))?;
                     left.push((old, new, Some(record)));
                 } else if old == new {
@@ -455,10 +443,10 @@ impl Survey<'_> {
 
 /// Whether the entry at `place` has lost metadata that it once had.
 pub(super) fn is_altered(record: &Record, place: &Path) -> bool {
-    let has_target = || {
-        place
-            .read_link()
-            .is_ok_and(|target| target.as_os_str().as_bytes() == record.details.target)
+    let has_target = || match place.read_link() {
+        Ok(target) => target.as_os_str().as_bytes() == record.details.target,
+        // sshfs withholds targets that may lead out of its mount. A restore takes them from the manifest.
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
     };
     (record.is_stored
         && !Entry::open(place)

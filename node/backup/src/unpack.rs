@@ -8,6 +8,8 @@
 //! Invariant: an interrupted backup still contains every file that it had before. An entry is written
 //! completely before it replaces another. Removals wait until the end of the stream, because a removed file
 //! may reappear under a new name. Only [`Removal::First`] gives up this guarantee.
+//!
+//! The tar stream is frozen: it keeps working as released, and gets no new features. Those go into the pull.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
@@ -23,14 +25,14 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorumfs_api::transfer::Details;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::complain;
-use quorumfs_local::tree;
+use quorumfs_local::tree::{self, Directory, Place};
 use quorumfs_proto::{FileKind, Timestamp};
 use tar::{Entry, EntryType};
 
 use super::base::{Base, Unusable};
 use super::local::{
     BLOCK_BYTES, copy_ranges, copy_sparse, create_private, create_private_dirs, create_special,
-    has_own_filesystem, is_real_directory, is_root, is_zero, kind_of, open_own, open_up, remove, sync,
+    has_own_filesystem, is_root, is_zero, kind_of, open_own, open_up, remove, sync,
 };
 use super::s3_list::S3List;
 use super::{metadata, side_file};
@@ -54,6 +56,7 @@ pub enum Removal {
 /// A backup directory to which a stream is being applied.
 pub struct Tree {
     dir: PathBuf,
+    top: Directory,
     /// Holds the entry that is being received and those that were replaced. Located next to `files`, or
     /// inside it if `files` is a mount point.
     staging: PathBuf,
@@ -88,6 +91,7 @@ impl Tree {
         Ok(Tree {
             s3_list: S3List::new(&dir)?,
             has_side_file: dir.join(side_file::NAME).try_exists()?,
+            top: Directory::open(&dir)?,
             dir,
             staging,
             top_mtime,
@@ -138,7 +142,7 @@ impl Tree {
     fn remove_listed(&mut self) -> anyhow::Result<()> {
         for path in std::mem::take(&mut self.removed) {
             let path = self.inside(&path)?;
-            remove(&path).or_cannot("remove", &path)?;
+            remove(&self.place(&path)?).or_cannot("remove", &path)?;
         }
         Ok(())
     }
@@ -175,21 +179,19 @@ impl Tree {
 
     fn set_directories(&mut self) -> anyhow::Result<()> {
         while let Some((path, details)) = self.directories.pop() {
-            ensure!(
-                is_real_directory(&path),
-                "{} is no longer a directory",
-                path.display()
-            );
-            metadata::set(&details, &tree::Entry::open(&path)?).or_cannot("write", &path)?;
-            self.note_metadata(&path, &details)?;
+            let place = self.place(&path)?;
+            Directory::at(&place)
+                .and_then(|directory| metadata::set(&details, directory.entry()))
+                .or_cannot("write", &path)?;
+            self.note_metadata(&path, &place, &details)?;
         }
         Ok(())
     }
 
     /// Saves the metadata of the entry at `path` in the side file if the entry lacks some of it, and
     /// otherwise cancels earlier lines.
-    fn note_metadata(&mut self, path: &Path, details: &Details) -> anyhow::Result<()> {
-        let is_stored = metadata::is_stored(details, &tree::Entry::open(path)?)?;
+    fn note_metadata(&mut self, path: &Path, place: &Path, details: &Details) -> anyhow::Result<()> {
+        let is_stored = metadata::is_stored(details, &tree::Entry::open(place)?)?;
         if is_stored && !self.has_side_file {
             return Ok(());
         }
@@ -198,7 +200,7 @@ impl Tree {
         if !is_stored && is_root() {
             self.first_unstored.get_or_insert_with(|| path.to_path_buf());
         }
-        let saved = (!is_stored).then_some((kind_of(&path.symlink_metadata()?), details));
+        let saved = (!is_stored).then_some((kind_of(&place.symlink_metadata()?), details));
         let line = side_file::line(
             path.strip_prefix(self.dir.join("files"))?.as_os_str().as_bytes(),
             saved,
@@ -213,20 +215,15 @@ impl Tree {
         self.dir.as_os_str().len() + 1 + path.len() >= nix::libc::PATH_MAX as usize
     }
 
-    /// Maps a path in the stream to a local path, and checks that it is inside the backup.
+    /// Maps a path in the stream to the local path that names it in messages and in the staging directory.
     fn inside(&self, path: &[u8]) -> anyhow::Result<PathBuf> {
-        let path = plain(path)?;
-        // Rebuilding the path drops any trailing slash, which would make system calls follow a symbolic link.
-        let place: PathBuf = self.dir.components().chain(path.components()).collect();
-        let is_inside = place
-            .parent()
-            .is_some_and(|above| above.canonicalize().is_ok_and(|real| real == above));
-        ensure!(
-            is_inside,
-            "{} is not inside a directory of the backup",
-            path.display()
-        );
-        Ok(place)
+        Ok(self.dir.components().chain(plain(path)?.components()).collect())
+    }
+
+    fn place(&self, path: &Path) -> anyhow::Result<Place> {
+        let below = path.strip_prefix(&self.dir)?;
+        let place = self.top.place(below.as_os_str().as_bytes());
+        place.with_context(|| format!("{} is not inside a directory of the backup", below.display()))
     }
 
     fn write(&mut self, path: &Path, member: &mut Entry<'_, impl Read>) -> anyhow::Result<()> {
@@ -235,23 +232,24 @@ impl Tree {
             kind.is_dir() || path != self.dir.join("files"),
             "the root of a snapshot must be a directory"
         );
+        let place = self.place(path)?;
         self.s3_list
             .note(&member.path_bytes(), kind.is_dir(), metadata.s3.as_deref())?;
-        let found = path.symlink_metadata().ok();
+        let found = place.symlink_metadata().ok();
         let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
         if was_directory && let Some(found) = &found {
-            open_up(path, found)?;
+            open_up(&place, found)?;
         }
         if found.is_some() && was_directory != kind.is_dir() {
-            self.keep(path, |from, to| fs::rename(from, to))?;
-            remove(path)?;
+            self.keep(path, |to| fs::rename(&place, to))?;
+            remove(&place)?;
         }
         if kind.is_dir() {
             if !was_directory {
-                create_private_dirs(path)?;
+                create_private_dirs(&place)?;
                 // Root needs no permissions, so even a killed receiver leaves the directory with its own.
                 if is_root() {
-                    metadata::set(&metadata, &tree::Entry::open(path)?)?;
+                    metadata::set(&metadata, &tree::Entry::open(&place)?)?;
                 }
             }
             self.directories.push((path.to_path_buf(), metadata));
@@ -265,18 +263,18 @@ impl Tree {
         if found.is_some() && !was_directory {
             // The old file may reappear under another name later in the stream, as after log rotation. Fall
             // back to a rename on filesystems without hard links.
-            self.keep(path, |from, to| {
-                fs::hard_link(from, to).or_else(|_| fs::rename(from, to))
+            self.keep(path, |to| {
+                fs::hard_link(&place, to).or_else(|_| fs::rename(&place, to))
             })?;
         }
         if !is_created {
             self.skipped += 1;
-            return Ok(remove(path)?);
+            return Ok(remove(&place)?);
         }
-        fs::rename(&incoming, path)?;
+        fs::rename(&incoming, &place)?;
         // A rename does nothing if both names are links to one file.
         remove(&incoming)?;
-        self.note_metadata(path, &metadata)
+        self.note_metadata(path, &place, &metadata)
     }
 
     /// Returns the path of `name` in the staging directory, creating that directory if necessary.
@@ -287,7 +285,7 @@ impl Tree {
 
     /// Saves the entry at `path` in the staging directory until the stream ends, unless an earlier attempt
     /// already saved that path. Does nothing with `Removal::First`.
-    fn keep(&self, path: &Path, transfer: impl FnOnce(&Path, &Path) -> io::Result<()>) -> io::Result<()> {
+    fn keep(&self, path: &Path, transfer: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
         if self.removal == Removal::First {
             return Ok(());
         }
@@ -295,7 +293,7 @@ impl Tree {
         create_private_dirs(&kept.with_file_name(""))?;
         match kept.symlink_metadata() {
             Ok(_) => Ok(()),
-            Err(_) => transfer(path, &kept),
+            Err(_) => transfer(&kept),
         }
     }
 
@@ -308,7 +306,7 @@ impl Tree {
 
     /// Locates `base`, which is in the staging directory if this stream has replaced it or one of its
     /// ancestors.
-    fn find(&self, base: &Base) -> anyhow::Result<PathBuf> {
+    fn find(&self, base: &Base) -> anyhow::Result<Place> {
         let mut place = self.dir.clone();
         let mut original = self.dir.clone();
         for name in plain(&base.path)? {
@@ -320,10 +318,7 @@ impl Tree {
                 place.join(name)
             };
         }
-        ensure!(
-            place.canonicalize()? == place,
-            "its path contains a symbolic link"
-        );
+        let place = self.place(&place)?;
         base.verify(&place)?;
         Ok(place)
     }
@@ -389,12 +384,13 @@ impl Tree {
             member.link_name_bytes().unwrap_or_default().into_owned(),
         );
         match kind {
-            // A hard link to a device that was skipped.
-            EntryType::Link if !is_root() && self.inside(&target)?.symlink_metadata().is_err() => {
-                return Ok(false);
-            }
             EntryType::Link => {
-                fs::hard_link(self.inside(&target)?, path)?;
+                let first = self.place(&self.inside(&target)?)?;
+                // A hard link to a device that was skipped.
+                if !is_root() && first.symlink_metadata().is_err() {
+                    return Ok(false);
+                }
+                fs::hard_link(first, path)?;
                 return Ok(true);
             }
             EntryType::Regular | EntryType::GNUSparse => {
@@ -501,8 +497,9 @@ mod tests {
     fn no_path_of_a_stream_leads_out_of_the_backup() {
         let dir = tempfile::tempdir().unwrap();
         let tree = Tree::new(dir.path(), "staging", Removal::Last).unwrap();
-        fs::create_dir(tree.inside(b"files").unwrap()).unwrap();
-        std::os::unix::fs::symlink("..", tree.inside(b"files/up").unwrap()).unwrap();
+        let place = |path: &[u8]| tree.place(&tree.inside(path)?);
+        fs::create_dir(place(b"files").unwrap()).unwrap();
+        std::os::unix::fs::symlink("..", place(b"files/up").unwrap()).unwrap();
         for path in [
             "",
             "snapshot.json",
@@ -511,9 +508,9 @@ mod tests {
             "files/..",
             "files/up/x",
         ] {
-            assert!(tree.inside(path.as_bytes()).is_err(), "{path}");
+            assert!(place(path.as_bytes()).is_err(), "{path}");
         }
-        remove(&tree.inside(b"files/up/").unwrap()).unwrap();
+        remove(&place(b"files/up/").unwrap()).unwrap();
         assert!(dir.path().join("files").is_dir());
     }
 }

@@ -80,6 +80,16 @@ impl Directory {
         Ok(directory)
     }
 
+    /// Opens the directory at `place`, which must not be a symbolic link itself.
+    pub fn at(place: &Path) -> io::Result<Directory> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        Ok(Directory(Entry::new(rustix::fs::open(
+            place,
+            flags,
+            Mode::empty(),
+        )?)))
+    }
+
     /// Opens the directory at the relative `path`, which may be empty. Fails with
     /// [`ErrorKind::NotADirectory`] at a symbolic link.
     pub fn below(&self, path: &[u8]) -> io::Result<Directory> {

@@ -329,6 +329,62 @@ fn limits_of_ext4_stop_nothing() {
 }
 
 #[test]
+fn long_paths_are_backed_up() {
+    on_mount(
+        "backup-long",
+        r#"deep() { python3 -c "import os; os.chdir('$1'); [(os.makedirs('d' * 200, exist_ok=True), os.chdir('d' * 200)) for _ in range(25)]; $2"; }
+        has() { deep $1 "assert os.listdir() == ['$2'] and open('$2').read() == 'text'"; }
+        deep $m "open('old', 'w').write('text')"; set_up vault --keep 1; quorumfs backup run vault; has vault/latest/files old
+        quorumfs snapshot send $(quorumfs snapshot create one) --to plain; first=$(realpath vault/latest)
+        deep $m "os.rename('old', 'new')"; quorumfs backup run vault; quorumfs backup verify vault
+        has vault/latest/files new; test ! -e $first; test ! -e vault/.removing
+        quorumfs snapshot send $(quorumfs snapshot create two) --to plain; has plain/files new
+        rm -r $m/d*; quorumfs snapshot send $(quorumfs snapshot create three) --to plain; rmdir plain/files"#,
+    );
+}
+
+#[test]
+fn ntfs_skips_only_rejected_names() {
+    on_mount(
+        "backup-ntfs",
+        r#"truncate -s 16M image; mkntfs -FQq image; mkdir disk; ntfs-3g image disk; trap 'umount -l disk' EXIT
+        echo text >$m/file; ln $m/file $m/twin; ln -s file $m/link; set_up disk/vault --keep 2
+        for night in 1 2 3; do echo $night >$m/night; quorumfs backup run vault; done
+        test $(ls disk/vault | grep -c Z$) = 2; quorumfs backup verify vault; diff -r $m disk/vault/latest/files
+        bad=$(printf '\377'); mkdir -p $m/$bad/inner; touch $m/$bad/inner/file $m/file$bad; echo 4 >$m/night
+        fails rejects quorumfs backup run vault; grep -E '"skipped": ?2' disk/vault/latest/snapshot.json
+        grep 4 disk/vault/latest/files/night; rm -r $m/$bad $m/file$bad; quorumfs backup run vault"#,
+    );
+}
+
+#[test]
+fn colliding_name_replaces_nothing() {
+    on_mount(
+        "backup-collision",
+        r#"truncate -s 16M image; mkntfs -FQq image; mkdir disk; lowntfs-3g -o ignore_case image disk; trap 'umount -l disk' EXIT
+        send() { quorumfs snapshot send $(quorumfs snapshot create $1) --to disk/plain; }
+        echo small >$m/a; mkdir $m/d; send one; echo capital >$m/A; mkdir $m/D; touch $m/D/file
+        fails collides send two; grep small disk/plain/files/a; test ! -e disk/plain/files/d/file
+        rm -r $m/a $m/d; send three; grep capital disk/plain/files/A; test -e disk/plain/files/D/file"#,
+    );
+}
+
+/// sshfs hides link counts, and applies the metadata of a symbolic link to its target.
+#[test]
+fn sshfs_changes_no_earlier_generation() {
+    on_mount(
+        "backup-sshfs",
+        r#"printf '#!/bin/sh\nexec /usr/lib/openssh/sftp-server' >serve; chmod +x serve; mkdir disk far
+        sshfs -o ssh_command=$PWD/serve localhost:$PWD/far disk; trap 'umount -l disk' EXIT
+        touch -d @1000 outside; ln -s $PWD/outside $m/link; ln -s absent $m/dangling
+        echo text >$m/file; chmod 644 $m/file; set_up disk/vault --keep 2; quorumfs backup run vault; first=$(realpath far/vault/latest)
+        chmod 600 $m/file; quorumfs backup run vault; test $(stat -c %a $first/files/file) = 644
+        second=$(realpath far/vault/latest); quorumfs backup run vault; test far/vault/latest/files/file -ef $second/files/file
+        test ! -e $first; quorumfs backup verify vault; test $(stat -c %Y outside) = 1000"#,
+    );
+}
+
+#[test]
 fn adopted_backup_resumes_and_stays_unchanged() {
     on_mount(
         "backup-adopted",

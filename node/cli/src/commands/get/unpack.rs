@@ -4,24 +4,28 @@
 //! archive now has a file or directory, and anyone with write access to the source could have chosen its
 //! target. When a regular file replaces another, the old file stays intact until the new one is complete.
 
+use std::borrow::Cow;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, ensure};
+use anyhow::{anyhow, ensure};
 use nix::libc::{S_IRWXU, S_ISGID};
+use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::tar_members::TarStream;
+use quorumfs_local::tree::{Directory, Draft, Place};
 
 /// An unpacked directory, with the attributes to set once all its entries are written.
-struct Directory {
+struct Unpacked {
     path: PathBuf,
     mode: u32,
     mtime: Option<SystemTime>,
 }
 
-impl Directory {
+impl Unpacked {
     fn finish(&self, place: &Path) -> io::Result<()> {
         let timed = self
             .mtime
@@ -50,68 +54,83 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
         to.to_path_buf()
     };
     // Set directory modes last, children first, because a mode may deny the owner access.
+    let top = Directory::at(&top)?;
     while let Some(directory) = directories.pop() {
         let below_top: PathBuf = directory.path.components().skip(1).collect();
-        directory.finish(&top.join(below_top))?;
+        directory.finish(top.below(below_top.as_os_str().as_bytes())?.entry().path())?;
     }
     Ok(())
 }
 
-/// Unpacks `stream` into `dir`, and returns the archive's directories, parents first. There is at least one.
-fn unpack_into(stream: impl Read, dir: &Path) -> anyhow::Result<Vec<Directory>> {
-    let (dir, mut directories) = (dir.canonicalize()?, Vec::<Directory>::new());
+fn place_of(dir: &Directory, path: &Path) -> io::Result<Place> {
+    dir.place(PathBuf::from_iter(path).as_os_str().as_bytes())
+}
+
+/// Unpacks `stream` into `to`, and returns the archive's directories, parents first. There is at least one.
+fn unpack_into(stream: impl Read, to: &Path) -> anyhow::Result<Vec<Unpacked>> {
+    let dir = Directory::open(to)?;
+    let mut directories = Vec::<Unpacked>::new();
     for member in TarStream::new(stream).members()? {
         let mut member = member?;
         let path = member.path()?.into_owned();
-        let place: PathBuf = dir.components().chain(path.components()).collect();
-        let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
+        let kind = member.header().entry_type();
         // Attributes are later applied by path relative to the first directory, so it must be the only
         // top-level entry.
         let is_in_top = match directories.first() {
             Some(top) => path.starts_with(&top.path),
-            None => member.header().entry_type().is_dir() && path.components().count() == 1,
+            None => kind.is_dir() && path.components().count() == 1,
         };
-        let parent = place
-            .parent()
-            .filter(|parent| is_plain && is_in_top && parent.starts_with(&dir));
-        let parent =
-            parent.with_context(|| format!("{} is outside the downloaded directory", path.display()))?;
         ensure!(
-            parent.canonicalize()? == parent,
-            "{} is below a symbolic link",
+            is_in_top,
+            "{} is outside the downloaded directory",
             path.display()
         );
-        if member.header().entry_type().is_file() && place.is_file() {
-            let beside = tempfile::NamedTempFile::new_in(parent)?.into_temp_path();
-            member.unpack(&beside)?;
-            beside.persist(&place)?;
-            continue;
-        }
-        if !member.header().entry_type().is_dir() {
-            member.unpack_in(&dir)?;
+        let place = place_of(&dir, &path).or_cannot("write", &path)?;
+        let found = if_exists(place.symlink_metadata()).or_cannot("write", &path)?;
+        if !kind.is_dir() {
+            let draft = found.map(|_| place.directory().draft()).transpose()?;
+            let new = draft.as_ref().map_or(&*place, Draft::place);
+            let first = member.link_name()?.map(Cow::into_owned);
+            match first.filter(|_| kind.is_hard_link()) {
+                Some(first) => fs::hard_link(place_of(&dir, &first)?, new).or_cannot("write", &path)?,
+                // The library's messages contain the place.
+                None => drop(member.unpack(new).map_err(|error| {
+                    let text = format!("{:#}", anyhow!(error));
+                    anyhow!(text.replace(&*new.to_string_lossy(), &to.join(&path).to_string_lossy()))
+                })?),
+            }
+            draft
+                .map_or(Ok(()), |draft| draft.replace(&place))
+                .or_cannot("write", &path)?;
             continue;
         }
         if place.is_symlink() {
             ensure!(
-                parent != dir,
+                !directories.is_empty(),
                 "{} is a symbolic link; specify its target instead, or remove it",
-                place.display()
+                to.join(PathBuf::from_iter(&path)).display()
             );
             fs::remove_file(&place)?;
         }
-        let is_new = !place.exists();
-        fs::create_dir_all(&place).with_context(|| format!("cannot create {}", place.display()))?;
-        let found = place.metadata()?.permissions().mode();
-        if found & S_IRWXU != S_IRWXU {
-            fs::set_permissions(&place, Permissions::from_mode(found | S_IRWXU))?;
+        let mode = member.header().mode()? & 0o777;
+        fs::create_dir_all(&place).or_cannot("create", &path)?;
+        let present = place.metadata()?.permissions().mode();
+        // A new private directory must not be open to others while it is filled.
+        let is_new = !found.is_some_and(|found| found.is_dir());
+        let open = S_IRWXU
+            | if is_new {
+                mode | (present & S_ISGID)
+            } else {
+                present
+            };
+        if open != present {
+            fs::set_permissions(
+                Directory::at(&place)?.entry().path(),
+                Permissions::from_mode(open),
+            )?;
         }
-        let (mode, mtime) = (member.header().mode()? & 0o777, member.header().mtime()?);
-        if is_new {
-            // A private directory must not be open to others while it is filled.
-            fs::set_permissions(&place, Permissions::from_mode(mode | S_IRWXU | (found & S_ISGID)))?;
-        }
-        let mtime = UNIX_EPOCH.checked_add(Duration::from_secs(mtime));
-        directories.push(Directory { path, mode, mtime });
+        let mtime = UNIX_EPOCH.checked_add(Duration::from_secs(member.header().mtime()?));
+        directories.push(Unpacked { path, mode, mtime });
     }
     ensure!(!directories.is_empty(), "the archive is empty");
     Ok(directories)
