@@ -159,6 +159,7 @@ mod setup {
 mod snapshots {
     mod management;
     mod omissions;
+    mod protection;
     mod ransomware;
     mod undo;
     mod views;

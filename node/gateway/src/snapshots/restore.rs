@@ -1,6 +1,7 @@
 //! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if
 //! the client disconnects.
 
+mod protection;
 mod rebuild;
 mod spared;
 mod survey;
@@ -14,6 +15,7 @@ use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, UnfinishedMount, Version};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
+use self::protection::Protection;
 use self::rebuild::{Rebuild, RestoreCommands};
 use self::spared::Spared;
 use self::survey::{Preview, QuotaForecast, Survey};
@@ -34,7 +36,8 @@ use crate::files::{MountCertificate, Unprivileged};
 ///
 /// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken.
 /// `/copies` reports the progress. An administrator's restore to the original path also revives the mount
-/// tokens and the public access of deleted directories.
+/// tokens and the public access of deleted directories. No restore lifts a public access block, and a token
+/// with a fixed owner keeps the owner, mode and ACLs of existing entries.
 #[utoipa::path(
     post,
     path = "/restore/{*path}",
@@ -76,12 +79,14 @@ pub(crate) async fn restore(
     let depth = usize::from(request.depth.unwrap_or(0))
         .max(home.len())
         .min(path.len());
-    let version = choose(
-        &request,
-        access.versions(&path, depth).await?,
-        &path,
-        present.as_ref(),
-    )?;
+    let versions = access.versions(&path, depth).await?;
+    let newest = present
+        .iter()
+        .chain(versions.iter().flat_map(|version| &version.found))
+        .next()
+        .map(|newest| newest.inode);
+    let keeps_permissions = access.caller.owner.is_some();
+    let version = choose(&request, versions, &path, present.as_ref(), keeps_permissions)?;
     if to != path && fs_result(access.resolve(&to).await)?.is_ok() {
         return Err(ErrorCode::Exists
             .because(format!("'/{}' already exists", display_names(&to)))
@@ -115,6 +120,8 @@ pub(crate) async fn restore(
         .copies
         .begin(&path_in(&version, &path), &to)?;
     let rebinds = access.has_identities && to == path && unprivileged.is_none() && mount.is_none();
+    let source = version.found.as_ref().map(|found| found.inode);
+    let protection = Protection::of(&access, version.snapshot.id, source.zip(newest)).await?;
     let commands = RestoreCommands {
         access,
         source: version.snapshot.id,
@@ -124,6 +131,7 @@ pub(crate) async fn restore(
         commands: commands.clone(),
         listed,
         spared,
+        protection,
         is_privileged: unprivileged.is_none(),
         linked: Default::default(),
         removed: Default::default(),
@@ -148,6 +156,7 @@ fn choose(
     all: Vec<Version>,
     path: &[Name],
     present: Option<&Attributes>,
+    keeps_permissions: bool,
 ) -> Result<Version, ApiError> {
     const HINT: &str = "`quorumfs history PATH` lists the versions, and --at chooses one";
     let missing = |message: String| ErrorCode::NoVersion.because(message).hint(HINT);
@@ -177,7 +186,12 @@ fn choose(
             return Err(ErrorCode::VersionRequired.because(message).hint(HINT));
         }
         (None, None) => {
-            let differs = |found: &Attributes| present.is_none_or(|present| !is_same_version(present, found));
+            let data = |of: &Attributes| (of.inode.in_present(), of.content_version);
+            let differs = |found: &Attributes| match present {
+                Some(present) if keeps_permissions => data(present) != data(found),
+                Some(present) => !is_same_version(present, found),
+                None => true,
+            };
             let found = all.find(|version| version.found.as_ref().is_some_and(differs));
             found.ok_or_else(|| {
                 missing(format!(
@@ -248,6 +262,7 @@ async fn run(
         let saved = access.create_dated("-before-restore", SnapshotKind::BeforeRestore);
         let (saved, unfinished) = saved.await?;
         require_saved(&access, to, &unfinished).await?;
+        rebuild.protection.saved = Some(saved.id);
         replaced_in = Some(saved);
         other = fs_result(access.resolve(to).await)?.ok();
     }

@@ -7,6 +7,9 @@
 //! Invariant: nothing is removed before its replacement is complete. A replacement is built without a name,
 //! and takes the name in one command. Entries that are not in the snapshot are removed last, because they may
 //! be renamed versions of entries that are.
+//!
+//! Invariant: a new entry has its final permissions as soon as it has a name, because a repeated restore may
+//! keep them.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -26,6 +29,7 @@ use quorumfs_proto::{
 use quorumfs_runtime::Retry;
 use tokio::sync::Mutex;
 
+use super::protection::{Guarded, Guards, Protection, SET_ID_BITS};
 use super::spared::Spared;
 use crate::files::access::{Access, Xattrs, if_present};
 use crate::files::copying::{
@@ -37,7 +41,6 @@ use crate::files::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
 
 /// The maximum number of operations that one entry adds to a command.
 const ENTRY_OPERATIONS: usize = 3;
-const SET_ID_BITS: u16 = 0o6000;
 /// How long a command is repeated after ENOSPC. The reserve recovers when the nodes flush their metadata and
 /// purge their logs.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
@@ -51,7 +54,9 @@ const REPORTED_COPIES_MAX: usize = 4096;
 /// An entry to create or replace.
 struct Entry {
     name: Name,
+    /// The inode in the snapshot, with the owner and mode that its copy gets.
     wanted: Attributes,
+    guards: Guards,
     replaces: bool,
     /// The live inode to link, once it is complete.
     inode: Option<InodeNumber>,
@@ -82,6 +87,7 @@ pub(crate) struct Rebuild {
     pub(crate) commands: RestoreCommands,
     pub(crate) listed: Arc<CopyProgress>,
     pub(crate) spared: Spared,
+    pub(super) protection: Protection,
     /// Whether to also restore setuid and setgid bits, file capabilities and `trusted.` attributes.
     pub(crate) is_privileged: bool,
     /// Maps each hard-linked file in the snapshot to its live inode.
@@ -96,7 +102,7 @@ impl Rebuild {
     /// Restores one entry. Returns it if it is a directory whose contents remain to be restored.
     pub(crate) async fn name(&self, parent: InodeNumber, pair: Pair) -> Result<Option<Directory>, CallError> {
         let mut batch = Batch::default();
-        self.add(&mut batch, parent, pair).await?;
+        self.add(&mut batch, None, parent, pair).await?;
         self.send(&mut batch, parent, Vec::new()).await?;
         Ok(batch.below.pop())
     }
@@ -159,7 +165,7 @@ impl Rebuild {
             }
         }
         let mut operations = self.removals(wanted, parent, names).await?;
-        operations.push(self.set_attributes(wanted, parent));
+        operations.push(self.finish_directory(wanted, parent));
         self.apply(operations).await.map(drop)
     }
 
@@ -193,7 +199,14 @@ impl Rebuild {
         Ok(then.is_some_and(|then| then.content_version == entry.content_version))
     }
 
-    async fn add(&self, batch: &mut Batch, parent: InodeNumber, pair: Pair) -> Result<(), CallError> {
+    /// Adds `pair` to the batch of the live directory `parent`, which is being filled from `directory`.
+    async fn add(
+        &self,
+        batch: &mut Batch,
+        directory: Option<InodeNumber>,
+        parent: InodeNumber,
+        pair: Pair,
+    ) -> Result<(), CallError> {
         if let Some((wanted, present)) = pair.directories() {
             batch
                 .below
@@ -207,17 +220,30 @@ impl Rebuild {
             return Ok(());
         };
         let (source, replaces) = (wanted.inode, pair.other.is_some());
-        let linked = if is_hard_linked(&wanted) {
+        let mut linked = if is_hard_linked(&wanted) {
             Some(self.linked.lock().await)
         } else {
             None
         };
         let mut inode = linked.as_ref().and_then(|linked| linked.get(&source).copied());
-        if pair.other.is_some_and(|present| Some(present.inode) == inode) {
+        let present = pair.other.as_ref();
+        if present.is_some_and(|present| Some(present.inode) == inode) {
             return Ok(());
         }
+        if let Some(target) = inode
+            && !self.protection.may_link(present, target).await?
+        {
+            (inode, linked) = (None, None);
+        }
+        let place = (directory, &pair.name);
+        let Guarded {
+            attributes: wanted,
+            guards,
+        } = self.protection.for_new(place, &wanted, present).await?;
+        // Guards can be large, so a command carries those of only one entry.
+        let fills_command = wanted.kind != FileKind::File && !guards.is_empty();
         if wanted.kind == FileKind::Directory && replaces {
-            let made = self.build_directory(parent, &wanted).await?;
+            let made = self.build_directory(parent, &wanted, &guards).await?;
             inode = Some(made.inode);
             batch.detached.push(made);
         } else if wanted.kind == FileKind::File && inode.is_none() {
@@ -226,6 +252,7 @@ impl Rebuild {
         batch.entries.push(Entry {
             name: pair.name,
             wanted,
+            guards,
             replaces,
             inode,
         });
@@ -238,6 +265,8 @@ impl Rebuild {
                     .await?
                     .map(|made| (source, made)),
             );
+        } else if fills_command {
+            self.send(batch, parent, Vec::new()).await?;
         }
         Ok(())
     }
@@ -247,12 +276,15 @@ impl Rebuild {
         &self,
         parent: InodeNumber,
         wanted: &Attributes,
+        guards: &Guards,
     ) -> Result<Detached<Client>, CallError> {
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),
             inode: self.new_inode(NewKind::Directory, wanted),
         };
-        let (_, mut made) = self.commands.apply_detached(vec![create]).await?;
+        let mut operations = vec![create, self.set_attributes(wanted, Target::Created(0))];
+        operations.extend(guards.operations(Target::Created(0)));
+        let (_, mut made) = self.commands.apply_detached(operations).await?;
         let made = made.pop().ok_or(CallError::Rejected(FsError::Io))?;
         self.copy_xattrs(wanted, made.inode).await?;
         self.tree(Directory::new(made.inode, wanted, None)).await?;
@@ -277,6 +309,7 @@ impl Rebuild {
         for (number, (entry, made)) in files.into_iter().zip(made).enumerate() {
             self.finish_copy(&entry.wanted, &outcome, number * ENTRY_OPERATIONS)
                 .await?;
+            self.set_guards(&entry.guards, made.inode).await?;
             entry.inode = Some(made.inode);
             batch.detached.push(made);
         }
@@ -321,7 +354,8 @@ impl Rebuild {
                     inode,
                     existing,
                 };
-                self.begin_copy(&mut operations, &entry.wanted, create).await?;
+                let index = self.begin_copy(&mut operations, &entry.wanted, create).await?;
+                operations.extend(entry.guards.operations(Target::Created(index as u16)));
             }
         }
         operations.extend(last);
@@ -360,9 +394,31 @@ impl Rebuild {
         Operation::SetAttributes { inode, changes }
     }
 
+    /// Returns the operation that sets the attributes of a directory after its entries have changed.
+    fn finish_directory(&self, wanted: &Attributes, inode: Target) -> Operation {
+        if !self.protection.keeps_permissions() {
+            return self.set_attributes(wanted, inode);
+        }
+        let changes = AttributeChanges {
+            atime: Some(SetTime::At(wanted.atime)),
+            mtime: Some(SetTime::At(wanted.mtime)),
+            ..AttributeChanges::default()
+        };
+        Operation::SetAttributes { inode, changes }
+    }
+
+    async fn set_guards(&self, guards: &Guards, inode: InodeNumber) -> Result<(), CallError> {
+        if !guards.is_empty() {
+            self.apply(guards.operations(Target::Inode(inode))).await?;
+        }
+        Ok(())
+    }
+
     /// Returns the operation that gives `to` the ETag and the headers that S3 showed for `wanted`.
     pub(crate) fn set_object(&self, wanted: &Attributes, to: InodeNumber) -> Option<Operation> {
-        self.commands.access.has_objects.then_some(Operation::SetObject {
+        // S3 removes an implicit directory when it becomes empty, and its permissions with it.
+        let applies = self.commands.access.has_objects && !self.protection.is_customized(wanted);
+        applies.then_some(Operation::SetObject {
             inode: Target::Inode(to),
             change: ObjectChange::Restore { from: wanted.inode },
         })
@@ -372,12 +428,17 @@ impl Rebuild {
         self.is_privileged || is_unprivileged_xattr(name)
     }
 
-    /// Replaces the extended attributes of `present` with those of `wanted`.
+    /// Replaces the extended attributes of `present` with those of `wanted`, except for kept guards.
     async fn replace_xattrs(&self, wanted: &Attributes, present: &Attributes) -> Result<(), CallError> {
         let (inode, values) = (Target::Inode(present.inode), self.access().xattrs(wanted).await?);
+        let guards = self.protection.for_existing(wanted, present).await?;
+        self.set_guards(&guards, present.inode).await?;
         if present.xattr_count > 0 {
             for name in self.access().query(Query::xattr_names(present.inode)).await? {
-                if self.may_set(&name) && values.iter().all(|(stays, _)| *stays != name) {
+                if self.may_set(&name)
+                    && !self.protection.keeps(&name)
+                    && values.iter().all(|(stays, _)| *stays != name)
+                {
                     self.apply(vec![Operation::RemoveXattr { inode, name }]).await?;
                 }
             }
@@ -412,7 +473,7 @@ impl Copier for Rebuild {
                 continue;
             }
             has_changed |= pair.directories().is_none() && !pair.is_unchanged();
-            self.add(&mut batch, inode, pair).await?;
+            self.add(&mut batch, Some(wanted.inode), inode, pair).await?;
             if batch.entries.len() * ENTRY_OPERATIONS >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
                 self.send(&mut batch, inode, Vec::new()).await?;
             }
@@ -420,7 +481,7 @@ impl Copier for Rebuild {
         // Set the directory's attributes last, because changing its entries updates its mtime.
         let mut last = Vec::new();
         if has_changed {
-            last.push(self.set_attributes(&wanted, Target::Inode(inode)));
+            last.push(self.finish_directory(&wanted, Target::Inode(inode)));
             // In the other order, a change of the mode or owner would remove the mark of an implicit
             // directory.
             last.extend(self.set_object(&wanted, inode));
@@ -451,7 +512,7 @@ impl Copier for Rebuild {
     }
 
     fn select_xattrs(&self, _: &Attributes, xattrs: &mut Xattrs) {
-        xattrs.retain(|(name, _)| self.may_set(name));
+        xattrs.retain(|(name, _)| self.may_set(name) && !Guards::include(name));
     }
 }
 
