@@ -53,23 +53,41 @@ export function Deleted({ entries: [{ url }], ...rest }) {
     none="The snapshots contain no deleted items for this folder." more=${total > deleted?.length && `The last ${number(deleted.length)} of ${number(total)}`} ...${rest} />`;
 }
 
+/** Describes what a restore would change, from its dry run. Returns null until that has ended. */
+function useForecast(url, request, isNeeded) {
+  const [forecast, setForecast] = useState({}), key = JSON.stringify([url, request]);
+  useEffect(() => {
+    if (!isNeeded) return undefined;
+    let isCurrent = true;
+    post(`/restore/${url}`, { ...request, dry_run: true }).then(
+      plan => `This restores ${counted(plan.entries, 'entry', 'entries')} (${bytes(plan.bytes)}) and removes ${counted(plan.removed, 'entry', 'entries')}${plan.removed ? ', counting a folder with its contents as one' : ''}.`,
+      error => `The changes could not be counted: ${explained(error)}`,
+    ).then(text => isCurrent && setForecast({ key, text }));
+    return () => { isCurrent = false; };
+  }, [key, isNeeded]);
+  return forecast.key === key ? forecast.text : null;
+}
+
 /** Restores an entry whose URL leads into a snapshot. */
 export function Restore({ entries: [entry], onChanged, onClose }) {
   const { url, snapshot, depth } = inSnapshot(entry.url), name = nameOf(url), { exists, problem } = usePast(url);
   const [, stem, ending = ''] = entry.isFolder ? [name, name] : name.match(/^(.+?)(\.[^.]+)?$/s);
   const beside = `${stem} (${snapshot})${ending}`, hasBeside = url && `${url}/` !== permitted.home;
-  const restore = async form => {
-    const to = form.get('place') === 'beside' ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
+  const [keepsBoth, setKeepsBoth] = useState(false);
+  const to = keepsBoth ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
+  const forecast = useForecast(url, { snapshot, depth, to }, entry.isFolder);
+  const restore = async () => {
     const done = await post(`/restore/${url}`, { snapshot, depth, to });
     const skipped = done.excluded.length ? ` Skipped (excluded from snapshots): /${done.excluded.join(', /')}.` : '';
     const suspended = (done.public_buckets ?? []).filter(bucket => !bucket.served).map(bucket => ` The public bucket /${bucket.path} is not served; "quorumfs public list" shows why.`).join('');
     onChanged(`${to ? beside : name} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.${skipped}${suspended}`);
   };
   if (exists === undefined && !problem) return null;
-  return html`<${FormDialog} title=${`Restore ${name}?`} verb="Restore" action=${restore} onClose=${onClose}>
+  return html`<${FormDialog} title=${`Restore ${name}?`} verb="Restore" action=${restore} isWaiting=${entry.isFolder && !forecast} onClose=${onClose}>
     <p>It will be restored as it was ${entry.seen ? `at ${time(entry.seen)}` : `in the snapshot ${snapshot}`}.</p>
     ${exists !== false && html`
-      <label class="choice"><input type="radio" name="place" value="replace" defaultChecked /><span>Replace the current version${entry.isFolder && ' and remove entries added since'}. The replaced version remains available under “Earlier versions”.</span></label>
-      ${hasBeside && html`<label class="choice"><input type="radio" name="place" value="beside" /><span>Keep both, and restore this version as <b>${beside}</b></span></label>`}`}
+      <label class="choice"><input type="radio" name="place" checked=${!keepsBoth} onChange=${() => setKeepsBoth(false)} /><span>Replace the current version${entry.isFolder && ' and remove entries added since'}. The replaced version remains available under “Earlier versions”.</span></label>
+      ${hasBeside && html`<label class="choice"><input type="radio" name="place" checked=${keepsBoth} onChange=${() => setKeepsBoth(true)} /><span>Keep both, and restore this version as <b>${beside}</b></span></label>`}`}
+    ${entry.isFolder && html`<p role="status">${forecast ?? 'Counting the changes…'}</p>`}
     <${Copies} keepsPolling /></${FormDialog}>`;
 }

@@ -35,7 +35,7 @@ export function Dialog({ title, onClose, children, wide, isBusy }) {
  * returns true, `onClose` is not called, so that the caller can show a result instead.
  * `danger` marks an action that cannot be undone.
  */
-export function FormDialog({ title, verb, action, onClose, danger, children }) {
+export function FormDialog({ title, verb, action, onClose, danger, isWaiting, children }) {
   const [state, setState] = useState({}), isGone = useRef(false);
   useEffect(() => () => { isGone.current = true; }, []);
   const submit = async event => {
@@ -50,6 +50,6 @@ export function FormDialog({ title, verb, action, onClose, danger, children }) {
     ${children}
     ${state.problem && html`<p class="bad" role="alert">${state.problem}${state.hint && html`<br /><small>${state.hint}</small>`}</p>`}
     <div class="row end"><button type="button" onClick=${onClose} disabled=${state.isBusy}>Cancel</button>
-      <button class=${danger ? 'danger' : 'primary'} disabled=${state.isBusy}>${state.isBusy ? 'Working…' : verb}</button></div>
+      <button class=${danger ? 'danger' : 'primary'} disabled=${state.isBusy || isWaiting}>${state.isBusy ? 'Working…' : verb}</button></div>
   </form></${Dialog}>`;
 }

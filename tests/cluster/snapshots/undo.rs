@@ -268,7 +268,10 @@ fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
     step("Open", "You are viewing the snapshot yesterday");
     browser.wait_text("Modified");
     browser.picture("undo-inside");
-    step("Restore this folder", "Restore trip?");
+    step(
+        "Restore this folder",
+        "This restores 3 entries (4 B) and removes 0 entries.",
+    );
     step("Restore", "trip was restored");
     assert_eq!(run("cat anna/trip/day/a.txt; find anna -perm -u+s"), "sun\n");
     step("Back to current files", "letter.txt");
