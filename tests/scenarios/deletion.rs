@@ -137,6 +137,29 @@ fn nearly_full_cluster_replaces_dead_node() {
 }
 
 #[test]
+fn nearly_full_cluster_replaces_running_node() {
+    let sandbox = stage("deletion-full-running");
+    let cluster = Cluster::builder(&sandbox).nodes(4).founders(3).build();
+    start_on_disks(&cluster, &[192; 4]);
+    let free_bytes = number(&ask(&cluster, 1, "/status")["cluster_space"], "available_bytes") as usize;
+    Mount::new(&cluster)
+        .write("large", vec![1; free_bytes / 100 * 93])
+        .expect("write");
+    cluster.wait_at_rest();
+    cluster.start_node(4);
+    wait_slowly("node 4 has joined", || {
+        ask(&cluster, 1, "/layout")["members"][3].is_object()
+    });
+    cluster
+        .http(1)
+        .post("/membership/remove", r#"{"slots": [3]}"#)
+        .expect(&[200, 202]);
+    wait_slowly("node 3 has left", || {
+        cluster.membership(1).is_ok_and(|members| members.len() == 3)
+    });
+}
+
+#[test]
 fn snapshots_give_way_to_rebuild() {
     let left = replace_dead_node("deletion-rebuild", 400, |mount, _| {
         make_history(mount, &[("a", 0), ("b", 60), ("c", 60), ("d", 60), ("e", 0)]);

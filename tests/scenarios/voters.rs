@@ -235,7 +235,7 @@ fn a_removal_is_refused_if_the_data_would_not_fit() {
     wait_for("the small node has a weight", LIMIT, || {
         small()["weight_bytes"].as_u64() > Some(0)
     });
-    let lengths = [number(&small(), "weight_bytes")].into_iter();
+    let lengths = [number(&small(), "weight_bytes") + (1 << 20)].into_iter();
     upload(&cluster, 1, "f", lengths, &mut Random::announced());
     cluster.wait_at_rest();
     let refusal = remove(&cluster, &json!({"slots": [1]}), &[409]);

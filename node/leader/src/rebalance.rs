@@ -306,8 +306,8 @@ impl Rebalancer {
     fn conditions(&self, table: &LayoutTable, reports: &Reports) -> Conditions {
         let group_bytes = self.group_bytes().max(1.0);
         let groups_in = |bytes: u64| ((bytes as f64 / group_bytes) as usize).min(GROUP_COUNT);
-        // A rebuild that cannot finish would only take the last space from the writers.
-        let repair_fits = self.space.judge(SpaceView::rebuild_lacks_bytes).is_some();
+        // A rebuild or removal that cannot finish would only take the last space from the writers.
+        let repair_fits = self.space.judge(SpaceView::may_use_headroom);
         let mut conditions = Conditions::default();
         for slot in table.members.keys() {
             match reports.get(slot).and_then(Option::as_ref) {

@@ -137,6 +137,28 @@ impl SpaceView {
     /// is 0 while it has space. Returns `None` if there is no such rebuild, or if it is not known to fit even
     /// without the unprotected snapshots.
     pub fn rebuild_lacks_bytes(&self, claims: &Claims) -> Option<u64> {
+        let fitting_bytes = claims.referenced_bytes.saturating_sub(claims.reclaimable_bytes);
+        self.move_lacks_bytes(claims, fitting_bytes, |slot, _| is_gone(&self.present, slot))
+    }
+
+    /// Whether moves may use the last of the members' space: a rebuild or a removal is in progress, and is
+    /// known to fit. Snapshots do not give way to the removal of a running member, so they must fit too.
+    pub fn may_use_headroom(&self, claims: &Claims) -> bool {
+        let is_leaving = |_, participation| participation == Participation::Leaving;
+        self.rebuild_lacks_bytes(claims).is_some()
+            || self
+                .move_lacks_bytes(claims, claims.referenced_bytes, is_leaving)
+                .is_some()
+    }
+
+    /// Like [`SpaceView::rebuild_lacks_bytes`], for emptying the members that `is_source` selects, and
+    /// provided that `fitting_bytes` of data fit on the others.
+    fn move_lacks_bytes(
+        &self,
+        claims: &Claims,
+        fitting_bytes: u64,
+        is_source: impl Fn(Slot, Participation) -> bool,
+    ) -> Option<u64> {
         let Reports {
             quorum,
             spread,
@@ -146,8 +168,8 @@ impl SpaceView {
         let table = quorum.table.as_deref()?;
         table
             .members
-            .keys()
-            .find(|slot| is_gone(&self.present, **slot) && spread.share(**slot) > 0.0)?;
+            .iter()
+            .find(|(slot, record)| is_source(**slot, record.participation) && spread.share(**slot) > 0.0)?;
         let mut takers = BTreeMap::from_iter(nodes.iter().map(|(id, space)| (id.slot, space)));
         takers.retain(|slot, _| {
             table
@@ -180,10 +202,7 @@ impl SpaceView {
         let is_stuck = takers
             .iter()
             .any(|(slot, space)| spread.share(*slot) < 1.0 && space.available_bytes < step_bytes);
-        let fits = shortfall(
-            claims.referenced_bytes.saturating_sub(claims.reclaimable_bytes),
-            0,
-        ) == 0;
+        let fits = shortfall(fitting_bytes, 0) == 0;
         fits.then(|| {
             if is_stuck {
                 shortfall(claims.referenced_bytes, step_bytes)

@@ -7,8 +7,8 @@
 /// With this much free, a member is not about to fill up, and its file data cannot be the reason why its log
 /// lacks space.
 pub const AMPLE_BYTES: u64 = 1 << 30;
-/// Balancing and defragmentation leave this much free, so that they never cost a snapshot. A rebuild may use
-/// it.
+/// Balancing and defragmentation leave this much free, so that they never cost a snapshot. A rebuild or a
+/// removal may use it.
 pub const BACKGROUND_PERCENT: u64 = 10;
 /// Below this, automatic snapshots pause, and unprotected ones give way.
 pub const SNAPSHOTS_PERCENT: u64 = 5;

@@ -23,7 +23,7 @@ const GOLDEN_RATIO: u16 = 40_503;
 pub struct Conditions {
     /// The number of groups that each member has room for. A member without an entry receives nothing.
     pub room: BTreeMap<Slot, usize>,
-    /// The part of that room which only groups that have lost a replica may use.
+    /// The part of that room which only groups may use that have lost a replica, or leave a leaving member.
     pub repair_room: BTreeMap<Slot, usize>,
     /// The members that do not respond.
     pub silent: BTreeSet<Slot>,
@@ -113,8 +113,13 @@ pub fn next_step(
     let mut room = BTreeMap::from_iter(conditions.room.iter().map(|(slot, room)| (*slot, *room as f64)));
     let mut plan = BTreeMap::new();
     for ((_, Reverse(danger), _), id, old, new) in moves {
+        let is_leaving = |slot| {
+            let record = table.members.get(slot);
+            record.is_some_and(|record| record.participation == Participation::Leaving)
+        };
+        let must_move = danger > 0 || old.slots.difference(&new.slots).any(is_leaving);
         let kept = |slot| match conditions.repair_room.get(&slot) {
-            Some(room) if danger == 0 => *room as f64,
+            Some(room) if !must_move => *room as f64,
             _ => 0.0,
         };
         if plan.len() < STEP_GROUPS_MAX

@@ -427,6 +427,17 @@ fn a_holder_stays_until_a_successor_has_room() {
 }
 
 #[test]
+fn removal_may_use_the_room_for_repairs() {
+    let mut cluster = Cluster::equal(4);
+    cluster.conditions.room = [(1, 5), (2, 0)].into();
+    cluster.conditions.repair_room = [(1, 5)].into();
+    cluster.record(4).capacity_bytes /= 10;
+    assert_eq!(cluster.step(), None);
+    cluster.record(4).participation = Participation::Leaving;
+    assert_eq!(cluster.step(), Some(5.0));
+}
+
+#[test]
 fn a_member_that_returns_during_its_rebuild_keeps_the_rest() {
     let mut cluster = Cluster::equal(6);
     cluster.record(6).participation = Participation::Out;

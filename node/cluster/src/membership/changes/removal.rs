@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use itertools::Itertools as _;
-use quorumfs_planner::departure::{headroom_percent, shortfall_bytes, with_leaving};
+use quorumfs_planner::departure::{shortfall_bytes, with_leaving};
 use quorumfs_planner::quorum::has_dominant_zone;
+use quorumfs_planner::thresholds::SNAPSHOTS_PERCENT;
 use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
 use tokio::time::Instant;
@@ -210,22 +211,15 @@ impl MembershipChanges {
         }
         let copies = self.copies_in(after);
         let claims = self.space.claims();
-        // Removing dead members is a repair, which may use more space than a planned move. A brief silence
-        // costs no snapshot.
-        let is_dead = |slot: &Slot| self.is_unreachable(*slot);
-        let is_out = |slot: &Slot| is_dead(slot) && !takes_groups(table, *slot);
-        let free_percent = if departing.iter().all(is_dead) {
-            0
-        } else {
-            headroom_percent(table)
-        };
+        // Snapshots give way only to a rebuild, so a brief silence costs none.
+        let is_out = |slot: &Slot| self.is_unreachable(*slot) && !takes_groups(table, *slot);
         let spared_bytes = if departing.iter().all(is_out) {
             claims.reclaimable_bytes
         } else {
             0
         };
         let data_bytes = claims.referenced_bytes.saturating_sub(spared_bytes);
-        match shortfall_bytes(after, copies, data_bytes, free_percent) {
+        match shortfall_bytes(after, copies, data_bytes, 0) {
             0 => Ok(()),
             bytes => Err(ChangeError::Refused(format!(
                 "the remaining nodes lack {} of space for {copies} replicas of the data: first add a node or a disk, delete \
@@ -253,6 +247,10 @@ impl MembershipChanges {
         }
         if next.len() > 1 && !has_dominant_zone(&table, &current) && has_dominant_zone(&after, &next) {
             losses.push("the cluster depends on a single zone".to_string());
+        }
+        let data_bytes = self.space.claims().referenced_bytes;
+        if shortfall_bytes(&after, self.copies_in(&after), data_bytes, SNAPSHOTS_PERCENT) > 0 {
+            losses.push("the nodes become so full that unprotected snapshots may be deleted".to_string());
         }
         (!losses.is_empty()).then(|| {
             format!(
