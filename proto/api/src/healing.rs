@@ -82,7 +82,11 @@ pub struct RepairStatus {
     pub unrepairable_chunks: u64,
     /// The files that contain these chunks, found by a bounded search (at most 1000).
     pub unrepairable_files: Vec<String>,
-    /// Whether `unrepairable_files` is complete.
+    /// The snapshots that contain these chunks, oldest first.
+    #[serde(default)]
+    #[schema(required)]
+    pub unrepairable_snapshots: Vec<String>,
+    /// Whether `unrepairable_files` and `unrepairable_snapshots` are complete.
     pub unrepairable_files_complete: bool,
     /// Percentage of all held bytes that this scrub pass has verified.
     pub progress_percent: f64,

@@ -79,6 +79,7 @@ impl Status {
             "cluster_space": status["cluster_space"],
             "layout": layout,
             "lost_files": repair.as_ref().map(|repair| &repair.unrepairable_files),
+            "snapshots_with_lost_data": repair.as_ref().map(|repair| &repair.unrepairable_snapshots),
         });
         let mut own: StatusReport = decode(&status)?;
         let recovery = decode_optional("recovery", &recovery, &mut notices);
@@ -194,7 +195,14 @@ impl Status {
         let present = repair.unrepairable_files.iter().filter(is_present);
         let mut lines = Vec::from_iter(present.map(|path| format!("lost data in: /{}", printable(path))));
         let earlier = repair.unrepairable_files.len() - lines.len();
-        if earlier > 0 {
+        if !repair.unrepairable_snapshots.is_empty() {
+            lines.push(format!(
+                "lost data in the snapshots {}: restore what else you need from them, and then delete them with \
+                 `quorumfs snapshot delete`",
+                printable(&repair.unrepairable_snapshots.join(", "))
+            ));
+        } else if earlier > 0 {
+            // An older node names no snapshots.
             lines.push(format!(
                 "lost data in {earlier} removed or earlier versions of files; to clear this problem, delete the \
                  snapshots taken before the loss"

@@ -27,7 +27,9 @@ const CACHE_TIME_FACTOR: u32 = 4;
 pub struct FileNames {
     /// Paths from the root without a leading slash; bytes that are not UTF-8 are replaced.
     pub paths: Vec<String>,
-    /// Whether the list is complete; `false` if a limit was reached, the scan failed, or no result is
+    /// The snapshots that contain one of the chunks, oldest first.
+    pub snapshots: Vec<String>,
+    /// Whether the lists are complete; `false` if a limit was reached, the scan failed, or no result is
     /// available yet.
     pub complete: bool,
 }
@@ -54,8 +56,8 @@ impl FileNameCache {
         if chunks.is_empty() {
             *self.cached.lock() = None;
             return FileNames {
-                paths: Vec::new(),
                 complete: true,
+                ..FileNames::default()
             };
         }
         // Reuse the result if the set of chunks has only shrunk.
@@ -68,8 +70,8 @@ impl FileNameCache {
         }
         let cached = self.cached.lock();
         cached.as_ref().map_or_else(FileNames::default, |last| FileNames {
-            paths: last.names.paths.clone(),
             complete: last.names.complete && chunks.is_subset(&last.chunks),
+            ..last.names.clone()
         })
     }
 
@@ -109,6 +111,7 @@ fn names_of(found: ChunkFiles, chunks: &BTreeSet<ChunkId>) -> FileNames {
     });
     FileNames {
         paths: paths.collect(),
+        snapshots: found.snapshots.iter().map(ToString::to_string).collect(),
         complete: found.complete && chunks.len() < CHUNKS_MAX,
     }
 }

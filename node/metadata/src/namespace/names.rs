@@ -32,6 +32,8 @@ pub struct NamedFile {
 pub struct ChunkFiles {
     /// The files, by inode number.
     pub files: Vec<NamedFile>,
+    /// The snapshots that contain one of the chunks, oldest first.
+    pub snapshots: Vec<Name>,
     /// Whether all files were found; false if the search reached its limit on files.
     pub complete: bool,
 }
@@ -67,6 +69,7 @@ pub struct FileSearch {
     unseen: BTreeSet<ChunkId>,
     files_max: usize,
     paths: BTreeMap<InodeNumber, Option<Vec<u8>>>,
+    snapshots: BTreeSet<SnapshotId>,
     is_complete: bool,
     stage: Stage,
 }
@@ -79,6 +82,7 @@ impl FileSearch {
             chunks,
             files_max,
             paths: BTreeMap::new(),
+            snapshots: BTreeSet::new(),
             is_complete: true,
             stage: Stage::Extents(None),
         }
@@ -101,7 +105,11 @@ impl FileSearch {
                 }
                 Stage::Done => {
                     let paths = std::mem::take(&mut self.paths).into_iter();
+                    let snapshots = view
+                        .snapshots()
+                        .filter(|snapshot| self.snapshots.contains(&snapshot.id));
                     return Ok(Some(ChunkFiles {
+                        snapshots: snapshots.map(|snapshot| snapshot.name.clone()).collect(),
                         files: paths.map(|(inode, path)| NamedFile { inode, path }).collect(),
                         complete: self.is_complete,
                     }));
@@ -120,6 +128,28 @@ impl FileSearch {
         self.is_complete
     }
 
+    /// Adds the snapshots in which the extent at `key` references one of the chunks.
+    fn add_snapshots(
+        &mut self,
+        view: &View,
+        key: (InodeNumber, u64),
+        budget: &mut Budget,
+    ) -> Result<(), StorageFault> {
+        for snapshot in view.snapshots() {
+            if self.snapshots.contains(&snapshot.id) || key.0.0 >= snapshot.next_inode {
+                continue;
+            }
+            budget.take();
+            let extent = view.get_at::<Extents>(Some(snapshot), &key)?;
+            if extent.is_some_and(|extent| self.chunks.contains(&extent.chunk))
+                && view.has_inode(snapshot, key.0)?
+            {
+                self.snapshots.insert(snapshot.id);
+            }
+        }
+        Ok(())
+    }
+
     fn scan_extents(
         &mut self,
         view: &View,
@@ -130,6 +160,7 @@ impl FileSearch {
             let (key, extent) = row?;
             if self.chunks.contains(&extent.chunk) {
                 self.unseen.remove(&extent.chunk);
+                self.add_snapshots(view, key, budget)?;
                 if !self.add(key.0) {
                     break;
                 }
@@ -138,7 +169,7 @@ impl FileSearch {
                 return Ok(Stage::Extents(Some(key)));
             }
         }
-        Ok(if self.is_complete && !self.unseen.is_empty() {
+        Ok(if self.is_complete {
             Stage::History(None)
         } else {
             Stage::Names(None, None)
@@ -155,11 +186,14 @@ impl FileSearch {
             let (history, mut since) = (history?, SnapshotId(0));
             let key = parse_key::<Extents>(&history.row)?;
             for (until, value) in history.entries {
-                if let Some(snapshot) = view
-                    .summary
-                    .newest_between(std::mem::replace(&mut since, until), until)
-                    && let Some(value) = value
-                    && self.unseen.contains(&decode::<ExtentRecord>(&value)?.chunk)
+                let previous = std::mem::replace(&mut since, until);
+                let Some(value) = value else { continue };
+                let chunk = decode::<ExtentRecord>(&value)?.chunk;
+                if self.chunks.contains(&chunk) {
+                    self.add_snapshots(view, key, budget)?;
+                }
+                if self.unseen.contains(&chunk)
+                    && let Some(snapshot) = view.summary.newest_between(previous, until)
                     && !self.add(key.0.in_snapshot(snapshot.id))
                 {
                     return Ok(Stage::Names(None, None));

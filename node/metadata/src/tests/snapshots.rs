@@ -372,6 +372,26 @@ fn versions_follow_a_renamed_directory_and_stay_inside_the_permitted_one() {
 }
 
 #[test]
+fn search_names_all_snapshots_with_a_chunk() {
+    let mut node = Node::at_newest_level(1);
+    let names = |node: &Node| {
+        let found = node.view().files_of_chunks(&[chunk(1, 2, 1).id].into(), 10, 1);
+        Vec::from_iter(found.unwrap().snapshots.iter().map(ToString::to_string))
+    };
+    node.snapshot("empty");
+    let file = node.entry(create(ROOT, "letter", NewKind::File));
+    node.result_of(write_chunks(Target::Inode(file), 1, 1, &[0], 100));
+    node.snapshot("before");
+    node.result_of(write_chunks(Target::Inode(file), 1, 2, &[0], 100));
+    node.snapshot("first");
+    node.snapshot("last");
+    assert_eq!(names(&node), ["first", "last"]);
+    node.result_of(write_chunks(Target::Inode(file), 1, 3, &[0], 100));
+    node.snapshot("after");
+    assert_eq!(names(&node), ["first", "last"]);
+}
+
+#[test]
 fn retained_chunk_resolves_to_newest_snapshot() {
     let mut node = Node::at_newest_level(1);
     let directory = node.entry(create(ROOT, "gone", NewKind::Directory));

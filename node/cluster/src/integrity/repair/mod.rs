@@ -506,6 +506,7 @@ impl Repair {
             under_repair: state.under_repair.len() as u64,
             unrepairable_chunks: lost_chunks,
             unrepairable_files: files.paths,
+            unrepairable_snapshots: files.snapshots,
             unrepairable_files_complete: files.complete && !lost.has_more,
             progress_percent: if begun { pass.percent(held_bytes) } else { 0.0 },
             progress_chunks: pass.chunks,
