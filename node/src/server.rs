@@ -33,7 +33,7 @@ pub use self::listeners::Listeners;
 use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
-use self::shutdown::{let_mounts_commit, shut_down};
+use self::shutdown::{let_mounts_commit, seal_chunk_stores, shut_down};
 use self::stores::{
     consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
 };
@@ -167,6 +167,9 @@ async fn serve_with(
     // the request.
     close_session(&config.data, &closing).await;
     shut_down(&node, &stop).await;
+    if result.is_ok() {
+        seal_chunk_stores(&node).await;
+    }
     node.history().save();
     if !http_server.is_finished() {
         let _ = tokio::time::timeout(LAST_REPLIES_TIMEOUT, http_server).await;

@@ -104,6 +104,14 @@ impl Index {
         inner.no_longer_live(&superseded)
     }
 
+    /// Adds a quarantined replica of `id`. Returns the record of an older one to free.
+    pub fn insert_quarantined(&self, id: ChunkId, place: RecordLocation) -> Vec<Removed> {
+        let mut inner = self.inner.write();
+        inner.segments[&place.segment].add_live(place.layout());
+        let replaced = inner.aside.insert(id, place);
+        inner.no_longer_live(replaced.as_slice())
+    }
+
     /// Returns the location of `id` and its segment.
     pub fn get(&self, id: ChunkId) -> Option<(RecordLocation, Arc<Segment>)> {
         let inner = self.inner.read();

@@ -49,8 +49,8 @@ pub fn inspect_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option
         let readable = readable_records(&file, salt, end, UNREADABLE_PAGES_MAX).map_err(failed)?;
         let verify = |layout| {
             let is_intact = matches!(intact_record(&file, layout, salt), Ok(Some(_)));
-            condition.torn_records += u64::from(!is_intact);
-            Ok(is_intact)
+            condition.torn.extend((!is_intact).then_some(layout));
+            Ok(())
         };
         let table = readable.table(verify).map_err(failed)?;
         (SegmentState::Open(table.clone()), table)

@@ -3,14 +3,17 @@
 //! A sealed segment is described by its footer: one read suffices, and all of the segment is known to be on
 //! disk (see `Segment::seal`). An unsealed one is read from record header to record header; payloads are
 //! skipped. Records above the segment's highest flushed watermark are not known to be on disk, so the
-//! payloads of the live ones are verified. Those that do not match are dropped as torn. The others are
-//! written again and flushed, because a failed flush leaves pages marked clean in the page cache, and another
-//! flush alone would not write them. Then the segment is sealed.
+//! payloads of the live ones are verified. Those that match are written again and flushed, because a failed
+//! flush leaves pages marked clean in the page cache, and another flush alone would not write them. Then the
+//! segment is sealed.
+//!
+//! A record that does not match is *torn*. It may also have been acknowledged and then corrupted or misread,
+//! so it is quarantined. Its segment is scanned at every opening until the record is intact or discarded.
 //!
 //! A corrupt record costs only that record: the scan looks for the next one. Records are independent, so it
 //! is correct to keep those after a torn one. An I/O error, however, makes opening the segment fail.
 //!
-//! Invariant: every record that is returned as live is durable.
+//! Invariant: every record that is returned as live and not as torn is durable.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -32,6 +35,8 @@ use super::segment::{Segment, SegmentState, punch_leftovers, read_exact_at, read
 /// Maximum number of unreadable pages of a file before the rest of it is skipped: a failing disk takes
 /// seconds for each.
 pub(super) const UNREADABLE_PAGES_MAX: u64 = 256;
+/// The smallest unit that a disk writes atomically.
+const SECTOR_BYTES: usize = 512;
 
 /// An opened segment.
 pub struct Found {
@@ -48,7 +53,7 @@ pub struct Found {
 }
 
 /// The condition in which a segment was found.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Condition {
     /// The segment had no usable footer and was scanned.
     pub scanned: bool,
@@ -57,7 +62,7 @@ pub struct Condition {
     /// Records that were not known to be on disk, matched their checksums, and were written again.
     pub rewritten_records: u64,
     /// Records that were not known to be on disk and did not match their checksums.
-    pub torn_records: u64,
+    pub torn: Vec<Layout>,
 }
 
 /// Whether the header of a segment matches its checksum.
@@ -79,8 +84,8 @@ pub fn has_intact_header(file: &File, path: &Path) -> Result<bool, ContentError>
     }
 }
 
-/// Opens the segment at `path`. Returns `Ok(None)` if it is unsealed and has no intact record, so that it can
-/// be removed.
+/// Opens the segment at `path`. Returns `Ok(None)` if it is unsealed and no record has reached the disk, so
+/// that it can be removed.
 pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Found>, ContentError> {
     let file = OpenOptions::new()
         .read(true)
@@ -102,20 +107,25 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
         let readable = readable_records(&file, salt, file_bytes, 0).map_err(failed)?;
         let rewrite_if_intact = |layout| {
             let Some((head, chunk)) = intact_record(&file, layout, salt)? else {
-                condition.torn_records += 1;
-                return Ok(false);
+                condition.torn.push(layout);
+                return Ok(());
             };
             write_record(&file, layout, &head, chunk.payload())?;
             condition.rewritten_records += 1;
-            Ok(true)
+            Ok(())
         };
         let table = readable.table(rewrite_if_intact).map_err(failed)?;
         let Some(last) = table.entries.last() else {
+            if has_written_header(&file, salt, file_bytes).map_err(failed)? {
+                let action = "find a record that matches its checksum in";
+                return Err(ContentError::io(action, &path, Errno::EBADMSG.into()));
+            }
             return Ok(None);
         };
         (SegmentState::Open(table.clone()), last.layout().end(), table)
     };
-    let segment = Segment::new(path, sequence, salt, state, 0);
+    let mut segment = Segment::new(path, sequence, salt, state, 0);
+    segment.has_torn_records = !condition.torn.is_empty();
     // This does nothing to a sealed segment. If there is no space for a footer (space is reserved, except on
     // a filesystem that cannot preallocate), the segment stays open and is sealed later.
     segment.seal(&file, end, || {
@@ -133,6 +143,21 @@ pub fn open_segment(path: PathBuf, sequence: u32, salt: u64) -> Result<Option<Fo
         end,
         condition,
     }))
+}
+
+/// Whether every sector of the first record's header has been written. If so, no crash explains a mismatch.
+fn has_written_header(file: &File, salt: u64, file_bytes: u64) -> io::Result<bool> {
+    let mut page = vec![0; file_bytes.min(PAGE_BYTES) as usize];
+    read_exact_at(file, &mut page, 0)?;
+    let Some((header, record)) = page.split_at_mut_checked(SEGMENT_HEADER_BYTES as usize) else {
+        return Ok(false);
+    };
+    header.fill(0);
+    let claimed = RecordHeader::claimed(record, salt, SEGMENT_HEADER_BYTES);
+    let head_bytes = claimed.map_or(RECORD_HEADER_BYTES, |claimed| claimed.layout.head_bytes());
+    let is_written = |sector: &[u8]| sector.iter().any(|byte| *byte != 0);
+    let head = page.get(..SEGMENT_HEADER_BYTES as usize + head_bytes);
+    Ok(head.is_some_and(|head| head.chunks(SECTOR_BYTES).all(is_written)))
 }
 
 /// Returns the footer and its table, if the segment has an intact one.
@@ -164,9 +189,8 @@ pub struct Readable {
 }
 
 impl Readable {
-    /// Returns the table of the records. A live record that is not known to be on disk is included only if it
-    /// passes `verify`.
-    pub fn table(&self, mut verify: impl FnMut(Layout) -> io::Result<bool>) -> io::Result<Table> {
+    /// Returns the table of the records. Calls `verify` for each live one that is not known to be on disk.
+    pub fn table(&self, mut verify: impl FnMut(Layout) -> io::Result<()>) -> io::Result<Table> {
         let watermark = self
             .records
             .iter()
@@ -176,9 +200,10 @@ impl Readable {
         let mut table = Table::default();
         for header in &self.records {
             // The payload of a dead record is not verified: it may be gone.
-            if header.mark == Mark::Dead || header.layout.end() <= watermark || verify(header.layout)? {
-                table.push(Entry::new(header.id, header.layout), header.mark);
+            if header.mark == Mark::Live && header.layout.end() > watermark {
+                verify(header.layout)?;
             }
+            table.push(Entry::new(header.id, header.layout), header.mark);
         }
         Ok(table)
     }

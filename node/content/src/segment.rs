@@ -32,7 +32,7 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use super::error::{ContentError, cannot};
 use super::record::{
     DEAD_MARK, DEAD_STATE, Footer, Layout, PAGE_BYTES, SEGMENT_HEADER_BYTES, TRAILER_BYTES, Table,
-    encode_segment_header,
+    UNIT_BYTES, encode_segment_header,
 };
 
 /// Maximum number of records of a segment. It bounds the table that an open segment keeps in memory (25 bytes
@@ -68,6 +68,9 @@ pub struct Segment {
     pub path: PathBuf,
     /// Locked while the table changes and while marks or the footer are written.
     pub state: Mutex<SegmentState>,
+    /// Whether the table lists records that failed their check at opening. A footer would vouch for them, so
+    /// sealing leaves padding behind it, which makes the next opening ignore it and scan the segment again.
+    pub has_torn_records: bool,
     live_records: AtomicU32,
     live_bytes: AtomicU64,
     flushed: AtomicU64,
@@ -103,6 +106,7 @@ impl Segment {
             salt,
             path,
             state: Mutex::new(state),
+            has_torn_records: false,
             live_records: AtomicU32::new(0),
             live_bytes: AtomicU64::new(0),
             flushed: AtomicU64::new(flushed),
@@ -226,9 +230,10 @@ impl Segment {
         };
         let (footer, bytes) = Footer::encode(end, self.salt, table);
         let (body, trailer) = bytes.split_at(bytes.len() - TRAILER_BYTES);
+        let padding = if self.has_torn_records { UNIT_BYTES } else { 0 };
         let written = file
             .write_all_at(body, end)
-            .and_then(|()| file.set_len(footer.end()));
+            .and_then(|()| file.set_len(footer.end() + padding));
         flush()?;
         self.set_flushed(end);
         let sealed = written.and_then(|()| file.write_all_at(trailer, footer.end() - TRAILER_BYTES as u64));

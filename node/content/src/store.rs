@@ -66,7 +66,7 @@ pub struct OpenReport {
     /// Records that were not known to be on disk and matched their checksums. They were written and flushed
     /// again.
     pub rewritten_records: u64,
-    /// Records that were not known to be on disk and did not match their checksums. They were dropped.
+    /// Records that were not known to be on disk and did not match their checksums. They were quarantined.
     pub torn_records: u64,
     /// Duration of the opening.
     pub elapsed: Duration,
@@ -77,7 +77,7 @@ impl OpenReport {
         self.scanned_segments += u64::from(condition.scanned);
         self.corrupt_headers += u64::from(condition.header_corrupt);
         self.rewritten_records += condition.rewritten_records;
-        self.torn_records += condition.torn_records;
+        self.torn_records += condition.torn.len() as u64;
     }
 }
 
@@ -113,6 +113,8 @@ pub struct ContentStore {
     pub(super) writer: Arc<SegmentWriter>,
     /// Serializes discards, quarantines and segment rewrites.
     pub(super) reclaim: Mutex<()>,
+    /// See [`ContentStore::take_torn`].
+    torn: Mutex<Vec<ChunkId>>,
     files: Cache<u32, Arc<File>>,
     io_thread: IoThread,
 }
@@ -181,6 +183,7 @@ impl ContentStore {
         let index = Arc::new(Index::default());
         let mut full = Vec::new();
         let mut entries = Vec::new();
+        let mut torn = Vec::new();
         let mut unreadable = Vec::new();
         for (sequence, salt, path) in listed {
             steps.fetch_add(1, Ordering::Relaxed);
@@ -198,8 +201,23 @@ impl ContentStore {
                 continue;
             };
             report.count(&found.condition);
-            let live = found.table.live();
-            entries.extend(live.map(|entry| (entry.id, RecordLocation::new(sequence, entry))));
+            let failed = &found.condition.torn;
+            if !failed.is_empty() {
+                tracing::warn!(
+                    records = failed.len(),
+                    path = %path.display(),
+                    "the newest records of a segment fail their checksums, and are quarantined; this is normal after a \
+                     power failure, and `quorumfs status` shows whether a file needs them"
+                );
+            }
+            for entry in found.table.live() {
+                let position = entry.layout().position;
+                let is_torn = failed
+                    .binary_search_by_key(&position, |layout| layout.position)
+                    .is_ok();
+                let list = if is_torn { &mut torn } else { &mut entries };
+                list.push((entry.id, RecordLocation::new(sequence, entry)));
+            }
             let segment = Arc::new(found.segment);
             index.add_segment(Arc::clone(&segment));
             if !segment.is_sealed() {
@@ -213,7 +231,10 @@ impl ContentStore {
                 });
             }
         }
-        let superseded = index.rebuild(entries);
+        let mut superseded = index.rebuild(entries);
+        for (id, place) in &torn {
+            superseded.extend(index.insert_quarantined(*id, *place));
+        }
         let writer = Arc::new(SegmentWriter::new(
             directory.to_path_buf(),
             (folder, disk),
@@ -229,6 +250,7 @@ impl ContentStore {
             index,
             writer,
             reclaim: Mutex::new(()),
+            torn: Mutex::new(Vec::from_iter(torn.into_iter().map(|(id, _)| id))),
             files: Cache::new(crate::options::open_files_max()),
             io_thread,
         };
@@ -266,6 +288,26 @@ impl ContentStore {
             return Ok(());
         }
         self.io_thread.flush()
+    }
+
+    /// Flushes and seals the open segments, so that the next opening takes none of their records for torn.
+    /// Blocks.
+    pub fn seal(&self) -> Result<(), ContentError> {
+        for segment in self
+            .index
+            .segments()
+            .iter()
+            .filter(|segment| !segment.is_sealed())
+        {
+            self.writer.end_segment(segment);
+        }
+        self.sync()
+    }
+
+    /// Returns the chunks whose records were quarantined at opening, once. The caller must see to their
+    /// replacement or discard.
+    pub fn take_torn(&self) -> Vec<ChunkId> {
+        std::mem::take(&mut *self.torn.lock())
     }
 
     /// Returns the verified blocks of `id` that contain `offset..offset + length` (fewer at the end of the

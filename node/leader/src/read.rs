@@ -5,7 +5,7 @@
 //!    view.
 //! 2. [`ReadPath::chunk`] reads a range of a chunk and checks its block CRCs. A corrupt replica is never
 //!    served: it is quarantined and repaired, and the data comes from a peer. A chunk that this node lacks is
-//!    also fetched from a peer, which is not an error.
+//!    also fetched from a peer, which is not an error. If no peer has it, a quarantined replica is retried.
 //!
 //! With a layout table, a search of the peers waits for silent ones. If it fails, the status tells the client
 //! what to do:
@@ -239,6 +239,13 @@ impl ReadPath {
         let found = self
             .fetch_from_peers(id, offset, length, was_referenced, responded)
             .await;
+        // The peers come first, because a failing disk is slow.
+        if found.is_none()
+            && matches!(reason, ContentError::NotFound { .. })
+            && self.repair.retry_quarantined(id).await
+        {
+            return self.context.content.read_async(id, offset, length).await;
+        }
         match &found {
             // Only a chunk that exists elsewhere is worth recovering; a chunk that no node has may be dead.
             Some(_) => {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::connections::reports_for;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorumfs_content::ContentError;
 use quorumfs_flow::Activity;
 use quorumfs_node_cluster::administration::older_rpcs::OlderRequest;
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, AdminResult};
@@ -466,7 +467,10 @@ impl Peer for PeerService {
                     Ok(asked) => asked,
                     Err(malformed) => return get_error(malformed.status(), malformed.to_string()),
                 };
-                let range = content.read_async(id, offset, length).await;
+                let mut range = content.read_async(id, offset, length).await;
+                if matches!(range, Err(ContentError::NotFound { .. })) && repair.retry_quarantined(id).await {
+                    range = content.read_async(id, offset, length).await;
+                }
                 if let Err(bad) = &range
                     && bad.is_corruption()
                 {

@@ -13,6 +13,9 @@ use quorumfs_proto::level;
 /// Maximum time to wait for Raft to shut down, after the services have been told to stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum time to wait for the chunk stores to be sealed. The next start scans what is not.
+const SEAL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Maximum time to look for a leader. That covers a transfer of leadership, and delays the last node of a
 /// cluster only a little.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -44,5 +47,12 @@ pub(super) async fn shut_down(node: &Node, stop: &watch::Sender<bool>) {
     let _ = stop.send(true);
     if let Some(consensus) = consensus {
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, consensus.shutdown()).await;
+    }
+}
+
+/// Seals the chunk stores. Call it last, because the log writes inline data to them until it is closed.
+pub(super) async fn seal_chunk_stores(node: &Node) {
+    if let Some(parts) = node.parts() {
+        let _ = tokio::time::timeout(SEAL_TIMEOUT, parts.context.content.seal()).await;
     }
 }

@@ -376,6 +376,25 @@ impl Disks {
             .try_for_each(|store| store.change(ContentStore::sync))
     }
 
+    /// Seals the open segments of all disks at the same time, so that a hanging one delays no other.
+    pub async fn seal(&self) {
+        let mut stores = self.stores();
+        stores.retain(|store| !store.content.is_read_only());
+        let seal = |store: Arc<Store>| {
+            quorumfs_runtime::blocking(move || {
+                if let Err(error) = store.change(ContentStore::seal) {
+                    tracing::warn!(%error, "cannot seal the open segments; the next start scans them");
+                }
+            })
+        };
+        futures::future::join_all(stores.into_iter().map(seal)).await;
+    }
+
+    /// See [`ContentStore::take_torn`].
+    pub fn take_torn(&self) -> Vec<ChunkId> {
+        Vec::from_iter(self.stores().iter().flat_map(|store| store.content.take_torn()))
+    }
+
     /// Discards chunks from all stores, and returns the number of bytes freed. Fails if a silent disk keeps
     /// some. Blocking.
     pub fn discard(&self, permit: &Discard) -> Result<u64, ContentError> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorumfs_machines::{Health, Machine, Volume};
 use quorumfs_tests::damage::flip;
-use quorumfs_tests::healing::{ask, damage, number};
+use quorumfs_tests::healing::{ask, assert_served, damage, number};
 use quorumfs_tests::{Cluster, Sandbox};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -64,6 +64,34 @@ fn brief_read_errors_end_by_themselves() {
     fail_reads(&cluster, &disk);
     assert_unhealthy_for(&cluster, 3);
     disk.set_health(Health::Working);
+    assert_healed(&cluster, &files);
+}
+
+#[test]
+fn read_retries_quarantined_replica() {
+    let sandbox = stage("last-copy-retry");
+    let (cluster, _) = start_single_node(&sandbox, "2");
+    let disk = add_disk(&cluster, 1, &sandbox.path("disk"), LARGE_MIB);
+    let files = write_files(&cluster, "files", 4);
+    fail_reads(&cluster, &disk);
+    // The node's own pauses grow to a minute.
+    assert_unhealthy_for(&cluster, 70);
+    disk.set_health(Health::Working);
+    assert_served(&cluster, 1, &files);
+}
+
+#[test]
+fn corrupt_newest_record_is_kept() {
+    let sandbox = stage("last-copy-newest");
+    let (cluster, disk) = start_single_node(&sandbox, "2");
+    let files = write_files(&cluster, "files", 1);
+    cluster.kill(1);
+    let (segment, offset) = find_replicas(disk.path(), &files[0]).remove(0);
+    flip(&segment, offset);
+    cluster.start_node(1);
+    cluster.wait_ready();
+    wait_found_corrupt(&cluster, 1);
+    flip(&segment, offset);
     assert_healed(&cluster, &files);
 }
 

@@ -87,13 +87,90 @@ fn a_torn_record_does_not_cost_those_behind_it() {
     file.write_all_at(&[0; 100], payload_at + 50_000).unwrap();
     file.write_all_at(&[0; 4], head_at).unwrap();
     drop(file);
-    for torn in [1, 0] {
+    for _ in 0..2 {
         let (store, report) = open(folder.path());
-        assert_eq!((report.chunks, report.torn_records), (3, torn));
+        assert_eq!((report.chunks, report.torn_records), (3, 1));
         for at in [0, 2, 4] {
             assert_served(&store, &chunks[at]);
         }
     }
+}
+
+/// Stores one chunk, stops by `stop`, and flips the byte at the start of `needle`. Returns a function that
+/// flips it back.
+fn corrupt_only_record(
+    folder: &Path,
+    chunk: &Chunk,
+    needle: &[u8],
+    stop: fn(&ContentStore) -> Result<(), ContentError>,
+) -> impl Fn() + use<> {
+    let (store, _) = open(folder);
+    store.append(chunk).unwrap();
+    stop(&store).unwrap();
+    let segment = &segment_files(folder)[0];
+    let at = find(segment, needle);
+    let file = writable(segment);
+    let byte = needle[0];
+    file.write_all_at(&[!byte], at).unwrap();
+    move || file.write_all_at(&[byte], at).unwrap()
+}
+
+#[test]
+fn torn_record_is_quarantined_until_intact() {
+    let folder = tempfile::tempdir().unwrap();
+    let chunk = chunk(1, 5000);
+    let undo = corrupt_only_record(folder.path(), &chunk, &chunk.payload()[..64], ContentStore::sync);
+    // A record that never reached the disk must not count as held after any number of starts.
+    for _ in 0..2 {
+        let (store, report) = open(folder.path());
+        assert_eq!((report.removed_segments, report.chunks), (0, 0));
+        assert!(store.is_quarantined(id(1)));
+        assert_eq!(store.take_torn(), [id(1)]);
+        store.seal().unwrap();
+    }
+    let (store, _) = open(folder.path());
+    undo();
+    assert!(store.reinstate(id(1), None).unwrap() && store.holds(id(1)));
+    drop(store);
+    for scanned in [1, 0] {
+        let (store, report) = open(folder.path());
+        assert_eq!(report.scanned_segments, scanned);
+        assert_served(&store, &chunk);
+    }
+}
+
+#[test]
+fn torn_record_is_freed_once_replaced() {
+    let folder = tempfile::tempdir().unwrap();
+    let chunk = chunk(1, 5000);
+    let _undo = corrupt_only_record(folder.path(), &chunk, &chunk.payload()[..64], ContentStore::sync);
+    let (store, _) = open(folder.path());
+    store.append(&chunk).unwrap();
+    store.discard(&gate::replaced(vec![id(1)])).unwrap();
+    assert_eq!(segment_files(folder.path()).len(), 1);
+    assert_served(&store, &chunk);
+}
+
+#[test]
+fn segment_with_only_a_corrupt_header_is_kept() {
+    let folder = tempfile::tempdir().unwrap();
+    let chunk = chunk(1, 5000);
+    let undo = corrupt_only_record(folder.path(), &chunk, &chunk.sha256().0, ContentStore::sync);
+    let (store, _) = open(folder.path());
+    assert_eq!(store.quarantined_files().len(), 1);
+    undo();
+    assert_eq!(store.salvage_again(&[id(1)].into()).unwrap(), 1);
+    assert_served(&store, &chunk);
+}
+
+#[test]
+fn sealed_store_has_no_torn_records() {
+    let folder = tempfile::tempdir().unwrap();
+    let chunk = chunk(1, 5000);
+    let _undo = corrupt_only_record(folder.path(), &chunk, &chunk.payload()[..64], ContentStore::seal);
+    let (store, report) = open(folder.path());
+    assert_eq!((report.scanned_segments, report.torn_records), (0, 0));
+    assert!(matches!(store.verify(id(1)), Err(ContentError::Corrupt { .. })));
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
 //! Follows each bad replica of this node until it is repaired or no longer needed.
 //!
 //! Invariants:
-//! - Unreadable is not corrupt. A quarantined replica is read again with growing pauses, and returns to
-//!   service if it verifies.
+//! - Unreadable is not corrupt. A quarantined replica is read again with growing pauses, and when somebody
+//!   needs it. [`Repair::reinstate`] returns it to service if it verifies.
 //! - It is freed here only when an intact replica has just been verified, on this node or another. The sweep
 //!   frees those of dead chunks.
 //! - No replica is reported as intact while it may be freed on another member's word. Two nodes with flapping
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use quorumfs_content::Quarantined;
 use quorumfs_planner::gate;
-use quorumfs_proto::{ChunkId, Sha256};
+use quorumfs_proto::ChunkId;
 use quorumfs_runtime::wall_clock::unix_ms;
 use quorumfs_runtime::{Step, StepResult};
 use tracing::{debug, error, info};
@@ -36,6 +36,8 @@ const REST_FACTOR: u32 = 4;
 /// The first pause before something that could not be read is tried again. It doubles with each attempt.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_mins(10);
+/// Maximum time that a read waits for the retries of other reads. A failing disk takes seconds for each.
+const RETRY_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of bad replicas that are stored. The scrub finds the others again, because their disk
 /// counts as failing.
 const STORED_MAX: usize = 64 << 10;
@@ -69,6 +71,8 @@ pub(super) struct BadReplica {
     rereads: Attempts,
     /// The checks of a held replica of the same chunk, which fail again and again on a broken disk.
     checks: Attempts,
+    /// When the last retry for a read ended.
+    retried_at: Option<Instant>,
     is_unreferenced: bool,
 }
 
@@ -111,6 +115,46 @@ impl Repair {
         self.settle_soon.notify_one();
     }
 
+    /// Follows the records that were quarantined when a store was opened. A power failure tears records too,
+    /// so they do not count as errors of the disk.
+    fn follow_torn(&self) {
+        for id in self.context.content.take_torn() {
+            let mut state = self.state.lock();
+            if let Entry::Vacant(vacant) = state.under_repair.entry(id) {
+                vacant.insert(BadReplica::default());
+                state.found_corrupt += 1;
+            }
+        }
+    }
+
+    /// Retries the quarantined replica of `id` for a read that has not found the chunk, and returns whether
+    /// to read again. Retries run one at a time, and at most once a second for each replica.
+    pub async fn retry_quarantined(self: &Arc<Self>, id: ChunkId) -> bool {
+        if self.context.content.quarantined_on(id).is_some()
+            && let Ok(turn) = tokio::time::timeout(RETRY_WAIT, self.retrying.clone().lock_owned()).await
+            && self.update(id, |bad| {
+                bad.retried_at.is_none_or(|at| at.elapsed() >= PAUSE_MIN)
+            })
+        {
+            let repair = self.clone();
+            // The panic hook logs any panic.
+            let _ = quorumfs_runtime::blocking(move || {
+                repair.reinstate(id);
+                repair.update(id, |bad| bad.retried_at = Some(Instant::now()));
+                drop(turn);
+            })
+            .await;
+        }
+        self.context.content.contains(id)
+    }
+
+    /// Applies `change` to what is known of the bad replica of `id`. One that is not followed yet is new.
+    fn update<T>(&self, id: ChunkId, change: impl FnOnce(&mut BadReplica) -> T) -> T {
+        let mut state = self.state.lock();
+        let mut new = BadReplica::default();
+        change(state.under_repair.get_mut(&id).unwrap_or(&mut new))
+    }
+
     /// Returns the number of bad replicas of referenced chunks that are not repaired yet.
     pub fn unrepaired_count(&self) -> u64 {
         let state = self.state.lock();
@@ -151,8 +195,9 @@ impl Repair {
 
     /// Makes one round over the bad replicas that follow the `cursor`.
     pub(super) async fn settle(self: Arc<Self>, cursor: &mut Option<ChunkId>) -> StepResult {
+        self.follow_torn();
         let batch = next_batch(&self.state.lock().under_repair, *cursor);
-        *cursor = batch.last().map(|(id, _)| *id);
+        *cursor = batch.last().copied();
         if batch.is_empty() {
             return Ok(Step::Idle);
         }
@@ -193,17 +238,17 @@ impl Repair {
     }
 
     /// Blocking.
-    fn examine_bad_replicas(&self, batch: Vec<(ChunkId, BadReplica)>) -> Round {
+    fn examine_bad_replicas(&self, batch: Vec<ChunkId>) -> Round {
         let (content, mut round) = (&self.context.content, Round::default());
-        for (id, mut bad) in batch {
+        for id in batch {
             let Ok(record) = self.context.view().chunk(id) else {
                 continue;
             };
             let named = record.map(|record| record.sha256);
             let belongs_here = named.is_some() && self.context.placement.should_hold(id);
-            bad.is_unreferenced = named.is_none();
+            self.update(id, |bad| bad.is_unreferenced = named.is_none());
             if content.contains(id) {
-                if content.holds(id) && bad.checks.take() {
+                if content.holds(id) && self.update(id, |bad| bad.checks.take()) {
                     let has_bad_record = content.quarantined_on(id).is_some();
                     match content.quarantine(id, named) {
                         Ok(Quarantined::Healthy) => {
@@ -215,23 +260,22 @@ impl Repair {
                 }
             } else if content.quarantined_on(id).is_none() {
                 round.obsolete.extend((!belongs_here).then_some(id));
-            } else if bad.rereads.take() {
-                if self.reinstate(id, named) {
-                    bad.checks = Attempts::default();
-                } else if named.is_some() && !belongs_here {
-                    round.elsewhere.push(id);
-                }
+            } else if self.update(id, |bad| bad.rereads.take()) && !self.reinstate(id) {
+                round
+                    .elsewhere
+                    .extend((named.is_some() && !belongs_here).then_some(id));
             }
-            self.state.lock().under_repair.insert(id, bad);
         }
         round
     }
 
     /// Returns a quarantined replica of `id` to service if it verifies, and says whether it did. Blocking.
-    pub(super) fn reinstate(&self, id: ChunkId, named: Option<Sha256>) -> bool {
+    pub(super) fn reinstate(&self, id: ChunkId) -> bool {
+        let named = self.named(id).map(|record| record.sha256);
         let is_back = self.context.content.reinstate(id, named);
         if is_back {
             info!(chunk = %id, "a quarantined replica is readable again, and has returned to service");
+            self.update(id, |bad| bad.checks = Attempts::default());
             self.recovery.note_returned(id);
         }
         is_back
@@ -286,10 +330,10 @@ impl Repair {
 }
 
 /// Returns the replicas for one round: those after `cursor`, and then those from the start.
-fn next_batch(all: &BTreeMap<ChunkId, BadReplica>, cursor: Option<ChunkId>) -> Vec<(ChunkId, BadReplica)> {
+fn next_batch(all: &BTreeMap<ChunkId, BadReplica>, cursor: Option<ChunkId>) -> Vec<ChunkId> {
     let after = all.range((cursor.map_or(Unbounded, Excluded), Unbounded));
     let batch = after.chain(all).take(all.len().min(ROUND_REPLICAS_MAX));
-    batch.map(|(id, bad)| (*id, *bad)).collect()
+    batch.map(|(id, _)| *id).collect()
 }
 
 #[cfg(test)]
@@ -306,7 +350,7 @@ mod tests {
         };
         let batch = |count: u64, cursor: Option<u64>| {
             let all = BTreeMap::from_iter((0..count).map(|counter| (id(counter), BadReplica::default())));
-            Vec::from_iter(next_batch(&all, cursor.map(id)).iter().map(|(id, _)| id.counter))
+            Vec::from_iter(next_batch(&all, cursor.map(id)).iter().map(|id| id.counter))
         };
         assert_eq!(batch(3, None), [0, 1, 2]);
         assert_eq!(batch(3, Some(1)), [2, 0, 1]);

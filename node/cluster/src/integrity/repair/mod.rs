@@ -88,6 +88,8 @@ pub struct Repair {
     calm_ms: u64,
     // Locked to change a few numbers; never during I/O.
     state: Mutex<RepairState>,
+    /// Held during a retry of a quarantined replica for a read.
+    retrying: Arc<tokio::sync::Mutex<()>>,
     settle_soon: Notify,
     scrub_soon: Notify,
     damage_changed: Notify,
@@ -166,6 +168,7 @@ impl Repair {
             damage_file,
             calm_ms: CALM_PROBES * config.probe_interval_ms,
             state: Mutex::new(state),
+            retrying: Arc::default(),
             settle_soon: Notify::new(),
             scrub_soon: Notify::new(),
             damage_changed: Notify::new(),
@@ -194,6 +197,7 @@ impl Repair {
             .tasks
             .worker("repair-settling", &repair)
             .on_notify(|repair| &repair.settle_soon)
+            .on_change(|repair| repair.context.content.generation())
             .logging(|line| warn!("{line}"))
             .start_with_state(Self::settle);
         context
@@ -368,7 +372,7 @@ impl Repair {
                 return ReplicaCheck::Healthy;
             }
             // A quarantined replica is read again now, because somebody needs to know.
-            Err(ContentError::NotFound { .. }) if self.reinstate(id, named.map(|(sha256, _)| sha256)) => {
+            Err(ContentError::NotFound { .. }) if self.reinstate(id) => {
                 return ReplicaCheck::Healthy;
             }
             Err(ContentError::NotFound { .. }) => return ReplicaCheck::Missing,
