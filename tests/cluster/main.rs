@@ -30,6 +30,7 @@ mod admin {
 /// Backups and their restores.
 mod backup {
     mod jobs;
+    mod restores;
     mod transfer;
 }
 
