@@ -259,7 +259,7 @@ impl Staging {
         Ok((file.metadata()?.nlink() == 1).then_some(file))
     }
 
-    /// Ends the use of the journal. On NFS and FUSE, a directory cannot be removed while a file in it is open.
+    /// Closes the journal. On NFS and FUSE, a directory cannot be removed while a file in it is open.
     pub(super) fn close(&self) -> io::Result<()> {
         let closed = File::open(&self.dir)?;
         close(std::mem::replace(&mut self.journal.lock().file, closed))

@@ -151,9 +151,9 @@ fn backup_follows_snapshots_and_rejects_wrong_streams() {
     run("fails 'is incomplete' quorumfs snapshot receive ../backup <../part; mv tree/oddities/length-4 .; mkdir .snapshots/three
         quorumfs snapshot send three --to ../backup");
     tree::assert_equal(&mount.path(".snapshots/three"), &sandbox.path("backup/files"));
-    let said = run(
-        "mkdir -p $(seq -s/ -f %0200g 22); mkdir .snapshots/deep; quorumfs snapshot send deep --to ../backup 2>&1",
-    );
+    let said = run("mkdir -p $(seq -s/ -f %0200g 22); mkdir .snapshots/deep
+        quorumfs snapshot send deep --since three | quorumfs snapshot receive ../backup 2>&1
+        quorumfs snapshot send deep --to ../backup; test $(find ../backup/files/000* | wc -l) = 22");
     assert!(said.contains("2 devices, extended attributes or paths"), "{said}");
 }
 
