@@ -11,6 +11,7 @@
 //! is revoked or expires.
 
 mod presence;
+mod restore_tokens;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::info;
 
 use self::presence::Presence;
+use self::restore_tokens::RestoreTokens;
 use crate::call_stream::CallStream;
 use crate::client_connection::ClientConnection;
 use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
@@ -329,6 +331,7 @@ impl SessionTracker {
                 checked_at: now,
                 asked_at: now,
                 forgot_at: now,
+                restore_tokens: RestoreTokens::default(),
             }
         });
         // A check is late if this leader had no quorum or its process was stopped. Sessions could not reach
@@ -352,6 +355,12 @@ impl SessionTracker {
         if term.forgot_at.elapsed() >= FORGETTING_INTERVAL {
             term.forgot_at = Instant::now();
             self.forget_ended_sessions().await?;
+            let abandoned = term.restore_tokens.abandoned(&self.context.view());
+            for id in abandoned {
+                if self.propose_some(LogBody::RemoveMountToken { id }).await {
+                    info!("revoked the mount token of an interrupted restore");
+                }
+            }
         }
         // Request a keep-alive from the sessions that have not yet reported on all unlinked inodes.
         let view = self.context.view();
@@ -566,6 +575,7 @@ struct Term {
     /// The time of the last request for keep-alives.
     asked_at: Instant,
     forgot_at: Instant,
+    restore_tokens: RestoreTokens,
     /// The silences in the log at the start of the term, in milliseconds.
     silences: imbl::OrdMap<SessionId, u64>,
 }

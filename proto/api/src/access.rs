@@ -17,6 +17,12 @@ pub enum Scope {
     Admin,
 }
 
+/// The name and the lifetime of the mount token that `backup restore` creates for itself. The leader revokes
+/// such a token when no mount uses it any more.
+pub const RESTORE_TOKEN_NAME: &str = "backup restore";
+/// See [`RESTORE_TOKEN_NAME`].
+pub const RESTORE_TOKEN_DAYS: u32 = 30;
+
 /// A request to create a token.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -141,6 +141,9 @@ pub struct SnapshotsView {
 pub struct NewSnapshot {
     /// The snapshot's name; defaults to the current time in the schedule's time zone.
     pub name: Option<String>,
+    /// Create a snapshot of the kind `before_restore`, which expires. It cannot be given a name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub before_restore: bool,
 }
 
 /// A directory that is excluded from snapshots.

@@ -219,7 +219,13 @@ pub fn run(
 ) -> anyhow::Result<ExitCode> {
     match action.unwrap_or(&SnapshotAction::List { long: false }) {
         SnapshotAction::Create { name } => {
-            let made = node()?.post("/snapshots", &NewSnapshot { name: name.clone() })?;
+            let made = node()?.post(
+                "/snapshots",
+                &NewSnapshot {
+                    name: name.clone(),
+                    before_restore: false,
+                },
+            )?;
             present(&made, json, |made: CreatedSnapshot| {
                 for token in made.unfinished_tokens {
                     complain!(

@@ -74,9 +74,19 @@ pub(crate) async fn create(
     caller: Caller,
     body: ReceivedBody,
 ) -> Result<(StatusCode, Json<CreatedSnapshot>), ApiError> {
-    let NewSnapshot { name } = json_body_or_none(body, r#"{"name": "before-upgrade"}"#)?;
+    let NewSnapshot { name, before_restore } = json_body_or_none(body, r#"{"name": "before-upgrade"}"#)?;
     let access = caller.access_to_snapshots().await?;
     let (made, unfinished) = match name {
+        Some(_) if before_restore => {
+            return Err(
+                ErrorCode::InvalidParameter.because("a before-restore snapshot cannot be given a name")
+            );
+        }
+        None if before_restore => {
+            access
+                .create_dated("-before-restore", SnapshotKind::BeforeRestore)
+                .await?
+        }
         Some(name) => {
             access
                 .create_snapshot(snapshot_name(name.as_bytes())?, SnapshotKind::Manual)

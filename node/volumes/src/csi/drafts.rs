@@ -213,7 +213,13 @@ impl Draft<'_> {
             bail!(refuse(&excluded));
         }
         let name = Some(format!("{SNAPSHOT_PREFIX}{}", self.name));
-        node.post("/snapshots", &NewSnapshot { name: name.clone() })?;
+        node.post(
+            "/snapshots",
+            &NewSnapshot {
+                name: name.clone(),
+                before_restore: false,
+            },
+        )?;
         let request = RestoreRequest {
             snapshot: name,
             at: None,
