@@ -81,7 +81,11 @@ impl Hasher {
 
 /// Calls `visit` with the offset and the bytes of each block that is not entirely a hole, and returns the
 /// file's digest.
-fn scan(file: &File, block_bytes: u64, mut visit: impl FnMut(u64, &[u8])) -> io::Result<Digest> {
+fn scan(
+    file: &File,
+    block_bytes: u64,
+    mut visit: impl FnMut(u64, &[u8]) -> io::Result<()>,
+) -> io::Result<Digest> {
     let (size, mut hasher) = (file.metadata()?.len(), Hasher::new());
     let (mut block, mut offset) = (vec![0; size.min(block_bytes) as usize], 0);
     while offset < size
@@ -92,7 +96,7 @@ fn scan(file: &File, block_bytes: u64, mut visit: impl FnMut(u64, &[u8])) -> io:
             let block = &mut block[..(size - offset).min(block_bytes) as usize];
             file.read_exact_at(block, offset)?;
             hasher.add(offset, block);
-            visit(offset, block);
+            visit(offset, block)?;
             offset += block_bytes;
         }
     }
@@ -100,7 +104,15 @@ fn scan(file: &File, block_bytes: u64, mut visit: impl FnMut(u64, &[u8])) -> io:
 }
 
 pub(super) fn of_file(file: &File) -> io::Result<Digest> {
-    scan(file, UNIT_BYTES, |_, _| ())
+    while_reading(file, |_, _| Ok(()))
+}
+
+/// Returns the digest of `file`, and passes its data to `visit`, with the offsets. Holes may be left out.
+pub(super) fn while_reading(
+    file: &File,
+    visit: impl FnMut(u64, &[u8]) -> io::Result<()>,
+) -> io::Result<Digest> {
+    scan(file, UNIT_BYTES, visit)
 }
 
 /// The contents of a file, as a node needs them for a comparison.
@@ -124,6 +136,7 @@ pub(super) fn blocks_of(file: &File) -> io::Result<Blocks> {
             let digest = ring::digest::digest(&SHA256, block);
             digests.push((offset / block_bytes, digest.as_ref().as_chunks().0[0]));
         }
+        Ok(())
     })?;
     Ok(Blocks {
         has: Has::Blocks { block_bytes, digests },

@@ -2,8 +2,8 @@
 //! lists that describe it. This needs no network, and copies data only if a file that is shared must get
 //! other metadata.
 //!
-//! Invariants: nothing outside `files` is reached, whatever paths and links the listing has. The metadata of a
-//! file that has a name outside this backup, as in a published generation, never changes. An entry never
+//! Invariants: nothing outside `files` is reached, whatever paths and links the listing has. The metadata of
+//! a file that has a name outside this backup, as in a published generation, never changes. An entry never
 //! replaces one whose name only the disk takes for the same.
 
 use std::borrow::Cow;
@@ -154,14 +154,11 @@ impl Installer<'_> {
     /// directory.
     pub(super) fn run(earlier: &Backup, staging: &Staging, dir: &Path) -> anyhow::Result<Totals> {
         let [manifest, side_file, s3_list] = LISTS.map(|list| Writer::create(&draft_of(dir, list)));
-        let probe = staging.dir.join("probe");
-        let sets_links = std::os::unix::fs::symlink("absent", &probe)
-            .and_then(|()| metadata::set(&Details::default(), &Entry::open(&probe)?));
         let mut installer = Installer {
             earlier,
             staging,
             new: Backup::open(dir, None),
-            sets_links: !sets_links.is_err_and(|error| error.kind() == ErrorKind::NotFound),
+            sets_links: metadata::sets_links(&staging.dir.join("probe")),
             may_replace: false,
             absent: HashSet::new(),
             is_in_place: earlier.dir == dir,

@@ -49,7 +49,7 @@ pub use description::{interrupted, is_plain_backup, last_received};
 pub use generations::{Destination, Generation, find, generations, newest};
 pub use omissions::{Excluded, Omissions};
 pub use pull::{OtherFilesystem, Outcome, Pull, pull_into, url_of};
-pub use restore::{Restore, Restored, restore_files};
+pub use restore::{Cluster, Mode, Restore, Restored, restore_into_cluster, restore_locally};
 pub use retention::Retention;
 pub use settings::restore_settings;
 pub use stream::receive;

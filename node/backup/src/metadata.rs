@@ -112,22 +112,35 @@ pub(super) fn set(details: &Details, entry: &Entry) -> io::Result<()> {
         };
         let _ = rustix::fs::setxattr(path, &name[..], value, XattrFlags::empty());
     }
+    set_mtime(details.mtime, entry)?;
+    if !found.is_symlink() {
+        let mode = Permissions::from_mode(mode_for(details, has_owner));
+        if_supported(fs::set_permissions(path, mode))?;
+    }
+    Ok(())
+}
+
+/// Whether [`set`] applies to a symbolic link itself, as tried at the free place `probe`. sshfs would change
+/// the link's target instead.
+pub(super) fn sets_links(probe: &Path) -> bool {
+    let tried = std::os::unix::fs::symlink("absent/absent", probe)
+        .and_then(|()| set(&Details::default(), &Entry::open(probe)?));
+    !tried.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+pub(super) fn set_mtime(mtime: Timestamp, entry: &Entry) -> io::Result<()> {
     let times = Timestamps {
         last_access: Timespec {
             tv_sec: 0,
             tv_nsec: UTIME_OMIT,
         },
         last_modification: Timespec {
-            tv_sec: details.mtime.seconds,
-            tv_nsec: details.mtime.nanoseconds.into(),
+            tv_sec: mtime.seconds,
+            tv_nsec: mtime.nanoseconds.into(),
         },
     };
-    if_supported(rustix::fs::utimensat(CWD, path, &times, AtFlags::empty()).map_err(Into::into))?;
-    if !found.is_symlink() {
-        let mode = Permissions::from_mode(mode_for(details, has_owner));
-        if_supported(fs::set_permissions(path, mode))?;
-    }
-    Ok(())
+    if_supported(rustix::fs::utimensat(CWD, entry.path(), &times, AtFlags::empty()).map_err(Into::into))
+        .map(drop)
 }
 
 /// Returns `acl` as chmod(2) would leave it, so that setting it does not change the file's `mode`.

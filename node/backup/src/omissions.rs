@@ -122,7 +122,7 @@ impl Omissions {
 }
 
 /// Returns what follows `top` in `path`, with its slash, if `path` is `top` or below it.
-fn rest_of<'a>(path: &'a [u8], top: &[u8]) -> Option<&'a [u8]> {
+pub(super) fn rest_of<'a>(path: &'a [u8], top: &[u8]) -> Option<&'a [u8]> {
     path.strip_prefix(top)
         .filter(|rest| top.is_empty() || rest.first().is_none_or(|byte| *byte == b'/'))
 }

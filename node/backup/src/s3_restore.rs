@@ -43,8 +43,14 @@ pub struct Counts {
 }
 
 /// Restores the metadata below the relative path `only` of the backup in `dir`, whose copy is at `to`. Names
-/// the failures.
-pub fn restore(node: &Node, dir: &Path, only: &Path, to: &Path) -> anyhow::Result<Counts> {
+/// the failures, and leaves the cluster's directories `skipped` alone.
+pub fn restore(
+    node: &Node,
+    dir: &Path,
+    only: &Path,
+    to: &Path,
+    skipped: &[PathBuf],
+) -> anyhow::Result<Counts> {
     let tally = Mutex::new(Tally::default());
     for list in s3_list::lists_in(dir) {
         let unreadable = || format!("cannot read {}", list.display());
@@ -61,7 +67,8 @@ pub fn restore(node: &Node, dir: &Path, only: &Path, to: &Path) -> anyhow::Resul
                 scope.spawn(|| {
                     while let Some(line) = next() {
                         let line = line.with_context(unreadable);
-                        if let Err(error) = line.and_then(|line| restore_line(node, only, to, &line, &tally))
+                        if let Err(error) =
+                            line.and_then(|line| restore_line(node, only, to, skipped, &line, &tally))
                         {
                             tally.lock().fatal.get_or_insert(error);
                         }
@@ -88,6 +95,7 @@ fn restore_line(
     node: &Node,
     only: &Path,
     to: &Path,
+    skipped: &[PathBuf],
     line: &[u8],
     tally: &Mutex<Tally>,
 ) -> anyhow::Result<()> {
@@ -97,7 +105,7 @@ fn restore_line(
     };
     let path: PathBuf = to.components().chain(below.components()).collect();
     // The root is never an object.
-    if path.parent().is_none() {
+    if path.parent().is_none() || skipped.iter().any(|skipped| path.starts_with(skipped)) {
         return Ok(());
     }
     let url = format!("/s3-metadata/{}", encoded(path.as_os_str().as_bytes()));

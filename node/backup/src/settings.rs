@@ -5,29 +5,39 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
-use quorumfs_api::files::QuotaRequest;
+use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_api::snapshots::NewSnapshotSettings;
+use quorumfs_api::transfer::SavedQuota;
 use quorumfs_api_client::{Node, encoded, has_error_code};
 use quorumfs_local::output::complain;
+use quorumfs_local::tree::relative;
 use reqwest::Method;
 
 use super::description::Description;
 use super::generations::Generation;
-use super::restore::relative;
+use super::local::below;
 use super::s3_restore;
 
-/// Restores the S3 metadata and the settings of the part `only` of `generation`, whose copy is at the
-/// cluster's path `to`. Returns the number of failures, which it names. With `keeps_present`, it adds missing
-/// quotas, and changes no other setting.
+/// Where a restore has put its copy in a cluster.
+#[derive(Default)]
+pub struct Copied {
+    pub(super) to: Vec<u8>,
+    /// The directories that it has left alone, because they are excluded from snapshots.
+    pub(super) skipped: Vec<Vec<u8>>,
+}
+
+/// Restores the S3 metadata and the settings of the part `only` of `generation`. Returns the number of
+/// failures, which it names. With `keeps_present`, it adds missing quotas, and changes no other setting.
 pub fn restore_settings(
     node: &Node,
     generation: &Generation,
     only: &Path,
-    to: &str,
+    copied: &Copied,
     keeps_present: bool,
 ) -> anyhow::Result<u64> {
-    let (only, to) = (relative(only)?, Path::new("/").join(to));
-    let mut failed = s3_restore::restore(node, &generation.path, &only, &to)?.failed;
+    let to = below(Path::new("/"), &copied.to);
+    let skipped = Vec::from_iter(copied.skipped.iter().map(|path| below(Path::new("/"), path)));
+    let mut failed = s3_restore::restore(node, &generation.path, only, &to, &skipped)?.failed;
     let Some(pulled) = Description::of(&generation.path)?.and_then(|description| description.pulled) else {
         return Ok(failed);
     };
@@ -38,13 +48,8 @@ pub fn restore_settings(
         }
     };
     let copy_of = |saved: &str| {
-        let saved = Vec::from_iter(percent_decode_str(saved));
-        // In a URL, `..` would lead to another route.
-        let saved = relative(Path::new(OsStr::from_bytes(&saved))).ok()?;
-        let below = saved.strip_prefix(&only).ok()?;
-        Some(PathBuf::from_iter(to.components().chain(below.components())))
+        copy_of(saved, only, &to).filter(|path| !skipped.iter().any(|skipped| path.starts_with(skipped)))
     };
-    let url = |route: &str, path: &Path| format!("/{route}/{}", encoded(path.as_os_str().as_bytes()));
     let settings = pulled.settings;
     for quota in &settings.quotas {
         let has_none = |path: &PathBuf| {
@@ -52,11 +57,7 @@ pub fn restore_settings(
                 .is_err_and(|error| has_error_code(&error, "no_quota"))
         };
         if let Some(path) = copy_of(&quota.path).filter(|path| !keeps_present || has_none(path)) {
-            let limits = QuotaRequest {
-                bytes: quota.bytes,
-                inodes: quota.inodes,
-            };
-            check("quota", &path, node.put(&url("quota", &path), &limits));
+            check("quota", &path, set_quota(node, &path, quota));
         }
     }
     if keeps_present {
@@ -73,7 +74,7 @@ pub fn restore_settings(
         );
     }
     // A copy elsewhere is not the bucket that its owner chose to publish.
-    if to == Path::new("/").join(&pulled.directory).join(&only) {
+    if to == Path::new("/").join(&pulled.directory).join(only) {
         for path in settings.public_buckets.iter().filter_map(|saved| copy_of(saved)) {
             check(
                 "public access",
@@ -96,4 +97,42 @@ pub fn restore_settings(
         }
     }
     Ok(failed)
+}
+
+/// Raises the cluster's quotas below `to` that are smaller than the saved ones. [`restore_settings`] reports
+/// failures.
+pub(super) fn raise_quotas(node: &Node, generation: &Generation, only: &Path, to: &[u8]) {
+    let description = Description::of(&generation.path).ok().flatten();
+    let pulled = description.and_then(|description| description.pulled);
+    let is_below =
+        |present: Option<u64>, saved: Option<u64>| present.unwrap_or(u64::MAX) < saved.unwrap_or(u64::MAX);
+    for quota in pulled.iter().flat_map(|pulled| &pulled.settings.quotas) {
+        if let Some(path) = copy_of(&quota.path, only, &below(Path::new("/"), to))
+            && let Ok(present) = node.get::<QuotaView>(&url("quota", &path))
+            && (is_below(present.bytes, quota.bytes) || is_below(present.inodes, quota.inodes))
+        {
+            let _ = set_quota(node, &path, quota);
+        }
+    }
+}
+
+fn set_quota(node: &Node, path: &Path, quota: &SavedQuota) -> anyhow::Result<reqwest::blocking::Response> {
+    let limits = QuotaRequest {
+        bytes: quota.bytes,
+        inodes: quota.inodes,
+    };
+    node.put(&url("quota", path), &limits)
+}
+
+/// Returns the cluster's path for the percent-encoded path `saved`, if that is in the part `only`.
+fn copy_of(saved: &str, only: &Path, to: &Path) -> Option<PathBuf> {
+    let saved = Vec::from_iter(percent_decode_str(saved));
+    // In a URL, `..` would lead to another route.
+    let saved = relative(Path::new(OsStr::from_bytes(&saved))).ok()?;
+    let below = saved.strip_prefix(only).ok()?;
+    Some(PathBuf::from_iter(to.components().chain(below.components())))
+}
+
+fn url(route: &str, path: &Path) -> String {
+    format!("/{route}/{}", encoded(path.as_os_str().as_bytes()))
 }

@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Deref;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags};
@@ -57,6 +57,11 @@ impl Entry {
     /// Returns the path that leads to the inode while this value lives.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Closes a file that was written. A network filesystem may report a failed write only now.
+    pub fn close(self) -> io::Result<()> {
+        Arc::into_inner(self.file).map_or(Ok(()), |file| Ok(nix::unistd::close(file)?))
     }
 
     /// Returns the target of a symbolic link.
@@ -157,6 +162,19 @@ pub fn split(path: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
+/// Returns `path` without leading, trailing and repeated slashes.
+pub fn relative(path: &Path) -> anyhow::Result<PathBuf> {
+    anyhow::ensure!(
+        path.components().all(|part| part != Component::ParentDir),
+        "the path '{}' must not contain `..`",
+        path.display()
+    );
+    Ok(path
+        .components()
+        .filter(|part| matches!(part, Component::Normal(_)))
+        .collect())
+}
+
 fn checked(name: &[u8]) -> io::Result<&OsStr> {
     if matches!(name, b"" | b"." | b"..") {
         return Err(io::Error::new(
@@ -225,11 +243,11 @@ impl Draft {
         Ok(())
     }
 
-    /// Whether `name` is that of a draft, of this release or an earlier one.
+    /// Whether `name` is that of a draft.
     pub fn is_name(name: &[u8]) -> bool {
         match name.strip_prefix(DRAFT_PREFIX.as_bytes()) {
             Some([b'-', random @ ..]) => random.len() == 16 && random.iter().all(u8::is_ascii_hexdigit),
-            rest => rest == Some(b""),
+            _ => false,
         }
     }
 

@@ -277,7 +277,13 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
         "drafts\nplan.odt\n1\n"
     );
     run("rm -r projects");
-    run(&block(BACKUP, "backup restore"));
+    run(&block(BACKUP, "--only projects"));
+    assert_eq!(run("cat projects/plan.odt"), "plan\n");
+    run("mv projects/plan.odt projects/plan.locked");
+    run(&block(BACKUP, "--overwrite --delete"));
+    assert_eq!(run("ls projects"), "drafts\nplan.odt\n");
+    run("rm -r projects");
+    run(&block(BACKUP, "backup restore /backup/shared\n"));
     assert_eq!(run("cat projects/plan.odt"), "plan\n");
     run(&block(SEMANTICS, "sync /mnt/shared"));
     // The status may report warnings.

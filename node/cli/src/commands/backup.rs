@@ -75,7 +75,8 @@ pub enum BackupAction {
     /// directory.
     ///
     /// Restoring into a cluster needs root, the package quorumfs-mount and an administrator's credential.
-    /// Nothing is deleted, and an interrupted restore can be repeated.
+    /// It takes a snapshot first. An interrupted restore can be repeated. Exits with 1 if a file has failed, or
+    /// differs and was kept.
     Restore(RestoreBackupArgs),
     /// Remove a job: on a node, with its token and snapshots; on the backup machine, with its timer. The
     /// generations stay.
@@ -226,6 +227,13 @@ pub struct RestoreBackupArgs {
     /// Replace existing files that differ, the modes of directories, and the cluster's present settings.
     #[arg(long)]
     pub overwrite: bool,
+    /// Also delete what the generation lacks, except what the backup has omitted. Works only in a cluster,
+    /// where a snapshot keeps the deleted files.
+    #[arg(long)]
+    pub delete: bool,
+    /// List what would be added, replaced and deleted, without changing anything.
+    #[arg(long)]
+    pub dry_run: bool,
 }
 
 pub fn run(connection: &Connection, wanted: &BackupArgs, json: bool) -> anyhow::Result<ExitCode> {

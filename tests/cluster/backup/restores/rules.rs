@@ -245,9 +245,10 @@ impl Change<'_> {
             Counts,
             "{selected} entries are selected"
         );
-        let [_, _, kept, _, failed] = counts.map(Option::unwrap_or_default);
+        // A directory that keeps its own permissions is no failure.
+        let [.., failed] = counts.map(Option::unwrap_or_default);
         let total = summary["failed"].as_u64();
-        require!(total >= Some(kept + failed), Counts, "`failed` is too small");
+        require!(total >= Some(failed), Counts, "`failed` is too small");
         require!(
             ended.code != Some(0) || total == Some(0),
             Counts,

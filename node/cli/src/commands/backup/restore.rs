@@ -6,29 +6,27 @@
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::ensure;
 use bytesize::ByteSize;
-use quorumfs_api::access::{NewToken, Scope, TokenRequest};
+use quorumfs_api::access::{NewToken, RESTORE_TOKEN_DAYS, RESTORE_TOKEN_NAME, Scope, TokenRequest};
 use quorumfs_api::snapshots::SnapshotsView;
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_backup::job::local::{Store, random_text};
 use quorumfs_backup::job::marker::locate;
-use quorumfs_backup::{Generation, Restore, Restored};
+use quorumfs_backup::{Cluster, Generation, Mode, Restore, Restored};
 use quorumfs_local::exit_codes::ATTENTION;
-use quorumfs_local::file_errors::{FileContext as _, if_exists};
+use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::{complain, say};
 use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
+use quorumfs_local::tree::relative;
 use serde_json::json;
 
 use super::RestoreBackupArgs;
 use super::report::files;
 use super::run::overview;
-
-/// The token of a restore that was killed, whose secret is then deleted, expires after this time.
-const TOKEN_DAYS: u32 = 30;
 
 pub fn run(
     connection: &Connection,
@@ -39,26 +37,27 @@ pub fn run(
     let (dir, _) = locate(store, &wanted.source.backup)?;
     let generation = quorumfs_backup::find(&dir, wanted.source.generation.as_deref())?;
     let options = Restore {
-        only: relative(wanted.only.as_deref().unwrap_or_default())?,
+        only: relative(wanted.only.as_deref().unwrap_or_default().as_ref())?,
         overwrite: wanted.overwrite,
+        delete: wanted.delete,
+        mode: match (wanted.dry_run, json) {
+            (false, _) => Mode::Write,
+            (true, false) => Mode::Show,
+            (true, true) => Mode::Count,
+        },
     };
     let restored = match &wanted.target {
-        Some(target) => quorumfs_backup::restore_files(&generation, target, &options)?,
+        Some(target) => quorumfs_backup::restore_locally(&generation, target, &options)?,
         None => {
             let original = format!("{}/{}", generation.directory, options.only.display());
-            let to = relative(wanted.to.as_ref().unwrap_or(&original))?;
+            let to = relative(wanted.to.as_ref().unwrap_or(&original).as_ref())?;
             into_cluster(&Node::of(connection)?, store, &generation, &to, &options)?
         }
     };
     if json {
         say!("{}", json!(restored));
     } else {
-        say!(
-            "Restored {} with {} from {}.",
-            files(restored.files),
-            ByteSize(restored.bytes),
-            generation.path.display()
-        );
+        summarize(&restored, &generation, options.mode);
     }
     if !generation.is_complete {
         complain!(
@@ -67,7 +66,12 @@ pub fn run(
         );
     }
     if restored.failed > 0 {
-        complain!("{} files or settings were not restored", restored.failed);
+        let verb = if wanted.dry_run {
+            "would not be"
+        } else {
+            "were not"
+        };
+        complain!("{} files or settings {verb} restored", restored.failed);
     }
     Ok(if restored.failed > 0 || !generation.is_complete {
         ATTENTION.into()
@@ -76,16 +80,40 @@ pub fn run(
     })
 }
 
-/// Returns `path` without leading, trailing and repeated slashes.
-fn relative(path: &str) -> anyhow::Result<PathBuf> {
-    let parts = Path::new(path).components();
-    ensure!(
-        parts.clone().all(|part| part != Component::ParentDir),
-        "the path '{path}' must not contain `..`"
+fn summarize(restored: &Restored, generation: &Generation, mode: Mode) {
+    let counts = &restored.entries;
+    say!(
+        "{} {} with {} from {}.",
+        if mode == Mode::Write {
+            "Restored"
+        } else {
+            "Would restore"
+        },
+        files(restored.written_files),
+        ByteSize(restored.written_bytes),
+        generation.path.display()
     );
-    Ok(parts
-        .filter(|part| matches!(part, Component::Normal(_)))
-        .collect())
+    say!(
+        "Entries: {} restored, {} already equal, {} kept, {} skipped, {} failed.",
+        counts.restored,
+        counts.equal,
+        counts.kept,
+        counts.skipped,
+        counts.failed
+    );
+    if restored.deleted + restored.extra > 0 {
+        say!(
+            "Not in the backup: {} deleted, {} left.",
+            restored.deleted,
+            restored.extra
+        );
+    }
+    if let Some(name) = &restored.snapshot {
+        say!("The snapshot {name} has the earlier state.");
+    }
+    if mode != Mode::Write {
+        say!("Nothing was changed.");
+    }
 }
 
 fn into_cluster(
@@ -100,10 +128,10 @@ fn into_cluster(
         "only root can restore into a cluster; repeat the command with sudo, or add a local directory as the target"
     );
     let request = TokenRequest {
-        name: "backup restore".into(),
+        name: RESTORE_TOKEN_NAME.into(),
         scope: Scope::Write,
         directory: None,
-        days: Some(TOKEN_DAYS),
+        days: Some(RESTORE_TOKEN_DAYS),
         mount: true,
         owner: None,
         s3: false,
@@ -118,9 +146,19 @@ fn into_cluster(
             .create(&scratch)
             .or_cannot("create", &scratch)?;
         let _watchdog = Watchdog::start(&scratch)?;
-        let mount = TemporaryMount::new(&scratch, &token.token, "rw")?;
-        let restored =
-            quorumfs_backup::restore_files(generation, &create_parents(&mount.point, to)?, options)?;
+        // The backup may have an entry with any fixed name.
+        let snapshots_name = format!(".snapshots-{}", random_text());
+        let mount = TemporaryMount::new(
+            &scratch,
+            &token.token,
+            &format!("rw,noatime,snapdir={snapshots_name}"),
+        )?;
+        let cluster = Cluster {
+            node,
+            mount: &mount.point,
+            snapshots_name: &snapshots_name,
+        };
+        let restored = quorumfs_backup::restore_into_cluster(generation, &cluster, to, options)?;
         mount.commit().map(|()| restored)
     };
     let copied = copy();
@@ -129,17 +167,15 @@ fn into_cluster(
         complain!("cannot revoke the mount token {}: {error:#}", token.view.id);
     }
     let mut restored = copied?;
+    if options.mode != Mode::Write {
+        return Ok(restored);
+    }
     // The settings of the filesystem that was backed up are newer than the saved ones: a bucket may have been
     // made private since.
     let is_in_place = Path::new(generation.directory.trim_start_matches('/')).join(&options.only) == to;
     let keeps_present = is_in_place && !options.overwrite && is_source_of(node, generation)?;
-    restored.failed += quorumfs_backup::restore_settings(
-        node,
-        generation,
-        &options.only,
-        &to.to_string_lossy(),
-        keeps_present,
-    )?;
+    restored.failed +=
+        quorumfs_backup::restore_settings(node, generation, &options.only, &restored.copied, keeps_present)?;
     Ok(restored)
 }
 
@@ -151,24 +187,4 @@ fn is_source_of(node: &Node, generation: &Generation) -> anyhow::Result<bool> {
         return Ok(false);
     };
     Ok(overview(node, &newest.snapshot.name)?.filesystem == generation.filesystem)
-}
-
-/// Creates the directories above `to`, and returns its local path. A symbolic link on the way could lead out
-/// of the mount.
-fn create_parents(point: &Path, to: &Path) -> anyhow::Result<PathBuf> {
-    let mut path = point.to_path_buf();
-    for name in to {
-        match if_exists(path.symlink_metadata()).or_cannot("read", &path)? {
-            Some(found) => ensure!(found.is_dir(), "a parent of /{} is not a directory", to.display()),
-            None => fs::create_dir(&path).or_cannot("create", &path)?,
-        }
-        path.push(name);
-    }
-    let is_link = path.is_symlink() && path.is_dir();
-    ensure!(
-        !is_link,
-        "/{} is a symbolic link to a directory; give that directory with --to",
-        to.display()
-    );
-    Ok(path)
 }

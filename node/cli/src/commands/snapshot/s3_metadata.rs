@@ -26,7 +26,7 @@ pub(super) fn restore(node: &Node, options: &S3MetadataArgs, json: bool) -> anyh
         restored,
         kept,
         failed,
-    } = s3_restore::restore(node, dir, &only, &to)?;
+    } = s3_restore::restore(node, dir, &only, &to, &[])?;
     let files = dir.join("files");
     ensure!(
         restored + kept + failed > 0 || files.join(&only).symlink_metadata().is_ok(),

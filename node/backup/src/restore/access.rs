@@ -1,0 +1,57 @@
+//! Compares the permissions of directories, and recognizes those that a restore has not finished.
+//!
+//! A restore creates a directory with the mode [`UNFINISHED`], and sets its metadata at the very end. The
+//! mark thus appears with the directory, outlives a kill, and needs no file of its own. An administrator who
+//! closes a directory has no use for the sticky bit.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use quorumfs_api::transfer::Details;
+use quorumfs_local::tree::Entry;
+
+use crate::local::is_root;
+use crate::metadata::ACCESS_ACL;
+
+const UNFINISHED: u32 = 0o1700;
+/// The rights of the group and of others to list and to search.
+const ENTER: u32 = 0o055;
+
+/// Creates a directory that only this user can enter.
+pub(super) fn create_unfinished(place: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(UNFINISHED).create(place)
+}
+
+/// Closes an existing directory as if a restore had created it.
+pub(super) fn make_unfinished(directory: &Entry) -> io::Result<()> {
+    // The owner goes first: a directory with another's name and this mode would not be recognized.
+    if is_root() {
+        std::os::unix::fs::chown(directory.path(), Some(0), None)?;
+    }
+    fs::set_permissions(directory.path(), Permissions::from_mode(UNFINISHED))
+}
+
+/// Whether a restore has created the directory `live`, and has not given it all of `saved`.
+pub(super) fn is_unfinished(live: &Details, saved: &Details) -> bool {
+    let owners = [nix::unistd::geteuid().as_raw(), saved.owner.0];
+    live.mode & 0o1777 == UNFINISHED && owners.contains(&live.owner.0)
+}
+
+/// Whether `new` may let a user enter a directory that `old` keeps out. Group memberships are unknown, so any
+/// change of a group or an ACL counts.
+pub(super) fn is_wider(new: &Details, old: &Details) -> bool {
+    if old.mode & ENTER == ENTER && acl_of(old).is_none() {
+        return false;
+    }
+    let has_other_members = new.owner.1 != old.owner.1 || acl_of(new) != acl_of(old);
+    ![0, old.owner.0].contains(&new.owner.0)
+        || new.mode & !old.mode & ENTER != 0
+        || (has_other_members && new.mode & ENTER != 0)
+}
+
+fn acl_of(details: &Details) -> Option<&[u8]> {
+    let found = details.xattrs.iter().find(|(name, _)| name == ACCESS_ACL);
+    found.map(|(_, value)| &value[..])
+}

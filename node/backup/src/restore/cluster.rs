@@ -1,0 +1,52 @@
+//! The requests that a restore sends to a cluster beside the file operations on its mount.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use quorumfs_api::snapshots::{CreatedSnapshot, ExclusionsView, NewSnapshot};
+use quorumfs_api::status::ClusterSpace;
+use quorumfs_api_client::{Node, decode, error_code};
+
+/// A cluster, with a mount of its root.
+pub struct Cluster<'a> {
+    /// A connection with an administrator's rights.
+    pub node: &'a Node,
+    /// The mount point.
+    pub mount: &'a Path,
+    /// The name of the mount's virtual directory of snapshots.
+    pub snapshots_name: &'a str,
+}
+
+impl Cluster<'_> {
+    /// Returns the directories that are excluded from snapshots. Bytes that are not UTF-8 are replaced.
+    pub(super) fn exclusions(&self) -> anyhow::Result<HashSet<String>> {
+        let ExclusionsView { exclusions, .. } = self.node.get("/snapshot-exclusions")?;
+        let paths = exclusions
+            .iter()
+            .map(|found| found.path.trim_matches('/').to_string());
+        Ok(paths.collect())
+    }
+
+    /// Returns `None` if the cluster does not know yet.
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        let space: ClusterSpace = decode(&self.node.json("/status").ok()?["cluster_space"]).ok()?;
+        (space.capacity_bytes > 0).then_some(space.available_bytes)
+    }
+
+    /// Takes a before-restore snapshot, and returns its name.
+    pub(super) fn save(&self) -> anyhow::Result<String> {
+        let create = |before_restore: bool| {
+            let request = NewSnapshot {
+                name: None,
+                before_restore,
+            };
+            decode::<CreatedSnapshot>(&self.node.post("/snapshots", &request)?)
+        };
+        let created = match create(true) {
+            // A node of an earlier release rejects the field, and can take only a manual snapshot.
+            Err(error) if error_code(&error) == Some("invalid_json") => create(false),
+            created => created,
+        };
+        Ok(created?.snapshot.name)
+    }
+}

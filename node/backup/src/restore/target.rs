@@ -1,0 +1,192 @@
+//! The place to which a restore writes, and what it may destroy there.
+//!
+//! Paths are relative to [`Target::root`], which is the root of a cluster or an existing local directory.
+
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use quorumfs_api::transfer::Details;
+use quorumfs_local::file_errors::FileContext as _;
+use quorumfs_local::output::{complain, printable};
+use quorumfs_local::tree::{Directory, relative, split};
+
+use super::cluster::Cluster;
+use super::source::Source;
+use crate::description::is_in_generation;
+use crate::generations::Generation;
+use crate::local::{child, is_root};
+use crate::metadata::mtime_of;
+use crate::omissions::rest_of;
+
+pub(super) struct Target<'a> {
+    pub(super) root: Directory,
+    /// The path of the copy.
+    pub(super) to: Vec<u8>,
+    pub(super) cluster: Option<&'a Cluster<'a>>,
+    /// How messages name the root.
+    root_name: PathBuf,
+    /// The length of the selected path in the backup.
+    top_bytes: usize,
+    /// In a cluster, the directory that the backup mirrors.
+    mirrored: Option<Vec<u8>>,
+    excluded: HashSet<String>,
+    /// The root of the before-restore snapshot.
+    saved: Option<Directory>,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn local(generation: &Generation, source: &Source, to: &Path) -> anyhow::Result<Target<'a>> {
+        let to = std::path::absolute(to)?;
+        // A symbolic link is followed only to a directory, and otherwise replaced.
+        let existing = to.ancestors().find(|part| part.is_dir()).unwrap_or(&to);
+        let root_name = existing.canonicalize().or_cannot("open", existing)?;
+        ensure!(
+            !root_name.starts_with(&generation.path) && !is_in_generation(&root_name),
+            "{} is inside the backup, which must not change; choose another directory",
+            to.display()
+        );
+        let rest = relative(to.strip_prefix(existing)?)?;
+        let mut rest = rest.as_os_str().as_bytes();
+        if rest.is_empty() && !source.is_directory() {
+            rest = split(&source.top).1;
+        }
+        Ok(Target {
+            root: Directory::open(&root_name).or_cannot("open", &root_name)?,
+            to: rest.to_vec(),
+            cluster: None,
+            root_name,
+            top_bytes: source.top.len(),
+            mirrored: None,
+            excluded: HashSet::new(),
+            saved: None,
+        })
+    }
+
+    pub(super) fn in_cluster(
+        generation: &Generation,
+        source: &Source,
+        cluster: &'a Cluster<'a>,
+        to: &Path,
+    ) -> anyhow::Result<Target<'a>> {
+        let root = Directory::open(cluster.mount).or_cannot("open", cluster.mount)?;
+        let mirrored = generation.directory.trim_matches('/').as_bytes().to_vec();
+        let mut to = to.as_os_str().as_bytes().to_vec();
+        let is_in_place = rest_of(&to, &mirrored).map(without_slash) == Some(&source.top);
+        if !is_in_place && let Some((place, found)) = root.find(&to)? {
+            ensure!(
+                !(found.is_symlink() && place.is_dir()),
+                "/{} is a symbolic link to a directory; give that directory with --to",
+                String::from_utf8_lossy(&to)
+            );
+            if found.is_dir() && !source.is_directory() {
+                to = child(&to, split(&source.top).1);
+            }
+        }
+        Ok(Target {
+            root,
+            to,
+            cluster: Some(cluster),
+            root_name: "/".into(),
+            top_bytes: source.top.len(),
+            mirrored: Some(mirrored),
+            excluded: cluster.exclusions()?,
+            saved: None,
+        })
+    }
+
+    /// Returns the path of the copy of the selected entry `path`.
+    pub(super) fn path_of(&self, path: &[u8]) -> Vec<u8> {
+        match without_slash(&path[self.top_bytes..]) {
+            [] => self.to.clone(),
+            rest => child(&self.to, rest),
+        }
+    }
+
+    /// Returns `path` as text for a message.
+    pub(super) fn shown(&self, path: &[u8]) -> String {
+        let whole = crate::local::below(&self.root_name, path);
+        printable(&whole.to_string_lossy()).to_string()
+    }
+
+    /// Returns the paths above the copy, beginning with the root.
+    pub(super) fn ancestors(&self) -> Vec<&[u8]> {
+        let slashes = (0..self.to.len()).filter(|index| self.to[*index] == b'/');
+        let ends = (!self.to.is_empty()).then_some(0).into_iter().chain(slashes);
+        ends.map(|end| &self.to[..end]).collect()
+    }
+
+    /// Returns the metadata that the backup has for the cluster's directory `path`.
+    pub(super) fn saved_ancestor(&self, source: &Source, path: &[u8]) -> Option<Details> {
+        source.directory(without_slash(rest_of(path, self.mirrored.as_ref()?)?))
+    }
+
+    /// Whether the directory `path` is itself excluded from snapshots.
+    pub(super) fn is_excluded(&self, path: &[u8]) -> bool {
+        !self.excluded.is_empty() && self.excluded.contains(&*String::from_utf8_lossy(path))
+    }
+
+    /// Returns `None` if the free space is unknown, or says nothing.
+    pub(super) fn free_bytes(&self, source: &Source) -> Option<u64> {
+        if let Some(cluster) = self.cluster {
+            return cluster.free_bytes();
+        }
+        let device = |directory: &Directory| Some(directory.entry().file().metadata().ok()?.dev());
+        let found = rustix::fs::statvfs(self.root.entry().path()).ok()?;
+        let blocks = if is_root() { found.f_bfree } else { found.f_bavail };
+        // On the backup's own filesystem, a copy may be a reflink.
+        let is_known = found.f_blocks > 0 && device(&self.root) != device(&source.files);
+        is_known.then(|| blocks.saturating_mul(found.f_frsize))
+    }
+
+    /// Has a cluster take a snapshot, and returns its name. A restore that only adds can do without.
+    pub(super) fn save(&mut self, is_required: bool) -> anyhow::Result<Option<String>> {
+        let Some(cluster) = self.cluster else {
+            return Ok(None);
+        };
+        let name = match cluster.save() {
+            Err(error) if !is_required => {
+                complain!("cannot take a snapshot, so the restore only adds files: {error:#}");
+                return Ok(None);
+            }
+            saved => saved.context(
+                "cannot take the snapshot that keeps what the restore replaces; nothing was changed",
+            )?,
+        };
+        let path = child(cluster.snapshots_name.as_bytes(), name.as_bytes());
+        self.saved = Some(
+            self.root
+                .below(&path)
+                .context("cannot open the before-restore snapshot")?,
+        );
+        Ok(Some(name))
+    }
+
+    /// Fails unless the entry `live` at `path` can be brought back after it has been destroyed. A local
+    /// directory makes no such promise.
+    pub(super) fn require_saved(&self, path: &[u8], live: &fs::Metadata) -> anyhow::Result<()> {
+        if self.cluster.is_none() {
+            return Ok(());
+        }
+        let saved = self.saved.as_ref().map(|root| root.find(path)).transpose()?;
+        let changed = |found: &fs::Metadata| (found.ctime(), found.ctime_nsec());
+        let is_saved = saved.flatten().is_some_and(|(_, saved)| {
+            // Replacing one name of a file sets the change time that its other names show.
+            let is_same = (saved.len(), mtime_of(&saved)) == (live.len(), mtime_of(live))
+                && (changed(&saved) == changed(live) || saved.nlink() > live.nlink());
+            saved.file_type() == live.file_type() && (live.is_dir() || is_same)
+        });
+        ensure!(
+            is_saved,
+            "it has changed since the before-restore snapshot, so it stays; stop the application that writes it, and repeat the restore"
+        );
+        Ok(())
+    }
+}
+
+fn without_slash(path: &[u8]) -> &[u8] {
+    path.strip_prefix(b"/").unwrap_or(path)
+}
