@@ -14,7 +14,9 @@
 mod access;
 mod cluster;
 mod plan;
+mod sharing;
 mod source;
+mod summary;
 mod target;
 mod write;
 

@@ -10,26 +10,19 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::transfer::Details;
-use quorumfs_local::output::say;
 use quorumfs_local::tree::{Directory, Draft, Entry, Place, split};
-use quorumfs_proto::{FileKind, Timestamp};
 
+use super::sharing::{Origins, Space};
 use super::source::Source;
 use super::target::Target;
-use super::{Mode, Restore, Restored, access};
+use super::{Mode, Restore, access};
 use crate::connection::Progress;
-use crate::digest::{self, Digest};
+use crate::digest;
 use crate::local::{child, kind_of, open_own, open_up};
 use crate::manifest::Record;
-use crate::metadata::{self, mtime_of};
+use crate::metadata;
 use crate::omissions::{Omissions, rest_of};
-use crate::settings::Copied;
 
-/// A mount copies a range of up to this size instead of sharing it.
-const UNSHARED_BYTES_MAX: u64 = 32 << 10;
-/// The maximum number of extra entries that are named.
-const NAMED_MAX: usize = 100;
-pub(super) const MISSING: &str = "it is missing from the backup; try another generation";
 pub(super) const HAS_ENTRIES: &str =
     "a directory with entries exists there; move it away first, or use --delete";
 
@@ -80,65 +73,6 @@ pub(super) enum Extra {
     Unwanted,
     /// The backup has omitted it, or it is outside the selection.
     Spared,
-}
-
-/// A file in the target that has the right data.
-#[derive(Clone)]
-pub(super) struct Origin {
-    pub(super) path: Vec<u8>,
-    status: (u64, u64, Timestamp),
-}
-
-impl Origin {
-    fn new(path: &[u8], found: &fs::Metadata) -> Origin {
-        Origin {
-            path: path.to_vec(),
-            status: (found.ino(), found.len(), mtime_of(found)),
-        }
-    }
-
-    /// Whether `found` is still that file, unmodified.
-    pub(super) fn is(&self, found: &fs::Metadata) -> bool {
-        self.status == (found.ino(), found.len(), mtime_of(found))
-    }
-}
-
-/// The files from which others get their inode or their data.
-#[derive(Default)]
-pub(super) struct Origins {
-    /// By the inode and fingerprint in the backup. Carried-over files may repeat an inode number.
-    links: HashMap<(u64, [u8; 8]), Origin>,
-    data: HashMap<Digest, Origin>,
-}
-
-impl Origins {
-    pub(super) fn link_for(&self, record: &Record) -> Option<&Origin> {
-        let key = (record.version.inode, record.version.fingerprint);
-        self.links.get(&key).filter(|_| record.version.is_linked)
-    }
-
-    pub(super) fn data_for(&self, record: &Record) -> Option<&Origin> {
-        self.data.get(record.digest.as_ref()?)
-    }
-
-    /// Notes that `found` has the data and the metadata of `record`.
-    pub(super) fn add(&mut self, record: &Record, path: &[u8], found: &fs::Metadata) {
-        if record.version.is_linked {
-            let key = (record.version.inode, record.version.fingerprint);
-            self.links.entry(key).or_insert_with(|| Origin::new(path, found));
-        }
-        self.add_data(record, path, found);
-    }
-
-    fn add_data(&mut self, record: &Record, path: &[u8], found: &fs::Metadata) {
-        if let Some(digest) = shared_digest(record) {
-            self.data.insert(digest, Origin::new(path, found));
-        }
-    }
-}
-
-fn shared_digest(record: &Record) -> Option<Digest> {
-    record.digest.filter(|_| record.version.size > UNSHARED_BYTES_MAX)
 }
 
 pub(super) struct Plan<'a> {
@@ -244,7 +178,7 @@ impl<'a> Plan<'a> {
             }
             plan.groups.push(group);
         }
-        plan.needed_bytes = space.needed(&plan.origins, target);
+        plan.needed_bytes = space.needed(&plan.origins);
         plan.written_bytes = space.written_bytes;
         Ok(plan)
     }
@@ -510,7 +444,7 @@ impl<'a> Plan<'a> {
         Ok(live.is_ok_and(|live| live == saved))
     }
 
-    fn items(&self) -> impl Iterator<Item = &Item> {
+    pub(super) fn items(&self) -> impl Iterator<Item = &Item> {
         self.groups
             .iter()
             .flat_map(|group| group.own.iter().chain(&group.entries))
@@ -539,106 +473,6 @@ impl<'a> Plan<'a> {
 
     pub(super) fn changes_anything(&self) -> bool {
         self.replaces_anything() || self.items().any(|item| item.state == State::Add)
-    }
-
-    /// Prints what a restore would do.
-    pub(super) fn show(&self, source: &Source, target: &Target) -> anyhow::Result<()> {
-        for item in self.items() {
-            let action = match item.state {
-                State::Add => "add",
-                State::Replace | State::Update => "replace",
-                _ => continue,
-            };
-            say!(
-                "{action:<7}  {}",
-                target.shown(&target.path_of(&source.record(item.offset)?.path))
-            );
-        }
-        let action = if self.may_delete() { "delete" } else { "extra" };
-        for path in self.unwanted() {
-            say!("{action:<7}  {}", target.shown(path));
-        }
-        Ok(())
-    }
-
-    /// Counts the fates, and names the extra entries that matter.
-    pub(super) fn summary(&mut self, source: &Source, target: &Target) -> anyhow::Result<Restored> {
-        if self.options.mode != Mode::Write && self.may_delete() {
-            self.deleted = self.unwanted().count() as u64;
-            self.extras.retain(|_, extra| *extra == Extra::Spared);
-        }
-        let mut result = Restored {
-            failed: self.faults,
-            deleted: self.deleted,
-            extra: self.unwanted().count() as u64,
-            copied: Copied {
-                to: target.to.clone(),
-                skipped: self.skipped.clone(),
-            },
-            ..Restored::default()
-        };
-        if self.options.delete && result.extra > 0 && !self.may_delete() {
-            self.progress
-                .warn("extra entries stay despite --delete, because some files were kept or have failed");
-        }
-        for item in self.items() {
-            let counts = &mut result.entries;
-            *match item.state {
-                State::Add | State::Replace | State::Update | State::Added | State::Replaced => {
-                    &mut counts.restored
-                }
-                State::Equal => &mut counts.equal,
-                State::Own | State::Kept => &mut counts.kept,
-                State::Skipped => &mut counts.skipped,
-                State::Failed => &mut counts.failed,
-            } += 1;
-            result.failed += u64::from(matches!(item.state, State::Kept | State::Failed));
-        }
-        for item in self.groups.iter().flat_map(|group| &group.entries) {
-            if !matches!(item.state, State::Kept | State::Skipped | State::Failed) {
-                result.files += 1;
-                // The backup's disk may have gone, which must not cost the rest of the summary.
-                let size = source.record(item.offset).map_or(0, |record| record.version.size);
-                result.bytes = result.bytes.saturating_add(size);
-                if item.state != State::Equal {
-                    result.written_files += 1;
-                    result.written_bytes = result.written_bytes.saturating_add(size);
-                }
-            }
-        }
-        self.name_extras(target);
-        Ok(result)
-    }
-
-    /// Names the extra entries in and below the directories in which a file was replaced.
-    fn name_extras(&self, target: &Target) {
-        let has_replaced = |group: &&Group| group.entries.iter().any(|item| item.state == State::Replaced);
-        let touched = HashSet::<&[u8]>::from_iter(
-            self.groups
-                .iter()
-                .filter(has_replaced)
-                .map(|group| &group.path[..]),
-        );
-        let is_near = |path: &&Vec<u8>| {
-            let above =
-                std::iter::successors(Some(&path[..]), |path| (!path.is_empty()).then(|| split(path).0));
-            above.skip(1).any(|directory| touched.contains(directory))
-        };
-        let mut near = self.extras.keys().filter(is_near).peekable();
-        if near.peek().is_some() {
-            self.progress.warn(
-                "these entries are not in the backup, and lie beside replaced files. A newer log can ruin a restored database, \
-                 so check them before you start it; --delete removes those of a restored directory:",
-            );
-        }
-        for path in near.by_ref().take(NAMED_MAX) {
-            self.progress.warn(&format!("  {}", target.shown(path)));
-        }
-        let more = near.count();
-        if more > 0 {
-            self.progress
-                .warn(&format!("  and {more} more, which --dry-run lists"));
-        }
     }
 }
 
@@ -690,60 +524,4 @@ fn is_new_cluster(target: &Target) -> io::Result<bool> {
         ..Details::default()
     };
     Ok(!access::is_wider(&open, &metadata::read(root)?) && root.path().read_dir()?.next().is_none())
-}
-
-/// Adds up the space that the plan needs.
-#[derive(Default)]
-struct Space {
-    /// The data that is written once for all files with its digest.
-    shared: HashMap<Digest, u64>,
-    linked: HashSet<u64>,
-    other_bytes: u64,
-    /// The sum and the maximum of the local files that are replaced. In a cluster, the snapshot keeps them.
-    freed_bytes: u64,
-    freed_bytes_max: u64,
-    written_bytes: u64,
-}
-
-impl Space {
-    /// Adds a pending entry of the backup's directory `saved`. Fails if its data is missing.
-    fn add(
-        &mut self,
-        record: &Record,
-        saved: Option<&Directory>,
-        local: Option<&Directory>,
-        target: &Target,
-    ) -> anyhow::Result<()> {
-        if record.version.kind != FileKind::File {
-            return Ok(());
-        }
-        let found = saved.map(|saved| saved.find(split(&record.path).1)).transpose();
-        let found = found.context("cannot read it in the backup")?.flatten();
-        let (_, found) = found.filter(|(_, found)| found.is_file()).context(MISSING)?;
-        let stored = |found: &fs::Metadata| found.len().min(found.blocks().saturating_mul(512));
-        self.written_bytes = self.written_bytes.saturating_add(record.version.size);
-        if let Some(local) = local
-            && let Some((_, old)) = local.find(split(&target.path_of(&record.path)).1)?
-        {
-            self.freed_bytes += stored(&old);
-            self.freed_bytes_max = self.freed_bytes_max.max(stored(&old));
-        }
-        match shared_digest(record).filter(|_| target.cluster.is_some()) {
-            Some(digest) => drop(self.shared.insert(digest, stored(&found))),
-            None if record.version.is_linked && !self.linked.insert(record.version.inode) => {}
-            None => self.other_bytes += stored(&found),
-        }
-        Ok(())
-    }
-
-    fn needed(&self, origins: &Origins, target: &Target) -> u64 {
-        let is_new = |digest: &Digest| target.cluster.is_none() || !origins.data.contains_key(digest);
-        let shared: u64 = self
-            .shared
-            .iter()
-            .filter(|(digest, _)| is_new(digest))
-            .map(|(_, bytes)| bytes)
-            .sum();
-        (shared + self.other_bytes + self.freed_bytes_max).saturating_sub(self.freed_bytes)
-    }
 }

@@ -24,6 +24,8 @@ use crate::manifest::{Backup, Record, UNKNOWN};
 use crate::omissions::rest_of;
 use crate::{metadata, records, side_file};
 
+pub(super) const MISSING: &str = "it is missing from the backup; try another generation";
+
 /// The offsets of the records of one directory.
 #[derive(Default)]
 pub(super) struct Listing {
@@ -190,10 +192,7 @@ impl Source {
         out.flush().context("cannot write a temporary file")?;
         for (_, record) in backup.records() {
             if rest_of(&record.path, &self.top).is_some() && !self.contains(&record.path) {
-                self.fault(
-                    &record.path,
-                    "it is missing from the backup; try another generation",
-                );
+                self.fault(&record.path, MISSING);
             }
         }
         Ok(())

@@ -20,8 +20,9 @@ use quorumfs_proto::FileKind;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 
 use super::access;
-use super::plan::{Extra, Group, HAS_ENTRIES, Item, MISSING, Origin, Plan, State};
-use super::source::Source;
+use super::plan::{Extra, Group, HAS_ENTRIES, Item, Plan, State};
+use super::sharing::Origin;
+use super::source::{MISSING, Source};
 use super::target::Target;
 use crate::connection::Progress;
 use crate::generations::Generation;
@@ -77,14 +78,9 @@ impl<'a, 'b> Writer<'a, 'b> {
         if self.fatal.is_none() && self.plan.may_delete() {
             self.delete_extras();
         }
-        let mut items = self
-            .plan
-            .groups
-            .iter()
-            .flat_map(|group| group.own.iter().chain(&group.entries));
         if let Some(cluster) = self.target.cluster
             && self.plan.options.overwrite
-            && items.any(|item| item.is_over_quota)
+            && self.plan.items().any(|item| item.is_over_quota)
         {
             // The saved quotas may be larger than the present ones.
             settings::raise_quotas(

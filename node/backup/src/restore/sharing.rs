@@ -1,0 +1,135 @@
+//! Finds the files that can share an inode or their data, and adds up the space that the others need.
+//!
+//! Invariant: an [`Origin`] may change at any time, so its user checks it first.
+
+use std::collections::{HashMap, HashSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+
+use anyhow::Context as _;
+use quorumfs_local::tree::{Directory, split};
+use quorumfs_proto::{FileKind, Timestamp};
+
+use super::source::MISSING;
+use super::target::Target;
+use crate::digest::Digest;
+use crate::manifest::Record;
+use crate::metadata::mtime_of;
+
+/// A mount copies a range of up to this size instead of sharing it.
+const UNSHARED_BYTES_MAX: u64 = 32 << 10;
+
+/// A file in the target that has the right data.
+#[derive(Clone)]
+pub(super) struct Origin {
+    pub(super) path: Vec<u8>,
+    status: (u64, u64, Timestamp),
+}
+
+impl Origin {
+    fn new(path: &[u8], found: &fs::Metadata) -> Origin {
+        Origin {
+            path: path.to_vec(),
+            status: (found.ino(), found.len(), mtime_of(found)),
+        }
+    }
+
+    /// Whether `found` is still that file, unmodified.
+    pub(super) fn is(&self, found: &fs::Metadata) -> bool {
+        self.status == (found.ino(), found.len(), mtime_of(found))
+    }
+}
+
+/// The files from which others get their inode or their data.
+#[derive(Default)]
+pub(super) struct Origins {
+    /// By the inode and fingerprint in the backup. Carried-over files may repeat an inode number.
+    links: HashMap<(u64, [u8; 8]), Origin>,
+    data: HashMap<Digest, Origin>,
+}
+
+impl Origins {
+    pub(super) fn link_for(&self, record: &Record) -> Option<&Origin> {
+        let key = (record.version.inode, record.version.fingerprint);
+        self.links.get(&key).filter(|_| record.version.is_linked)
+    }
+
+    pub(super) fn data_for(&self, record: &Record) -> Option<&Origin> {
+        self.data.get(record.digest.as_ref()?)
+    }
+
+    /// Notes that `found` has the data and the metadata of `record`.
+    pub(super) fn add(&mut self, record: &Record, path: &[u8], found: &fs::Metadata) {
+        if record.version.is_linked {
+            let key = (record.version.inode, record.version.fingerprint);
+            self.links.entry(key).or_insert_with(|| Origin::new(path, found));
+        }
+        self.add_data(record, path, found);
+    }
+
+    pub(super) fn add_data(&mut self, record: &Record, path: &[u8], found: &fs::Metadata) {
+        if let Some(digest) = shared_digest(record) {
+            self.data.insert(digest, Origin::new(path, found));
+        }
+    }
+}
+
+fn shared_digest(record: &Record) -> Option<Digest> {
+    record.digest.filter(|_| record.version.size > UNSHARED_BYTES_MAX)
+}
+
+/// Adds up the space that the plan needs.
+#[derive(Default)]
+pub(super) struct Space {
+    /// The data that is written once for all files with its digest.
+    shared: HashMap<Digest, u64>,
+    linked: HashSet<u64>,
+    other_bytes: u64,
+    /// The sum and the maximum of the local files that are replaced. In a cluster, the snapshot keeps them.
+    freed_bytes: u64,
+    freed_bytes_max: u64,
+    pub(super) written_bytes: u64,
+}
+
+impl Space {
+    /// Adds a pending entry of the backup's directory `saved`. Fails if its data is missing.
+    pub(super) fn add(
+        &mut self,
+        record: &Record,
+        saved: Option<&Directory>,
+        local: Option<&Directory>,
+        target: &Target,
+    ) -> anyhow::Result<()> {
+        if record.version.kind != FileKind::File {
+            return Ok(());
+        }
+        let found = saved.map(|saved| saved.find(split(&record.path).1)).transpose();
+        let found = found.context("cannot read it in the backup")?.flatten();
+        let (_, found) = found.filter(|(_, found)| found.is_file()).context(MISSING)?;
+        let stored = |found: &fs::Metadata| found.len().min(found.blocks().saturating_mul(512));
+        self.written_bytes = self.written_bytes.saturating_add(record.version.size);
+        if let Some(local) = local
+            && let Some((_, old)) = local.find(split(&target.path_of(&record.path)).1)?
+        {
+            self.freed_bytes += stored(&old);
+            self.freed_bytes_max = self.freed_bytes_max.max(stored(&old));
+        }
+        match shared_digest(record).filter(|_| target.cluster.is_some()) {
+            Some(digest) => drop(self.shared.insert(digest, stored(&found))),
+            None if record.version.is_linked && !self.linked.insert(record.version.inode) => {}
+            None => self.other_bytes += stored(&found),
+        }
+        Ok(())
+    }
+
+    pub(super) fn needed(&self, origins: &Origins) -> u64 {
+        let is_new = |digest: &Digest| !origins.data.contains_key(digest);
+        let shared: u64 = self
+            .shared
+            .iter()
+            .filter(|(digest, _)| is_new(digest))
+            .map(|(_, bytes)| bytes)
+            .sum();
+        (shared + self.other_bytes + self.freed_bytes_max).saturating_sub(self.freed_bytes)
+    }
+}
