@@ -358,7 +358,8 @@ impl Destination {
             }
             // A description that cannot be read must not cost a generation its place.
             let time = found.and_then(|found| found.time.parse().ok());
-            times.push(time.or_else(|| time_of(name)).unwrap_or_default());
+            // Nor must a cluster whose clock runs ahead use up the weeks and months.
+            times.push(time.into_iter().chain(time_of(name)).min().unwrap_or_default());
         }
         let all = names.iter().zip(policy.keeps(&times));
         let expired = all.filter(|(name, is_kept)| !is_kept && Some(*name) != spared);
@@ -389,9 +390,13 @@ mod tests {
     use super::*;
 
     fn add(destination: &Destination, skipped: u64) -> String {
+        add_at(destination, skipped, "")
+    }
+
+    fn add_at(destination: &Destination, skipped: u64, time: &str) -> String {
         let built = destination.dir.join(INCOMING);
         fs::create_dir(&built).unwrap();
-        let description = serde_json::json!({"format": 1, "snapshot": {"name": "s", "time": ""}, "pulled": {"skipped": skipped}});
+        let description = serde_json::json!({"format": 1, "snapshot": {"name": "s", "time": time}, "pulled": {"skipped": skipped}});
         fs::write(built.join(COMPLETE), description.to_string()).unwrap();
         destination.publish(&built).unwrap().name
     }
@@ -412,6 +417,16 @@ mod tests {
         let names = [0, 0, 1, 1, 1].map(|skipped| add(&destination, skipped));
         assert_eq!(prune(&destination, 2), [names[0].clone(), names[2].clone()]);
         assert_eq!(find(dir.path(), None).unwrap().name, names[4]);
+    }
+
+    #[test]
+    fn future_times_displace_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let destination = Destination::lock(dir.path()).unwrap();
+        let names = [2001, 2901, 2902, 2903, 2904]
+            .map(|year| add_at(&destination, 0, &format!("{year}-01-01T00:00:00Z")));
+        let policy = serde_json::from_str(r#"{"keep": 1, "keep_monthly": 3}"#).unwrap();
+        assert!(!destination.expired(policy).unwrap().contains(&names[0]));
     }
 
     #[test]

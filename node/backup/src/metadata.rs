@@ -101,7 +101,11 @@ pub(super) fn set(details: &Details, entry: &Entry) -> io::Result<()> {
         if_supported(fs::set_permissions(path, Permissions::from_mode(mode)))?;
     }
     for name in replaceable_xattrs(path)? {
-        rustix::fs::removexattr(path, name)?;
+        // One that stays, such as a public access block, must not be absent for a moment.
+        let wanted = details.xattrs.iter().find(|(wanted, _)| *wanted == name);
+        if wanted.is_none_or(|(_, value)| xattr(path, &name).as_ref() != Ok(value)) {
+            rustix::fs::removexattr(path, name)?;
+        }
     }
     // A failure is left to the side file: ext4 reports a large attribute like a full disk.
     for (name, value) in &details.xattrs {

@@ -34,6 +34,7 @@ use self::source::Source;
 use self::target::Target;
 use self::write::Writer;
 use super::generations::Generation;
+use super::local::shown;
 use super::omissions::rest_of;
 use super::settings::Copied;
 
@@ -148,6 +149,13 @@ fn run(
         if rest_of(&excluded.path, &source.top).is_some() || rest_of(&source.top, &excluded.path).is_some() {
             complain!("{excluded}");
         }
+    }
+    if let Some(guard) = target.lost_guard(source) {
+        complain!(
+            "in the backup, {} keeps other users out, but it is not part of the copy; check who can reach {}",
+            shown(guard),
+            target.shown(&target.to)
+        );
     }
     let mut plan = Plan::new(source, &target, &generation.omissions, options)?;
     if options.mode == Mode::Show {

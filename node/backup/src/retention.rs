@@ -37,12 +37,10 @@ impl Retention {
         for (format, count) in [("%G-%V", self.keep_weekly), ("%Y-%m", self.keep_monthly)] {
             let mut firsts = BTreeMap::new();
             for (index, time) in times.iter().enumerate() {
-                let first = firsts
-                    .entry(time.strftime(format).to_string())
-                    .or_insert((time, index));
-                *first = (time, index).min(*first);
+                // The order of arrival decides, because the cluster's clock may have been set back.
+                firsts.entry(time.strftime(format).to_string()).or_insert(index);
             }
-            for (_, index) in firsts.into_values().rev().take(count as usize) {
+            for index in firsts.into_values().rev().take(count as usize) {
                 kept[index] = true;
             }
         }
@@ -93,6 +91,15 @@ mod tests {
             ]
         );
         assert_eq!(dates.len(), 45);
+    }
+
+    #[test]
+    fn earlier_time_displaces_nothing() {
+        let policy = serde_json::from_str(r#"{"keep": 1, "keep_monthly": 1}"#).unwrap();
+        assert_eq!(
+            remaining(policy, [9, 0, 1].into_iter()),
+            ["2026-01-10", "2026-01-02"]
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use percent_encoding::percent_decode_str;
 use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_api::snapshots::NewSnapshotSettings;
@@ -24,6 +25,8 @@ pub struct Copied {
     pub(super) to: Vec<u8>,
     /// The directories that it has left alone, because they are excluded from snapshots.
     pub(super) skipped: Vec<Vec<u8>>,
+    /// The directories in which an entry has failed.
+    pub(super) incomplete: Vec<Vec<u8>>,
 }
 
 /// Restores the S3 metadata and the settings of the part `only` of `generation`. Returns the number of
@@ -67,20 +70,29 @@ pub fn restore_settings(
         return Ok(failed);
     }
     for path in settings.exclusions.iter().filter_map(|saved| copy_of(saved)) {
-        check(
-            "exclusion",
-            &path,
-            node.send(&Method::PUT, &url("snapshot-exclusions", &path)),
-        );
+        // A repeated restore would skip an excluded directory, and never bring back the rest.
+        let is_inside = |inner: &Vec<u8>| below(Path::new("/"), inner).starts_with(&path);
+        let result = if copied.incomplete.iter().any(is_inside) {
+            Err(anyhow!(
+                "some of its files have failed; repeat the restore, or use `quorumfs snapshot exclude`"
+            ))
+        } else {
+            node.send(&Method::PUT, &url("snapshot-exclusions", &path))
+        };
+        check("exclusion", &path, result);
     }
     // A copy elsewhere is not the bucket that its owner chose to publish.
     if to == Path::new("/").join(&pulled.directory).join(only) {
         for path in settings.public_buckets.iter().filter_map(|saved| copy_of(saved)) {
-            check(
-                "public access",
-                &path,
-                node.put(&url("public-buckets", &path), &()),
-            );
+            match node.put(&url("public-buckets", &path), &()) {
+                Err(error) if has_error_code(&error, "public_access_blocked") => {
+                    complain!(
+                        "{} stays private, because of a public access block",
+                        path.display()
+                    );
+                }
+                result => check("public access", &path, result),
+            }
         }
     }
     if only.as_os_str().is_empty() && to.parent().is_none() {

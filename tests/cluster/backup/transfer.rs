@@ -412,3 +412,67 @@ fn restore_destroys_nothing() {
         echo newer >copy/file; fails corrupt quorumfs backup restore vault copy --overwrite; grep newer copy/file",
     );
 }
+
+/// `meanwhile FILE COMMAND ARGUMENTS...` restores, and runs the command when the restore opens the file.
+const MEANWHILE: &str = r#"meanwhile() { python3 -c '
+import fcntl, signal, subprocess, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGIO])
+with open(sys.argv[1]) as wire:
+    fcntl.fcntl(wire, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    restore = subprocess.Popen(["quorumfs", "backup", "restore", *sys.argv[3:]])
+    signal.sigwait([signal.SIGIO])
+    code = subprocess.call(sys.argv[2], shell=True)
+sys.exit(restore.wait() or code)' "$@"; }
+"#;
+
+#[test]
+fn restore_lifts_no_block() {
+    let text = r#"name=user.s3.public-access-block
+        block() { setfattr -n $name -v "<PublicAccessBlockConfiguration><BlockPublicAcls>$2</BlockPublicAcls></PublicAccessBlockConfiguration>" $m/$1; }
+        mkdir -p $m/site $m/gone $m/opened; echo text >$m/gone/file; block gone true; block opened true
+        quorumfs public add site; set_up vault; quorumfs backup run vault
+        block site true; chmod 750 $m/site; block opened false; rm -r $m/gone
+        meanwhile vault/latest/files/gone/file "getfattr -n $name $m/gone && getfattr -n $name $m/opened | grep true" vault --overwrite
+        for bucket in site gone opened; do getfattr -n $name $m/$bucket | grep true; done; test $(stat -c %a $m/site) != 750"#;
+    on_mount("backup-block", &format!("{MEANWHILE}{text}"));
+}
+
+#[test]
+fn file_that_stays_keeps_its_log() {
+    let text = r#"echo old >$m/table; set_up vault; quorumfs backup run vault; echo newer >$m/table; echo log >$m/log; sync $m
+        fails 'has changed since' meanwhile vault/latest/files/table "echo more >>$m/table; sync $m/table" vault --overwrite --delete
+        grep more $m/table; test -e $m/log"#;
+    on_mount("backup-busy-file", &format!("{MEANWHILE}{text}"));
+}
+
+#[test]
+fn hard_links_hinder_no_restore() {
+    on_mount(
+        "backup-restore-links",
+        "mkdir $m/tight; echo text >$m/one; ln $m/one $m/two; head -c 3M /dev/urandom >$m/tight/one; ln $m/tight/one $m/tight/two
+        sync $m; quorumfs quota set tight --bytes 4MiB; set_up vault; quorumfs backup run vault
+        mv $m/two $m/renamed; flip $m/tight/one; sync $m
+        quorumfs backup restore vault --overwrite --delete; same $m vault/latest/files",
+    );
+}
+
+#[test]
+fn repeat_completes_excluded_directory() {
+    on_mount(
+        "backup-restore-excluded",
+        "mkdir $m/vm; echo text >$m/vm/image; set_up vault; quorumfs backup run vault; quorumfs snapshot exclude vm; quorumfs backup run vault
+        mv vault/latest/files/vm/image image; fails 'missing from the backup' quorumfs backup restore vault --to copy
+        mv image vault/latest/files/vm/image; quorumfs backup restore vault --to copy; grep text $m/copy/vm/image
+        quorumfs backup restore vault --to copy 2>&1 | grep 'skipped /copy/vm'",
+    );
+}
+
+#[test]
+fn copy_names_its_closed_parent() {
+    on_mount(
+        "backup-restore-guard",
+        "mkdir -p $m/home/docs; chmod 700 $m/home; set_up vault; quorumfs backup run vault
+        quorumfs backup restore vault --only home/docs --to copy 2>&1 | grep '/home keeps other users out'
+        quorumfs backup restore vault --only home/docs --to home/copy 2>said; test ! -s said",
+    );
+}

@@ -11,11 +11,14 @@ use std::path::Path;
 
 use quorumfs_api::transfer::Details;
 use quorumfs_local::tree::Entry;
+use rustix::fs::XattrFlags;
 
 use crate::local::is_root;
 use crate::metadata::ACCESS_ACL;
 
 const UNFINISHED: u32 = 0o1700;
+/// The attribute in which a bucket has its public access block. Modes do not restrict a public bucket.
+const BLOCK: &[u8] = b"user.s3.public-access-block";
 /// The rights of the group and of others to list and to search.
 const ENTER: u32 = 0o055;
 
@@ -42,16 +45,42 @@ pub(super) fn is_unfinished(live: &Details, saved: &Details) -> bool {
 /// Whether `new` may let a user enter a directory that `old` keeps out. Group memberships are unknown, so any
 /// change of a group or an ACL counts.
 pub(super) fn is_wider(new: &Details, old: &Details) -> bool {
-    if old.mode & ENTER == ENTER && acl_of(old).is_none() {
+    if old.mode & ENTER == ENTER && attribute(old, ACCESS_ACL).is_none() {
         return false;
     }
-    let has_other_members = new.owner.1 != old.owner.1 || acl_of(new) != acl_of(old);
+    let has_other_members =
+        new.owner.1 != old.owner.1 || attribute(new, ACCESS_ACL) != attribute(old, ACCESS_ACL);
     ![0, old.owner.0].contains(&new.owner.0)
         || new.mode & !old.mode & ENTER != 0
         || (has_other_members && new.mode & ENTER != 0)
 }
 
-fn acl_of(details: &Details) -> Option<&[u8]> {
-    let found = details.xattrs.iter().find(|(name, _)| name == ACCESS_ACL);
+/// Returns `saved` with the public access block of `live`, if that is on. No restore lifts one.
+pub(super) fn keeping_block(saved: &Details, live: &Details) -> Details {
+    let mut details = saved.clone();
+    if let Some(block) = active_block(live) {
+        details.xattrs.retain(|(name, _)| name != BLOCK);
+        details.xattrs.push((BLOCK.to_vec(), block.to_vec()));
+    }
+    details
+}
+
+/// Gives `directory` the public access block of `saved`, if that is on, before any file arrives in it.
+pub(super) fn block_early(directory: &Entry, saved: &Details) -> io::Result<()> {
+    if let Some(block) = active_block(saved)
+        && active_block(&crate::metadata::read(directory)?).is_none()
+    {
+        rustix::fs::setxattr(directory.path(), BLOCK, block, XattrFlags::empty())?;
+    }
+    Ok(())
+}
+
+/// Returns the document of the public access block, if any of its switches is on.
+fn active_block(details: &Details) -> Option<&[u8]> {
+    attribute(details, BLOCK).filter(|block| block.windows(4).any(|word| word.eq_ignore_ascii_case(b"true")))
+}
+
+fn attribute<'a>(details: &'a Details, wanted: &[u8]) -> Option<&'a [u8]> {
+    let found = details.xattrs.iter().find(|(name, _)| name == wanted);
     found.map(|(_, value)| &value[..])
 }

@@ -113,7 +113,7 @@ impl<'a> Plan<'a> {
             omissions,
             groups: Vec::new(),
             ancestors: Vec::new(),
-            claims_root: is_new_cluster(target)? && target.saved_ancestor(source, b"").is_some(),
+            claims_root: claims_root(source, target)?,
             extras: BTreeMap::new(),
             drafts: Vec::new(),
             skipped: Vec::new(),
@@ -162,13 +162,14 @@ impl<'a> Plan<'a> {
                     (state, _) => Ok(state.unwrap_or(State::Add)),
                 };
                 let state = state.and_then(|state| {
+                    let old = live.as_ref().filter(|_| state == State::Replace);
+                    let old = old.map(|live| live.find(split(&target.path_of(&record.path)).1));
+                    let old = old.transpose()?.flatten().map(|(_, old)| old);
                     if state.is_pending() {
-                        space.add(
-                            &record,
-                            saved.as_ref(),
-                            live.as_ref().filter(|_| target.cluster.is_none()),
-                            target,
-                        )?;
+                        space.add(&record, saved.as_ref(), old.as_ref(), target)?;
+                    }
+                    if let Some(old) = &old {
+                        plan.origins.add_replaced(&record, old);
                     }
                     Ok(state)
                 });
@@ -258,7 +259,7 @@ impl<'a> Plan<'a> {
         let is_same = metadata::is_at(
             &Details {
                 mtime: live.mtime,
-                ..record.details.clone()
+                ..access::keeping_block(&record.details, &live)
             },
             &entry,
         )?;
@@ -513,15 +514,19 @@ fn is_unfinished(place: &Place, saved: &Details) -> io::Result<bool> {
     ))
 }
 
-/// Whether the target is a cluster whose root is empty and open, so that its permissions protect nothing.
-fn is_new_cluster(target: &Target) -> io::Result<bool> {
-    if target.cluster.is_none() {
+/// Whether the target is a cluster whose root is empty and open, so that its permissions protect nothing, and
+/// the saved root is selected or protects the selection.
+fn claims_root(source: &Source, target: &Target) -> io::Result<bool> {
+    let Some(saved) = target.saved_ancestor(source, b"") else {
         return Ok(false);
-    }
+    };
     let root = target.root.entry();
     let open = Details {
         mode: 0o755,
         ..Details::default()
     };
-    Ok(!access::is_wider(&open, &metadata::read(root)?) && root.path().read_dir()?.next().is_none())
+    let is_needed = target.to.is_empty() || access::is_wider(&open, &saved);
+    Ok(is_needed
+        && !access::is_wider(&open, &metadata::read(root)?)
+        && root.path().read_dir()?.next().is_none())
 }

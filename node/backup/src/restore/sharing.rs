@@ -40,29 +40,55 @@ impl Origin {
     }
 }
 
+/// The inode and the fingerprint in the backup. Carried-over files may repeat an inode number.
+type LinkKey = (u64, [u8; 8]);
+
+fn link_key(record: &Record) -> LinkKey {
+    (record.version.inode, record.version.fingerprint)
+}
+
 /// The files from which others get their inode or their data.
 #[derive(Default)]
 pub(super) struct Origins {
-    /// By the inode and fingerprint in the backup. Carried-over files may repeat an inode number.
-    links: HashMap<(u64, [u8; 8]), Origin>,
+    links: HashMap<LinkKey, Origin>,
     data: HashMap<Digest, Origin>,
+    /// For each inode of the target with several names, and its counterpart in the backup, how many of these
+    /// names the plan replaces.
+    replaced_names: HashMap<(u64, LinkKey), u64>,
 }
 
 impl Origins {
     pub(super) fn link_for(&self, record: &Record) -> Option<&Origin> {
-        let key = (record.version.inode, record.version.fingerprint);
-        self.links.get(&key).filter(|_| record.version.is_linked)
+        self.links
+            .get(&link_key(record))
+            .filter(|_| record.version.is_linked)
     }
 
     pub(super) fn data_for(&self, record: &Record) -> Option<&Origin> {
         self.data.get(record.digest.as_ref()?)
     }
 
+    /// Notes that `record` replaces one name of `old`.
+    pub(super) fn add_replaced(&mut self, record: &Record, old: &fs::Metadata) {
+        if record.version.is_linked && old.nlink() > 1 {
+            *self
+                .replaced_names
+                .entry((old.ino(), link_key(record)))
+                .or_default() += 1;
+        }
+    }
+
+    /// Whether all names of `old` are to be names of the file `record`.
+    pub(super) fn replaces_all_names(&self, record: &Record, old: &fs::Metadata) -> bool {
+        old.nlink() == 1 || self.replaced_names.get(&(old.ino(), link_key(record))) == Some(&old.nlink())
+    }
+
     /// Notes that `found` has the data and the metadata of `record`.
     pub(super) fn add(&mut self, record: &Record, path: &[u8], found: &fs::Metadata) {
         if record.version.is_linked {
-            let key = (record.version.inode, record.version.fingerprint);
-            self.links.entry(key).or_insert_with(|| Origin::new(path, found));
+            self.links
+                .entry(link_key(record))
+                .or_insert_with(|| Origin::new(path, found));
         }
         self.add_data(record, path, found);
     }
@@ -92,12 +118,12 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// Adds a pending entry of the backup's directory `saved`. Fails if its data is missing.
+    /// Adds a pending entry of the backup's directory `saved`, which replaces `old`. Fails if its data is missing.
     pub(super) fn add(
         &mut self,
         record: &Record,
         saved: Option<&Directory>,
-        local: Option<&Directory>,
+        old: Option<&fs::Metadata>,
         target: &Target,
     ) -> anyhow::Result<()> {
         if record.version.kind != FileKind::File {
@@ -108,11 +134,9 @@ impl Space {
         let (_, found) = found.filter(|(_, found)| found.is_file()).context(MISSING)?;
         let stored = |found: &fs::Metadata| found.len().min(found.blocks().saturating_mul(512));
         self.written_bytes = self.written_bytes.saturating_add(record.version.size);
-        if let Some(local) = local
-            && let Some((_, old)) = local.find(split(&target.path_of(&record.path)).1)?
-        {
-            self.freed_bytes += stored(&old);
-            self.freed_bytes_max = self.freed_bytes_max.max(stored(&old));
+        if let Some(old) = old.filter(|_| target.cluster.is_none()) {
+            self.freed_bytes += stored(old);
+            self.freed_bytes_max = self.freed_bytes_max.max(stored(old));
         }
         match shared_digest(record).filter(|_| target.cluster.is_some()) {
             Some(digest) => drop(self.shared.insert(digest, stored(&found))),

@@ -41,6 +41,10 @@ impl Plan<'_> {
             self.deleted = self.unwanted().count() as u64;
             self.extras.retain(|_, extra| *extra == Extra::Spared);
         }
+        let incomplete = self.groups.iter().filter(|group| {
+            let mut items = group.own.iter().chain(&group.entries);
+            items.any(|item| item.state == State::Failed)
+        });
         let mut result = Restored {
             failed: self.faults,
             deleted: self.deleted,
@@ -48,6 +52,7 @@ impl Plan<'_> {
             copied: Copied {
                 to: target.to.clone(),
                 skipped: self.skipped.clone(),
+                incomplete: incomplete.map(|group| group.path.clone()).collect(),
             },
             ..Restored::default()
         };

@@ -2,6 +2,7 @@
 //!
 //! Paths are relative to [`Target::root`], which is the root of a cluster or an existing local directory.
 
+use std::cell::RefCell;
 use std::collections::HashSet;
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -36,6 +37,8 @@ pub(super) struct Target<'a> {
     excluded: HashSet<String>,
     /// The root of the before-restore snapshot.
     saved: Option<Directory>,
+    /// The inodes to which this restore has added a name.
+    linked: RefCell<HashSet<u64>>,
 }
 
 impl<'a> Target<'a> {
@@ -63,6 +66,7 @@ impl<'a> Target<'a> {
             mirrored: None,
             excluded: HashSet::new(),
             saved: None,
+            linked: RefCell::default(),
         })
     }
 
@@ -95,6 +99,7 @@ impl<'a> Target<'a> {
             mirrored: Some(mirrored),
             excluded: cluster.exclusions()?,
             saved: None,
+            linked: RefCell::default(),
         })
     }
 
@@ -114,14 +119,27 @@ impl<'a> Target<'a> {
 
     /// Returns the paths above the copy, beginning with the root.
     pub(super) fn ancestors(&self) -> Vec<&[u8]> {
-        let slashes = (0..self.to.len()).filter(|index| self.to[*index] == b'/');
-        let ends = (!self.to.is_empty()).then_some(0).into_iter().chain(slashes);
-        ends.map(|end| &self.to[..end]).collect()
+        ancestors_of(&self.to)
     }
 
     /// Returns the metadata that the backup has for the cluster's directory `path`.
     pub(super) fn saved_ancestor(&self, source: &Source, path: &[u8]) -> Option<Details> {
         source.directory(without_slash(rest_of(path, self.mirrored.as_ref()?)?))
+    }
+
+    /// Returns a directory above the selection that keeps users out in the backup, and is not above the copy.
+    pub(super) fn lost_guard<'s>(&self, source: &'s Source) -> Option<&'s [u8]> {
+        let is_above_copy = |path: &[u8]| {
+            let inside = self.mirrored.as_ref().and_then(|top| rest_of(&self.to, top));
+            inside.is_some_and(|to| rest_of(without_slash(to), path).is_some())
+        };
+        let mut above = ancestors_of(&source.top).into_iter();
+        above.rfind(|path| {
+            !is_above_copy(path)
+                && source
+                    .directory(path)
+                    .is_some_and(|saved| saved.mode & 0o001 == 0)
+        })
     }
 
     /// Whether the directory `path` is itself excluded from snapshots.
@@ -165,6 +183,13 @@ impl<'a> Target<'a> {
         Ok(Some(name))
     }
 
+    /// Notes that the restore has added a name to the file `found`, which explains its new change time.
+    pub(super) fn note_link(&self, found: &fs::Metadata) {
+        if self.cluster.is_some() {
+            self.linked.borrow_mut().insert(found.ino());
+        }
+    }
+
     /// Fails unless the entry `live` at `path` can be brought back after it has been destroyed. A local
     /// directory makes no such promise.
     pub(super) fn require_saved(&self, path: &[u8], live: &fs::Metadata) -> anyhow::Result<()> {
@@ -174,9 +199,11 @@ impl<'a> Target<'a> {
         let saved = self.saved.as_ref().map(|root| root.find(path)).transpose()?;
         let changed = |found: &fs::Metadata| (found.ctime(), found.ctime_nsec());
         let is_saved = saved.flatten().is_some_and(|(_, saved)| {
-            // Replacing one name of a file sets the change time that its other names show.
+            // Adding or replacing one name of a file sets the change time that its other names show.
             let is_same = (saved.len(), mtime_of(&saved)) == (live.len(), mtime_of(live))
-                && (changed(&saved) == changed(live) || saved.nlink() > live.nlink());
+                && (changed(&saved) == changed(live)
+                    || saved.nlink() > live.nlink()
+                    || self.linked.borrow().contains(&live.ino()));
             saved.file_type() == live.file_type() && (live.is_dir() || is_same)
         });
         ensure!(
@@ -185,6 +212,12 @@ impl<'a> Target<'a> {
         );
         Ok(())
     }
+}
+
+fn ancestors_of(path: &[u8]) -> Vec<&[u8]> {
+    let slashes = (0..path.len()).filter(|index| path[*index] == b'/');
+    let ends = (!path.is_empty()).then_some(0).into_iter().chain(slashes);
+    ends.map(|end| &path[..end]).collect()
 }
 
 fn without_slash(path: &[u8]) -> &[u8] {

@@ -50,6 +50,8 @@ pub(super) struct Writer<'a, 'b> {
     plan: &'a mut Plan<'b>,
     /// The paths and errors of the entries that the current pass has left pending.
     errors: Vec<(Vec<u8>, String)>,
+    /// Whether one of them has a cause that no deletion removes.
+    is_hindered: bool,
     /// The error after which nothing more can be written.
     fatal: Option<anyhow::Error>,
 }
@@ -68,6 +70,7 @@ impl<'a, 'b> Writer<'a, 'b> {
             target,
             plan,
             errors: Vec::new(),
+            is_hindered: false,
             fatal: None,
         }
     }
@@ -75,9 +78,7 @@ impl<'a, 'b> Writer<'a, 'b> {
     pub(super) fn run(mut self) -> anyhow::Result<()> {
         self.prepare()?;
         self.pass(Pass::First);
-        if self.fatal.is_none() && self.plan.may_delete() {
-            self.delete_extras();
-        }
+        let mut has_deleted = self.delete_extras();
         if let Some(cluster) = self.target.cluster
             && self.plan.options.overwrite
             && self.plan.items().any(|item| item.is_over_quota)
@@ -90,7 +91,9 @@ impl<'a, 'b> Writer<'a, 'b> {
                 &self.target.to,
             );
         }
-        while self.fatal.is_none() && !self.errors.is_empty() && self.pass(Pass::Later) {}
+        while self.fatal.is_none() && !self.errors.is_empty() && self.pass(Pass::Later) {
+            has_deleted = has_deleted || self.delete_extras();
+        }
         let unrestored = self.give_up()?;
         self.finish_directories(&unrestored);
         if self.target.cluster.is_none() {
@@ -114,17 +117,25 @@ impl<'a, 'b> Writer<'a, 'b> {
                 Some(_) => access::create_unfinished(&place),
                 None => crate::local::create_private_dirs(&place),
             });
-            unless_exists(created).with_context(|| format!("cannot create {}", self.target.shown(path)))?;
+            unless_exists(created)
+                .and_then(|()| saved.iter().try_for_each(|saved| self.block_early(path, saved)))
+                .with_context(|| format!("cannot create {}", self.target.shown(path)))?;
         }
         for path in &self.plan.drafts {
             let _ = root.place(path).and_then(|place| Draft::remove_abandoned(&place));
         }
         let extras = BTreeSet::from_iter(self.plan.extras.keys().chain(&self.plan.skipped).cloned());
         for group in &self.plan.groups {
-            if let (Some(own), Some(live)) = (&group.own, &group.live) {
+            if let Some(own) = group.own.as_ref().filter(|own| own.state == State::Update) {
                 let saved = self.source.record(own.offset)?.details;
+                self.block_early(&group.path, &saved).with_context(|| {
+                    format!("cannot block public access to {}", self.target.shown(&group.path))
+                })?;
                 // Closing forgets the present permissions, which the directory may have to keep.
-                if access::is_wider(live, &saved) && !exposes(&saved, live, &group.path, &extras) {
+                if let Some(live) = &group.live
+                    && access::is_wider(live, &saved)
+                    && !exposes(&saved, live, &group.path, &extras)
+                {
                     let _ = root
                         .below(&group.path)
                         .and_then(|found| access::make_unfinished(found.entry()));
@@ -132,6 +143,13 @@ impl<'a, 'b> Writer<'a, 'b> {
             }
         }
         Ok(())
+    }
+
+    fn block_early(&self, path: &[u8], saved: &Details) -> io::Result<()> {
+        if self.target.cluster.is_none() || saved.xattrs.is_empty() {
+            return Ok(());
+        }
+        access::block_early(self.target.root.below(path)?.entry(), saved)
     }
 
     /// Tries all pending entries, and returns whether any of them is no longer pending.
@@ -145,10 +163,15 @@ impl<'a, 'b> Writer<'a, 'b> {
         };
         let before = pending(&groups);
         self.errors.clear();
+        self.is_hindered = false;
         for group in &mut groups {
             if let Some(own) = &mut group.own {
-                self.attempt(own, |writer, own, _| {
-                    writer.create_directory(&group.path, own.state)
+                self.attempt(own, |writer, own, record| {
+                    let state = writer.create_directory(&group.path, own.state)?;
+                    if state == State::Update {
+                        writer.block_early(&group.path, &record.details)?;
+                    }
+                    Ok(state)
                 });
             }
             if group.own.as_ref().is_some_and(|own| own.state.is_pending()) {
@@ -206,7 +229,16 @@ impl<'a, 'b> Writer<'a, 'b> {
                     format!("{error:#}; raise the quota or delete files, and repeat the restore"),
                 ));
             }
-            _ => self.errors.push((path, format!("{error:#}"))),
+            kind => {
+                // Extra entries are in its way, or its parent is still pending.
+                let waits = [
+                    ErrorKind::DirectoryNotEmpty,
+                    ErrorKind::NotFound,
+                    ErrorKind::NotADirectory,
+                ];
+                self.is_hindered |= !kind.is_some_and(|kind| waits.contains(&kind));
+                self.errors.push((path, format!("{error:#}")));
+            }
         }
     }
 
@@ -321,6 +353,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         {
             match rustix::fs::linkat(CWD, origin.path(), CWD, draft.place(), AtFlags::SYMLINK_FOLLOW) {
                 Ok(()) => {
+                    self.target.note_link(&origin.file().metadata()?);
                     self.plan.progress.add(record.version.size);
                     return Ok((origin, true));
                 }
@@ -426,7 +459,9 @@ impl<'a, 'b> Writer<'a, 'b> {
     fn write_in_place(&mut self, place: &Place, path: &[u8], record: &Record) -> anyhow::Result<bool> {
         let entry = Entry::open(place)?;
         let old = entry.file().metadata()?;
-        let is_own_file = old.is_file() && old.nlink() == 1 && self.plan.origins.link_for(record).is_none();
+        let origins = &self.plan.origins;
+        let is_own_file =
+            old.is_file() && origins.replaces_all_names(record, &old) && origins.link_for(record).is_none();
         if self.target.cluster.is_none() || !is_own_file || record.version.kind != FileKind::File {
             return Ok(false);
         }
@@ -451,7 +486,11 @@ impl<'a, 'b> Writer<'a, 'b> {
         Ok(true)
     }
 
-    fn delete_extras(&mut self) {
+    /// Returns `false` without deleting while an entry may yet stay as it is.
+    fn delete_extras(&mut self) -> bool {
+        if self.fatal.is_some() || self.is_hindered || !self.plan.may_delete() {
+            return false;
+        }
         for path in Vec::from_iter(self.plan.unwanted().cloned()) {
             match self.delete(&path) {
                 Ok(true) => {
@@ -466,6 +505,7 @@ impl<'a, 'b> Writer<'a, 'b> {
                 }
             }
         }
+        true
     }
 
     /// Removes `top` with everything below it. Returns `false` if it has to stay for an entry that is spared.
@@ -557,19 +597,13 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     fn set_directory(&mut self, path: &[u8], saved: &Details) -> anyhow::Result<()> {
         let directory = self.target.root.below(path)?;
-        metadata::set(saved, directory.entry())?;
+        let saved = access::keeping_block(saved, &metadata::read(directory.entry())?);
+        metadata::set(&saved, directory.entry())?;
         self.plan.opened_up.remove(path);
         // Another restore may be adding entries, which changes the time.
         let mtime = metadata::mtime_of(&directory.entry().file().metadata()?);
         ensure!(
-            !is_root()
-                || metadata::is_stored(
-                    &Details {
-                        mtime,
-                        ..saved.clone()
-                    },
-                    directory.entry()
-                )?,
+            !is_root() || metadata::is_stored(&Details { mtime, ..saved }, directory.entry())?,
             "it was restored, but this filesystem cannot store all its metadata"
         );
         Ok(())
