@@ -11,6 +11,7 @@ use std::path::Path;
 
 use quorumfs_api::transfer::Details;
 use quorumfs_local::tree::Entry;
+use quorumfs_proto::Acl;
 use rustix::fs::XattrFlags;
 
 use crate::local::is_root;
@@ -45,7 +46,9 @@ pub(super) fn is_unfinished(live: &Details, saved: &Details) -> bool {
 /// Whether `new` may let a user enter a directory that `old` keeps out. Group memberships are unknown, so any
 /// change of a group or an ACL counts.
 pub(super) fn is_wider(new: &Details, old: &Details) -> bool {
-    if old.mode & ENTER == ENTER && attribute(old, ACCESS_ACL).is_none() {
+    let admits_all =
+        |acl: &[u8]| Acl::decode(acl).is_ok_and(|acl| acl.is_none_or(|acl| acl.lets_everyone_search()));
+    if old.mode & ENTER == ENTER && attribute(old, ACCESS_ACL).is_none_or(admits_all) {
         return false;
     }
     let has_other_members =

@@ -302,9 +302,14 @@ impl Change<'_> {
                 due.retain(|path, _| !path.starts_with(top));
             }
         }
+        let closed = BTreeSet::from_iter(
+            due.keys()
+                .filter(|path| Self::may_stay_closed(request, path, start, self.after))
+                .cloned(),
+        );
         require!(
             ended.code == Some(0)
-                || (ended.code == Some(1) && (!fits || !hindered.is_empty()))
+                || (ended.code == Some(1) && (!fits || !hindered.is_empty() || !closed.is_empty()))
                 || (!fits && due.is_empty()),
             Failed,
             "it ended with {:?}",
@@ -318,6 +323,7 @@ impl Change<'_> {
             );
             return Ok(());
         }
+        due.retain(|path, _| !closed.contains(path));
         self.is_exact(request, &due)?;
         if ended.code != Some(0) {
             return Ok(());
@@ -342,6 +348,27 @@ impl Change<'_> {
             }
         }
         self.is_counted(request, &ended.summary, start)
+    }
+
+    /// Whether the directory `path` may keep permissions that protect entries which are not from the backup.
+    fn may_stay_closed(request: &Request, path: &Path, start: &State, after: &State) -> bool {
+        let (Some(old), Some(new)) = (start.tree.get(path), after.tree.get(path)) else {
+            return false;
+        };
+        let is_open = old.mode & 0o055 == 0o055 && USERS.iter().all(|user| old.grants(*user, SEARCH));
+        let is_foreign = |(below, found): (&PathBuf, &Entry)| {
+            let is_restored = request
+                .selected
+                .get(below)
+                .is_some_and(|wanted| wanted.data == found.data);
+            below != path && below.starts_with(path) && (!is_restored || start.is_excluded(below))
+        };
+        request.overwrite
+            && old.is_directory()
+            && !is_open
+            && new.has_metadata_of(old)
+            && old.access() != request.selected[path].access()
+            && after.tree.iter().any(is_foreign)
     }
 
     fn is_exact(&self, request: &Request, due: &Tree) -> Checked {
