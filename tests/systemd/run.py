@@ -145,6 +145,8 @@ def test_drill(machines: list[Machine]) -> None:
     step("installation", backups.set_up)
     step("first backups", backups.back_up)
     step("downtime and rotation", backups.catch_up)
+    step("lost folder", backups.lose_folder)
+    step("ransomware", backups.suffer_ransomware)
     step("loss of the cluster", backups.destroy)
     step("restore", backups.restore)
     step("restic and second cluster", backups.check_other_backups)
