@@ -100,6 +100,11 @@ impl Origins {
     }
 }
 
+/// Whether other entries may get their inode or their data from the copy of `record`.
+pub(super) fn may_be_origin(record: &Record) -> bool {
+    record.version.is_linked || shared_digest(record).is_some()
+}
+
 fn shared_digest(record: &Record) -> Option<Digest> {
     record.digest.filter(|_| record.version.size > UNSHARED_BYTES_MAX)
 }

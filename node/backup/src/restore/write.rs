@@ -21,7 +21,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 
 use super::access;
 use super::plan::{Extra, Group, HAS_ENTRIES, Item, Plan, State};
-use super::sharing::Origin;
+use super::sharing::{Origin, may_be_origin};
 use super::source::{MISSING, Source};
 use super::target::Target;
 use crate::connection::Progress;
@@ -307,8 +307,12 @@ impl<'a, 'b> Writer<'a, 'b> {
             is_intact || item.state == State::Add,
             Final("it is corrupt in the backup, so the existing entry stays; try another generation".into())
         );
-        let is_stored = !is_root() || metadata::is_stored(&record.details, &entry)?;
-        let found = entry.file().metadata()?;
+        // On a mount, each status costs a request. A cluster can store any mode, owner and time.
+        let is_plain = self.target.cluster.is_some() && record.details.xattrs.is_empty();
+        let is_stored = is_plain || !is_root() || metadata::is_stored(&record.details, &entry)?;
+        let found = may_be_origin(record)
+            .then(|| entry.file().metadata())
+            .transpose()?;
         entry.close()?;
         let old = match item.state {
             State::Replace => if_exists(place.symlink_metadata())?,
@@ -331,7 +335,9 @@ impl<'a, 'b> Writer<'a, 'b> {
                     .into()
             )
         );
-        self.plan.origins.add(record, &path, &found);
+        if let Some(found) = found {
+            self.plan.origins.add(record, &path, &found);
+        }
         ensure!(
             is_stored,
             Final("it was restored, but this filesystem cannot store all its metadata".into())
