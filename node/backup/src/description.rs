@@ -13,7 +13,8 @@ use quorumfs_api::transfer::SavedSettings;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use serde::{Deserialize, Serialize};
 
-use super::omissions::Omissions;
+use super::local::below;
+use super::omissions::{Contents, Excluded, Omissions};
 
 pub(super) const COMPLETE: &str = "snapshot.json";
 pub(super) const IN_FLIGHT: &str = "receiving.json";
@@ -89,6 +90,30 @@ impl Description {
         match Description::read(&dir.join(COMPLETE))? {
             None => Description::read(&dir.join(IN_FLIGHT)),
             complete => Ok(complete),
+        }
+    }
+
+    /// Returns the omissions of the backup in `dir`, which this describes.
+    pub(super) fn omissions(&self, dir: &Path) -> Omissions {
+        let pulled = self.pulled.as_ref();
+        if let Some(recorded) = pulled.and_then(|pulled| pulled.omissions.clone()) {
+            return recorded;
+        }
+        let relative = |path: &String| path.trim_matches('/').as_bytes().to_vec();
+        let excluded = self.excluded.iter().map(relative).map(|path| {
+            let entries = below(&dir.join(FILES), &path).read_dir();
+            let contents = if entries.is_ok_and(|mut entries| entries.next().is_none()) {
+                Contents::Empty
+            } else {
+                Contents::UnknownAge
+            };
+            Excluded { path, contents }
+        });
+        let skipped = pulled.iter().flat_map(|pulled| &pulled.skipped_paths);
+        Omissions {
+            excluded: excluded.collect(),
+            paths: skipped.map(relative).collect(),
+            is_exhaustive: false,
         }
     }
 

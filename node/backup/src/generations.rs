@@ -68,7 +68,7 @@ impl Generation {
         let description =
             Description::of(&path)?.with_context(|| format!("{} has no {COMPLETE}", path.display()))?;
         let is_finished = !path.join(IN_FLIGHT).exists();
-        let mut omissions = Omissions::of(&path, &description);
+        let mut omissions = description.omissions(&path);
         omissions.is_exhaustive &= is_finished;
         let Description {
             snapshot,

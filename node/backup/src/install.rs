@@ -26,12 +26,13 @@ use super::local::{
     below, close, copy_sparse, create_private_dirs, create_special, is_root, open_up, remove, shown,
 };
 use super::manifest::{Backup, Record, UNKNOWN};
-use super::pull::NAMED_MAX;
 use super::records::{self, Writer};
 use super::staging::Staging;
 use super::survey::{PLAN, Step};
 use super::{metadata, s3_list, side_file};
 
+/// The maximum number of skipped paths that are named.
+pub(super) const NAMED_MAX: usize = 100;
 /// The lists beside `files`. They are written under [`draft_of`] their names.
 const LISTS: [&str; 3] = [MANIFEST, side_file::NAME, s3_list::COMPLETE];
 /// The maximum number of entries for which the side file is mentioned.

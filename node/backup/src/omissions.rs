@@ -3,13 +3,11 @@
 //! Invariant: a list that was cut, or that a node or an earlier release did not supply, is not exhaustive.
 
 use std::fmt;
-use std::path::Path;
 
 use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::description::{Description, FILES};
-use super::local::{below, shown};
+use super::local::shown;
 
 /// The maximum number of paths, because every run reads the descriptions of all generations.
 const PATHS_MAX: usize = 10_000;
@@ -63,30 +61,6 @@ impl fmt::Display for Excluded {
 }
 
 impl Omissions {
-    /// Returns the omissions of the backup in `dir`.
-    pub(super) fn of(dir: &Path, description: &Description) -> Omissions {
-        let pulled = description.pulled.as_ref();
-        if let Some(recorded) = pulled.and_then(|pulled| pulled.omissions.clone()) {
-            return recorded;
-        }
-        let relative = |path: &String| path.trim_matches('/').as_bytes().to_vec();
-        let excluded = description.excluded.iter().map(relative).map(|path| {
-            let entries = below(&dir.join(FILES), &path).read_dir();
-            let contents = if entries.is_ok_and(|mut entries| entries.next().is_none()) {
-                Contents::Empty
-            } else {
-                Contents::UnknownAge
-            };
-            Excluded { path, contents }
-        });
-        let skipped = pulled.iter().flat_map(|pulled| &pulled.skipped_paths);
-        Omissions {
-            excluded: excluded.collect(),
-            paths: skipped.map(relative).collect(),
-            is_exhaustive: false,
-        }
-    }
-
     pub(super) fn add(&mut self, path: &[u8]) {
         if self.paths.len() < PATHS_MAX {
             self.paths.push(path.to_vec());

@@ -31,7 +31,7 @@ use super::description::{
     COMPLETE, Description, FILES, FORMAT_WHOLE, IN_FLIGHT, Identity, Pulled, lock_plain,
 };
 use super::fetch::{Fetcher, Round};
-use super::install::{self, Installer};
+use super::install::{self, Installer, NAMED_MAX};
 use super::local::{create_private_dirs, has_own_filesystem, is_disk_full, remove, shown, sync};
 use super::manifest::Backup;
 use super::metadata::MTIME_ERROR_S;
@@ -46,8 +46,6 @@ use super::unpack::{Removal, STAGING_PREFIX};
 pub(super) const STAGING: &str = ".quorumfs-staging";
 /// The file in which `backup verify` lists the inodes that the next run must reread.
 pub(super) const CORRUPT: &str = ".corrupt";
-/// The maximum number of skipped paths that are named.
-pub(super) const NAMED_MAX: usize = 100;
 
 /// A request to pull a snapshot.
 #[derive(Default)]

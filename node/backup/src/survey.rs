@@ -372,7 +372,9 @@ impl Survey<'_> {
         }
         let excluded = match from.zip(self.before) {
             Some((from, before)) if out.carried > carried => {
-                Omissions::of(&self.earlier.dir, before).carried(&from, top, &before.snapshot.time)
+                before
+                    .omissions(&self.earlier.dir)
+                    .carried(&from, top, &before.snapshot.time)
             }
             _ => vec![Excluded {
                 path: top.to_vec(),
