@@ -1,10 +1,11 @@
-//! Open files: their handles, and one [`SharedInode`] for all handles of a file. This module does not know
-//! the cluster.
+//! Open files: their handles, and one [`SharedInode`] for all handles of a file. Only [`dirty`] knows the
+//! cluster.
 //!
 //! Invariants: an inode is in the table from before its open is sent until its last handle is released and
 //! its last dirty byte is committed or lost, so an inode in use is never reported as unused. The table is
 //! locked before the state of a file, and neither lock is held across an await.
 
+pub(crate) mod dirty;
 mod fencing;
 
 use std::collections::HashMap;
@@ -27,12 +28,12 @@ use crate::caches::page_versions::{DropId, PageVersions};
 use crate::call_time::{Awaited, Uploads};
 use crate::kernel::interrupt::interruptible;
 use crate::kernel::open_flags::OpenFlags;
-use crate::read::readahead::Readahead;
-use crate::write::base::{Base, HandleHistory};
-use crate::write::buffer::covers;
-use crate::write::failures::{Failures, HandleFailures};
-use crate::write::group::WaitingWrites;
-use crate::write::pending::{PendingWrites, Waiting};
+use crate::readahead::Readahead;
+use crate::state::base::{Base, HandleHistory};
+use crate::state::buffer::covers;
+use crate::state::failures::{Failures, HandleFailures};
+use crate::state::group::WaitingWrites;
+use crate::state::pending::{PendingWrites, Waiting};
 
 /// Time that a commit waits for a second part: longer than the kernel takes to send it. An `fsync` directly
 /// after such a write waits as long.

@@ -5,13 +5,14 @@
 //!
 //! | component | responsibility |
 //! |---|---|
+//! | [`caches`], [`state`] | cached and uncommitted state, without I/O |
 //! | [`handles::OpenFiles`] | handles, and the state that all handles of a file share |
-//! | [`write::dirty::DirtyData`] | uncommitted data, its puts and its memory limit |
+//! | [`handles::dirty::DirtyData`] | uncommitted data, its puts and its memory limit |
 //! | [`Leases`] | cached metadata, and the commands in flight that affect it |
 //! | [`mount::Mount`] | the state that the components below share, and commands that carry file data ([`write::send`]) |
 //! | [`WriteBack`] | deferred changes: admission, ordered commit and recovery |
-//! | [`write::commit::Committer`] | when a file is committed; appends |
-//! | [`read::prefetch::Prefetcher`] | listings, small files and write leases ahead of their use |
+//! | [`commit::Committer`] | when a file is committed; appends |
+//! | [`prefetch::Prefetcher`] | listings, small files and write leases ahead of their use |
 //! | [`Metadata`] | queries and changes of metadata |
 //! | [`read::Reads`] | reads of file data, and readahead |
 //! | [`KernelPages`] | consistency of the kernel's page cache |
@@ -19,7 +20,7 @@
 //! | [`metadata::reclaim::Reclaimer`] | the release of unlinked inodes |
 //!
 //! **A write.** [`Filesystem::write`] waits until the mount's dirty data is below its limit, copies the bytes
-//! into the file's [`write::buffer::WriteBuffer`] and returns. A full chunk is uploaded ("put") immediately,
+//! into the file's [`state::buffer::WriteBuffer`] and returns. A full chunk is uploaded ("put") immediately,
 //! in the background. A commit is triggered by the amount or age of the data, by memory pressure, by
 //! [`Filesystem::fsync`] or by [`Filesystem::flush`] (close, which may defer it with `durability=fsync`). It
 //! seals the remaining bytes into *packs* (future chunks), waits for their puts, and sends a `Write` command
@@ -38,7 +39,7 @@
 //! - mtime is the time of the write, not of its commit, and the commit of a write never undoes a later change
 //!   of attributes.
 //! - After an absence, no data is changed until the open files are validated ([`write::validation`]).
-//! - A write is accepted only if there is space for it ([`write::space`]).
+//! - A write is accepted only if there is space for it ([`state::space`]).
 //! - Only the write-back queue predicts a decision of the cluster.
 //!
 //! Every operation must be polled to completion, so a caller that may be dropped must spawn it. An operation
@@ -52,6 +53,7 @@
 mod at_risk;
 pub mod caches;
 mod call_time;
+mod commit;
 mod counted;
 mod filesystem;
 mod handles;
@@ -59,7 +61,11 @@ mod kernel;
 mod locks;
 mod metadata;
 mod mount;
+mod pages;
+mod prefetch;
 mod read;
+pub mod readahead;
+mod state;
 mod write;
 mod write_back;
 
@@ -82,6 +88,7 @@ use crate::handles::SharedInode;
 pub use self::at_risk::AtRisk;
 pub use self::caches::page_tail::{Order, Reader};
 pub use self::call_time::spawn_commit;
+pub use self::commit::may_be_first_part;
 pub use self::filesystem::{
     Allocation, CommitProgress, Destination, Detached, Filesystem, MovedDirectories, NewFile, Opened,
     PathStep, Stored, Transfer, WritePosition,
@@ -89,20 +96,18 @@ pub use self::filesystem::{
 pub use self::handles::Handle;
 pub use self::kernel::interrupt;
 pub use self::kernel::open_flags::{AccessTime, OpenFlags};
-pub use self::kernel::pages::{KernelPages, PageCache};
 pub use self::locks::{FileLocks, WantedLock};
 pub use self::metadata::Metadata;
 pub use self::metadata::directory::{Directories, DirectoryItem};
-pub use self::metadata::leased::Leases;
 pub use self::metadata::quota::FreeSpace;
-pub use self::metadata::recent_lookups::ThreadId;
 pub use self::metadata::reclaim::KernelInodes;
 pub use self::metadata::snapshots::Snapshots;
-pub use self::metadata::unlinked::UnlinkedBy;
-pub use self::read::readahead;
+pub use self::mount::leased::Leases;
+pub use self::pages::{KernelPages, PageCache};
 pub use self::read::seek::Sought;
-pub use self::write::buffer as write_buffer;
-pub use self::write::commit::may_be_first_part;
+pub use self::state::buffer as write_buffer;
+pub use self::state::recent_lookups::ThreadId;
+pub use self::state::unlinked::UnlinkedBy;
 pub use self::write_back::{DivertedDirectories, RecoveryDirectory, WriteBack};
 pub use quorumfs_client::{Cluster, FreshContent};
 pub use quorumfs_proto::Durability;

@@ -27,7 +27,6 @@
 
 pub(crate) mod claims;
 mod sqlite;
-pub(crate) mod table;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,13 +37,13 @@ use quorumfs_runtime::Retry;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
+use crate::commit::Committer;
 use crate::handles::{Handle, OpenFile};
 use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
-use crate::kernel::pages::KernelPages;
-use crate::locks::table::{Decider, LockState, LockedFile};
 use crate::metadata::Metadata;
 use crate::mount::Mount;
-use crate::write::commit::Committer;
+use crate::mount::lock_table::{Decider, LockState, LockedFile};
+use crate::pages::KernelPages;
 use crate::{Cluster, Put};
 
 /// The pause between attempts to report this mount's locks to the cluster.

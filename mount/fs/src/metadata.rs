@@ -7,16 +7,12 @@
 //!
 //! A change is deferred if possible, and otherwise sent after the entries that must precede it.
 
-pub(crate) mod access_times;
 mod acl;
 pub(crate) mod directory;
-pub(crate) mod leased;
 mod overlay;
 pub(crate) mod quota;
-pub(crate) mod recent_lookups;
 pub(crate) mod reclaim;
 pub(crate) mod snapshots;
-pub(crate) mod unlinked;
 
 use std::sync::Arc;
 
@@ -30,10 +26,10 @@ use self::overlay::Overlay;
 use crate::Cluster;
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
-use crate::read::prefetch::{Kind, Prefetcher};
-use crate::write::tenure::Period;
+use crate::prefetch::{Kind, Prefetcher};
+use crate::state::queue::Deferral;
+use crate::state::tenure::Period;
 use crate::write_back::WriteBack;
-use crate::write_back::queue::Deferral;
 
 /// Queries and changes metadata, consistently with the cache and the deferred changes.
 #[derive(quorumfs_macros::ThreadSafe)]

@@ -1,20 +1,24 @@
 //! The state that all components of a filesystem share. It knows none of them, and [`crate::write::send`]
 //! commits its dirty data.
 
+pub(crate) mod access_times;
+pub(crate) mod leased;
+pub(crate) mod lock_table;
+
 use std::sync::Arc;
 
 use crate::at_risk::{Mark, Risk};
 use crate::caches::chunk_cache::ChunkCache;
 use crate::caches::extent_cache::ExtentBudget;
 use crate::handles::OpenFiles;
-use crate::locks::table::LockTable;
-use crate::metadata::access_times::AccessTimes;
-use crate::metadata::leased::Leases;
-use crate::metadata::recent_lookups::RecentLookups;
-use crate::metadata::unlinked::Unlinked;
-use crate::write::dirty::DirtyData;
-use crate::write::space::SpaceReports;
-use crate::write::tenure::Tenures;
+use crate::handles::dirty::DirtyData;
+use crate::mount::access_times::AccessTimes;
+use crate::mount::leased::Leases;
+use crate::mount::lock_table::LockTable;
+use crate::state::recent_lookups::RecentLookups;
+use crate::state::space::SpaceReports;
+use crate::state::tenure::Tenures;
+use crate::state::unlinked::Unlinked;
 use crate::{Cluster, FsOptions, Put};
 
 /// The cluster, the options and the tables of one mount. Each table has its own locks.

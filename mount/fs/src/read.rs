@@ -14,8 +14,6 @@
 //!
 //! Invariant: these choices affect only the speed. A read gets the bytes of exactly the extents in its view.
 
-pub(crate) mod prefetch;
-pub mod readahead;
 pub(crate) mod seek;
 
 use std::collections::HashSet;
@@ -33,16 +31,16 @@ use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{Extent, FsError, Query};
 use tokio::sync::Semaphore;
 
-use crate::caches::cell::{Gathered, cells, is_scattered};
+use crate::caches::cell::{CELL_BYTES, Gathered, cells, is_scattered};
 use crate::caches::extent_cache::QUERY_EXTENTS_MAX;
 use crate::caches::page_tail::{Order, Reader};
+use crate::commit::Committer;
 use crate::handles::{InodeState, OpenFile, SharedInode};
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::metadata::Metadata;
 use crate::mount::Mount;
-use crate::read::readahead::{FETCH_BYTES, Pattern, ReadaheadLimits};
-use crate::write::buffer::{self, CELL_BYTES, DirtyPart, Scope};
-use crate::write::commit::Committer;
+use crate::readahead::{FETCH_BYTES, Pattern, ReadaheadLimits};
+use crate::state::buffer::{self, DirtyPart, Scope};
 use crate::write_back::WriteBack;
 use crate::{Cluster, OpenInode, Put};
 

@@ -1,5 +1,5 @@
 //! Write-back: lets calls return before their changes are committed, and commits the
-//! [`crate::write_back::queue`] in order.
+//! [`crate::state::queue`] in order.
 //!
 //! A call applies its operation to the cache ([`prediction`]), queues it, and returns the predicted result.
 //! Entries are changes of names and attributes or file data ([`deferral`]). [`Durability`] decides only which
@@ -16,7 +16,7 @@
 //! - Any recall of a write lease commits all earlier entries. That commit has a reserved lane, and needs no
 //!   memory or lock that a call which waits for another mount could hold.
 //! - The queue holds no more than the leases allow, or than the mount can commit in about a second
-//!   ([`crate::write::drain_limit`]).
+//!   ([`crate::state::drain_limit`]).
 //! - The cached state of an inode, if there is any, is its state in the cluster with all entries applied.
 //! - After a crash, a prefix of the entries has taken effect.
 //! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which
@@ -40,7 +40,6 @@
 pub(crate) mod deferral;
 mod diversions;
 mod prediction;
-pub(crate) mod queue;
 mod recovery;
 mod rejection;
 mod reports;
@@ -70,12 +69,12 @@ use self::reports::Reports;
 use crate::at_risk::{Mark, Risk};
 use crate::call_time::{Awaited, Uploads, spawn_commit};
 use crate::kernel::interrupt::interruptible;
-use crate::metadata::leased::Leased;
 use crate::mount::Mount;
-use crate::write::buffer::Pack;
+use crate::mount::leased::Leased;
+use crate::state::buffer::Pack;
+use crate::state::queue::{Change, Entry, WriteBackQueue};
+use crate::state::tenure::Period;
 use crate::write::send::{Entries, Part, Requester};
-use crate::write::tenure::Period;
-use crate::write_back::queue::{Change, Entry, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode};
 
 /// More inode numbers are reserved when fewer than this are left. At the highest creation rate, they last for

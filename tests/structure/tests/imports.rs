@@ -38,6 +38,11 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     ("mount/src", "serve fuse mountpoint"),
     (
+        "mount/fs/src",
+        "filesystem locks read metadata prefetch pages commit write_back write mount handles state caches \
+         readahead kernel call_time counted at_risk",
+    ),
+    (
         "proto/api/src",
         "metrics status health nodes snapshots files statistics aliases time fields",
     ),
@@ -247,7 +252,7 @@ fn cycles(imports: &Imports) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// Whether an import points to a higher layer, or concerns a module of the node that has no layer.
+/// Whether an import points to a higher layer, or concerns an unlisted module of the node or `mount/fs`.
 fn breaks_layers((from, to): &(PathBuf, PathBuf)) -> bool {
     let Some((directory, layers)) = LAYERS.iter().find(|(directory, _)| from.starts_with(directory)) else {
         return false;
@@ -261,7 +266,7 @@ fn breaks_layers((from, to): &(PathBuf, PathBuf)) -> bool {
     };
     match (layer_of(from), layer_of(to)) {
         (Some(from), Some(to)) => to < from,
-        _ => from.starts_with("node"),
+        _ => from.starts_with("node") || from.starts_with("mount/fs"),
     }
 }
 

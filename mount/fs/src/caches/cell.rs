@@ -12,9 +12,10 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 use quorumfs_client::ChunkPart;
 use quorumfs_proto::Extent;
-use quorumfs_proto::limits::BLOCK_BYTES;
+use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 
-use crate::write::buffer::CELL_BYTES;
+/// The alignment of full chunks in a file.
+pub const CELL_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 
 /// A cell is scattered if its chunks contain more than this many bytes that its extents do not use.
 const WASTED_BYTES_MAX: u64 = CELL_BYTES / 4;

@@ -20,9 +20,8 @@ use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
-use super::cell::{Gathered, parts_of};
-use crate::read::readahead::{FETCH_BYTES, HEAD_BYTES, Pattern};
-use crate::write::buffer::CELL_BYTES;
+use super::cell::{CELL_BYTES, Gathered, parts_of};
+use crate::readahead::{FETCH_BYTES, HEAD_BYTES, Pattern};
 
 /// The entry size for which the cache's tables are dimensioned. They grow if the entries are smaller.
 const TYPICAL_ENTRY_BYTES: u32 = 64 << 10;

@@ -16,9 +16,9 @@ use super::Filesystem;
 use crate::Cluster;
 use crate::handles::{Handle, WriteKind};
 use crate::metadata::quota::FreeSpace;
-use crate::read::prefetch::Kind;
+use crate::prefetch::Kind;
+use crate::state::queue::Deferral;
 use crate::write::send::{Requester, entry_of};
-use crate::write_back::queue::Deferral;
 
 const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_EXECUTE: u16 = 0o0010;

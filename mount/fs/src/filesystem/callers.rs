@@ -9,7 +9,7 @@ use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Query};
 
 use super::Filesystem;
 use crate::kernel::interrupt::interruptible;
-use crate::write::tenure::Period;
+use crate::state::tenure::Period;
 use crate::write::validation::unless_rejected;
 use crate::{Cluster, ThreadId};
 

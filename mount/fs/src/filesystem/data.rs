@@ -25,9 +25,9 @@ use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::caches::page_tail::{Order, PageWrite, Reader};
 use crate::handles::{Handle, OpenFile, WriteKind};
 use crate::kernel::open_flags::{AccessTime, OpenFlags};
-use crate::read::readahead::ReadaheadLimits;
 use crate::read::seek::{Sought, find};
-use crate::write::buffer::Scope;
+use crate::readahead::ReadaheadLimits;
+use crate::state::buffer::Scope;
 use crate::write::send::Requester;
 use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
 

@@ -1,7 +1,7 @@
 //! Lookup, mkdir, link, rename and unlink, and the atomic multi-operation changes that WebDAV needs.
 //!
 //! Invariant: a command that may remove the last name of an inode tells the cluster to keep the inode
-//! (`Held::Open`), which is released later ([`crate::metadata::unlinked`]). Only after the command is it
+//! (`Held::Open`), which is released later ([`crate::state::unlinked`]). Only after the command is it
 //! certain which inode had the name, and whether it was opened.
 
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use quorumfs_proto::{
 
 use super::Filesystem;
 use crate::Cluster;
-use crate::metadata::recent_lookups::ThreadId;
-use crate::metadata::unlinked::UnlinkedBy;
-use crate::write::failures::ReportedBy;
+use crate::state::failures::ReportedBy;
+use crate::state::queue::Deferral;
+use crate::state::recent_lookups::ThreadId;
+use crate::state::unlinked::UnlinkedBy;
 use crate::write::send::{Requester, entry_of};
-use crate::write_back::queue::Deferral;
 
 /// The directories that a rename moved.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -15,11 +15,11 @@ use crate::caches::page_versions::DropId;
 use crate::handles::{Handle, OpenFile};
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::kernel::open_flags::{AccessTime, OpenFlags};
-use crate::metadata::recent_lookups::ThreadId;
-use crate::read::prefetch::Kind;
-use crate::write::buffer::Scope;
+use crate::prefetch::Kind;
+use crate::state::buffer::Scope;
+use crate::state::queue::Deferral;
+use crate::state::recent_lookups::ThreadId;
 use crate::write::send::entry_of;
-use crate::write_back::queue::Deferral;
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum number of lookups of an object that is replaced and released each time before the reply arrives.
@@ -359,7 +359,7 @@ impl<C: Cluster> Filesystem<C> {
     ///
     /// # Errors
     /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported
-    /// ([`crate::write::failures`]).
+    /// ([`crate::state::failures`]).
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         let (open_inode, is_strict) = (

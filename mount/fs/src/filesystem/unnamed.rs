@@ -25,9 +25,9 @@ use crate::Cluster;
 use crate::handles::Handle;
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::kernel::open_flags::OpenFlags;
-use crate::write::buffer::{Pack, PackRange, Scope};
+use crate::state::buffer::{Pack, PackRange, Scope};
+use crate::state::queue::Deferral;
 use crate::write::send::{ChunkRetries, Part, Requester, entry_of};
-use crate::write_back::queue::Deferral;
 
 /// Maximum number of directories created by one command, which holds at most 256 operations. Longer paths
 /// take several commands.

@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
 use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 
-use super::table::{Decider, LockState, LockedFile};
 use super::{FileLocks, NO_HANDLE, WantedLock};
 use crate::Cluster;
 use crate::handles::Handle;
+use crate::mount::lock_table::{Decider, LockState, LockedFile};
 
 const INDEX_SUFFIX: &[u8] = b"-shm";
 /// The byte of the index that each connection locks.

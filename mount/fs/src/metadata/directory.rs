@@ -25,9 +25,9 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Query};
 
 use crate::Cluster;
 use crate::handles::Handle;
-use crate::kernel::pages::KernelPages;
 use crate::metadata::Metadata;
 use crate::mount::Mount;
+use crate::pages::KernelPages;
 
 /// The cookie of ".".
 const DOT_COOKIE: u64 = 1;

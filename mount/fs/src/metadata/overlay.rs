@@ -14,7 +14,7 @@ use quorumfs_proto::rules::Entry;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
 
 use crate::Cluster;
-use crate::write_back::queue::Change;
+use crate::state::queue::Change;
 
 /// The queued changes of names and attributes, oldest first.
 pub(super) struct Overlay<'a, C> {

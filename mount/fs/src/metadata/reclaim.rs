@@ -1,4 +1,4 @@
-//! Tells the cluster which unlinked inodes this mount no longer uses. [`crate::metadata::unlinked`] explains
+//! Tells the cluster which unlinked inodes this mount no longer uses. [`crate::state::unlinked`] explains
 //! the rules.
 
 use std::collections::HashSet;
@@ -8,8 +8,8 @@ use quorumfs_proto::{InodeNumber, Operation};
 
 use crate::Cluster;
 use crate::metadata::Metadata;
-use crate::metadata::unlinked::UnlinkedBy;
 use crate::mount::Mount;
+use crate::state::unlinked::UnlinkedBy;
 
 /// Maximum number of inodes in one `ReleaseUnlinked` command, which then takes about 10 KiB.
 const INODES_PER_RELEASE_MAX: usize = 1000;

@@ -186,7 +186,7 @@ async fn a_late_commit_of_an_earlier_open_does_not_hide_new_bytes() {
     let second = fs.open(inode, read_write()).await.unwrap().handle;
     write(&fs, second, 0, b"new").await;
     fs.committer
-        .commit(&earlier, crate::write::buffer::Scope::Everything)
+        .commit(&earlier, crate::state::buffer::Scope::Everything)
         .await
         .unwrap();
     fs.flush_all().await.unwrap();

@@ -13,7 +13,7 @@ use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges, RenameMod
 use quorumfs_proto::{FsError, InodeNumber};
 
 use super::support::write_position;
-use crate::write::buffer::Scope;
+use crate::state::buffer::Scope;
 use crate::{Allocation, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Transfer};
 use quorumfs_memory::{Connection, MemoryCluster};
 

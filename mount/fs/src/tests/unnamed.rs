@@ -11,7 +11,7 @@ use quorumfs_proto::{FsError, InodeNumber, Name};
 use super::support::{
     MIB, ROOT, close, contents, create, mount, mount_with, pattern, read_write, without_commits_by_age, write,
 };
-use crate::read::readahead::ReadaheadLimits;
+use crate::readahead::ReadaheadLimits;
 use crate::{Destination, Filesystem, NewFile};
 use quorumfs_memory::{Connection, MemoryCluster};
 

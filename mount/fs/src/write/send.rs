@@ -20,9 +20,9 @@ use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::{OpenFile, WriteKind};
 use crate::mount::Mount;
-use crate::write::buffer::{Pack, after_truncation, packs_of};
-use crate::write::pending::{HeldAppend, PendingWrites, Queued, Refusal, Through, WriteAttributes};
-use crate::write::tenure::Period;
+use crate::state::buffer::{Pack, after_truncation, packs_of};
+use crate::state::pending::{HeldAppend, PendingWrites, Queued, Refusal, Through, WriteAttributes};
+use crate::state::tenure::Period;
 use crate::{Cluster, FreshContent as _, OpenInode, Put};
 
 /// Maximum number of times that a command replaces chunks which the cluster declared dead although their
@@ -189,7 +189,7 @@ impl<C: Cluster> Mount<C> {
         let is_rewritten = open_inode.state.lock().committed_size() > 0;
         is_rewritten
             && self.tenures.current().is_some()
-            && self.space.everywhere() != Some(super::space::Space::TightDisks)
+            && self.space.everywhere() != Some(crate::state::space::Space::TightDisks)
     }
 
     /// Sends one command: the packs, then the operations of `add`.
@@ -440,7 +440,7 @@ impl<C: Cluster> Mount<C> {
         .flatten()
     }
 
-    /// If `open_inode` has no name, returns [`crate::metadata::unlinked::Unlinked::releases`]. Temporary
+    /// If `open_inode` has no name, returns [`crate::state::unlinked::Unlinked::releases`]. Temporary
     /// files that were just closed still count towards its quota, so a write that exceeds the quota is
     /// repeated once after their release.
     fn releases_for(&self, open_inode: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {

@@ -2,7 +2,7 @@
 //!
 //! Every command that changes data or removes a name carries the mount's tenure, and the cluster rejects it
 //! once that has ended. That also stops commands which were already on their way. The mount then compares all
-//! its open and dirty files with their bases ([`crate::write::base`]), and only afterwards uses the new
+//! its open and dirty files with their bases ([`crate::state::base`]), and only afterwards uses the new
 //! tenure.
 //!
 //! A database is consistent only as a whole. If one file of a process has changed, or the process has lost a
@@ -28,8 +28,8 @@ use tokio::sync::RwLockReadGuard;
 use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
-use crate::write::base::Frozen;
-use crate::write::tenure::Period;
+use crate::state::base::Frozen;
+use crate::state::tenure::Period;
 use crate::{Cluster, OpenInode, Put};
 
 /// Maximum number of files that are queried concurrently.
@@ -66,7 +66,7 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Like [`crate::write::tenure::Tenures::validated`], but also fails in a new session of which no report
+    /// Like [`crate::state::tenure::Tenures::validated`], but also fails in a new session of which no report
     /// has arrived yet.
     fn validated(&self) -> Result<Option<Tenure>, Tenure> {
         match self.tenures.validated()? {

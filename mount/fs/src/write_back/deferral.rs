@@ -45,12 +45,12 @@ use super::WriteBack;
 use super::prediction::{Known, predict};
 use crate::handles::{InodeState, OpenFiles, SharedInode};
 use crate::kernel::interrupt::check_interrupted;
-use crate::metadata::leased::Leased;
-use crate::write::buffer::Scope;
-use crate::write::pending::Waiting;
-use crate::write::space::Space;
+use crate::mount::leased::Leased;
+use crate::state::buffer::Scope;
+use crate::state::pending::Waiting;
+use crate::state::queue::{Deferral, Entry, Quota, WriteBackQueue};
+use crate::state::space::Space;
 use crate::write::validation::may_destroy;
-use crate::write_back::queue::{Deferral, Entry, Quota, WriteBackQueue};
 use crate::{Cluster, Durability, OpenInode, Put};
 
 /// Maximum length of a deferred append. For a longer one, the commit costs little compared with the transfer.

@@ -19,8 +19,8 @@ use quorumfs_proto::{
 
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
-use crate::metadata::leased::Changing;
-use crate::write_back::queue::{Change, Quota};
+use crate::mount::leased::Changing;
+use crate::state::queue::{Change, Quota};
 
 /// The inputs of a prediction.
 pub(super) struct Known<'a> {

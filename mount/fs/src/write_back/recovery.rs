@@ -26,10 +26,10 @@ use quorumfs_proto::{
 };
 
 use crate::mount::Mount;
-use crate::write::buffer::{Pack, after_truncation};
+use crate::state::buffer::{Pack, after_truncation};
+use crate::state::queue::Change;
 use crate::write::send::{ChunkRetries, entry_of};
 use crate::write::validation::unless_rejected;
-use crate::write_back::queue::Change;
 use crate::{Cluster, OpenInode};
 
 /// Maximum number of files whose names are remembered. The names take about 3 MiB of memory.

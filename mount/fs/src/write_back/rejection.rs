@@ -23,12 +23,12 @@ use quorumfs_proto::{AclKind, Command, FileKind, FsError, InodeNumber, Operation
 
 use super::WriteBack;
 use super::recovery::Recovery;
-use crate::write::buffer::{Pack, after_truncation};
-use crate::write::failures::ReportedBy;
-use crate::write::pending::Through;
+use crate::state::buffer::{Pack, after_truncation};
+use crate::state::failures::ReportedBy;
+use crate::state::pending::Through;
+use crate::state::queue::Change;
 use crate::write::send::{Requester, Source};
 use crate::write::validation::unless_rejected;
-use crate::write_back::queue::Change;
 use crate::{Cluster, Durability, OpenInode};
 
 /// The state from the first rejection until the entries that followed it are decided.

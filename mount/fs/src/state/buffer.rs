@@ -20,12 +20,11 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::limits::{
-    CHUNK_BYTES_MAX, COMMAND_CHUNKS_MAX, COMMAND_EXTENTS_MAX, COMMAND_INLINE_BYTES_MAX, INLINE_BYTES_MAX,
+    COMMAND_CHUNKS_MAX, COMMAND_EXTENTS_MAX, COMMAND_INLINE_BYTES_MAX, INLINE_BYTES_MAX,
 };
 use quorumfs_proto::{ChunkId, Extent, InodeNumber};
 
-/// The alignment of full chunks in a file.
-pub const CELL_BYTES: u64 = CHUNK_BYTES_MAX as u64;
+use crate::caches::cell::CELL_BYTES;
 
 /// Maximum number of ranges in one pack: four such packs fill a command.
 pub const PACK_RANGES_MAX: usize = COMMAND_EXTENTS_MAX / 4;

@@ -18,9 +18,9 @@ use tokio::sync::Notify;
 
 use crate::at_risk::{Mark, Risk};
 use crate::handles::{InodeState, SharedInode};
-use crate::write::buffer::{Pack, Scope};
-use crate::write::drain_limit::DrainLimit;
-use crate::write::pending::{PendingWrites, Refusal, WriteAttributes};
+use crate::state::buffer::{Pack, Scope};
+use crate::state::drain_limit::DrainLimit;
+use crate::state::pending::{PendingWrites, Refusal, WriteAttributes};
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does
@@ -67,7 +67,7 @@ impl<C: Cluster> DirtyData<C> {
 
     /// Applies `change` to the pending writes of `open_inode`, whose locked state is `state`, and charges the
     /// difference in memory.
-    pub(super) fn change<T>(
+    pub(crate) fn change<T>(
         &self,
         open_inode: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
@@ -172,7 +172,7 @@ impl<C: Cluster> DirtyData<C> {
         self.change(open_inode, state, |pending| pending.truncate(attributes, name));
     }
 
-    pub(super) fn attributes_of_write(&self, privileges: Privileges) -> WriteAttributes {
+    pub(crate) fn attributes_of_write(&self, privileges: Privileges) -> WriteAttributes {
         WriteAttributes {
             mtime: Some(self.cluster.now()),
             privileges,
@@ -263,7 +263,7 @@ impl<C: Cluster> DirtyData<C> {
     pub(crate) fn keep_refused(&self, open_inode: &OpenInode<C>, error: FsError) {
         let mut state = open_inode.state.lock();
         if state.pending.refusal().is_none() {
-            tracing::warn!(inode = %open_inode.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
+            tracing::warn!(target: "quorumfs_fs::write::dirty", inode = %open_inode.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
             self.freed.notify_waiters();
         }
         let content_version = state.committed_version().unwrap_or(0);

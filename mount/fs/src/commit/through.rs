@@ -1,5 +1,5 @@
 //! Commits the writes that bypass the buffer. Those that arrive while a command is in flight share the next
-//! one ([`crate::write::group`]).
+//! one ([`crate::state::group`]).
 //!
 //! If the cluster rejects a group, for example at a quota, each member is sent again alone, so only those
 //! fail that do not fit. If the outcome is unknown, all of them fail.
@@ -13,8 +13,8 @@ use quorumfs_proto::command::Privileges;
 use super::{Committer, is_rejection};
 use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
-use crate::write::buffer::packs_of_all;
-use crate::write::group::WaitingWrite;
+use crate::state::buffer::packs_of_all;
+use crate::state::group::WaitingWrite;
 use crate::write::send::{Part, Requester, Source};
 use crate::{Cluster, Put};
 

@@ -39,7 +39,7 @@ use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::OpenFile;
 use crate::mount::Mount;
-use crate::read::readahead::HEAD_BYTES;
+use crate::readahead::HEAD_BYTES;
 use crate::{Cluster, Durability, Put, Synchronous, caches};
 
 /// Maximum window for file data, and for everything else: 256 write leases, or listings with 14,000 entries.

@@ -26,8 +26,8 @@ use quorumfs_proto::{FsError, Query};
 use super::Committer;
 use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::{interruptible, uninterruptible};
+use crate::state::space::Space;
 use crate::write::send::{Requester, Source};
-use crate::write::space::Space;
 use crate::{Cluster, OpenInode, Put};
 
 /// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight
@@ -115,7 +115,7 @@ impl<C: Cluster> Committer<C> {
         }))
     }
 
-    /// See [`crate::write::pending::PendingWrites::join_append`].
+    /// See [`crate::state::pending::PendingWrites::join_append`].
     fn join_held_append(&self, open_inode: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
         let mut state = open_inode.state.lock();
         let committed = state.committed_size();

@@ -14,7 +14,7 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
 use quorumfs_proto::{Attributes, InodeNumber, Timestamp};
 
-use crate::ThreadId;
+use crate::state::recent_lookups::ThreadId;
 
 /// A longer gap between two heartbeats means that this process was stopped or starved.
 const STALL_MIN: Duration = Duration::from_secs(2);
@@ -112,10 +112,10 @@ impl State {
 pub(crate) struct Tenures {
     state: Mutex<State>,
     /// Held by the task that validates.
-    pub(super) turn: tokio::sync::Mutex<()>,
+    pub(crate) turn: tokio::sync::Mutex<()>,
     /// Each command holds this for reading until its outcome is recorded. A validation waits for them, or it
     /// would take their effect for the work of another client.
-    pub(super) commands: tokio::sync::RwLock<()>,
+    pub(crate) commands: tokio::sync::RwLock<()>,
 }
 
 impl Tenures {
@@ -124,7 +124,7 @@ impl Tenures {
     }
 
     /// Returns the current tenure if it is validated, and otherwise returns it as the error.
-    pub(super) fn validated(&self) -> Result<Option<Tenure>, Tenure> {
+    pub(crate) fn validated(&self) -> Result<Option<Tenure>, Tenure> {
         let state = self.state.lock();
         match state.current {
             Some(tenure) if state.needs_validation => Err(tenure),
@@ -138,7 +138,7 @@ impl Tenures {
 
     /// Records that the leader has named `tenure` at the time `at`. Calls `freeze` with the last contact if
     /// that ends the current tenure.
-    pub(super) fn observe(&self, tenure: Tenure, at: Option<Timestamp>, freeze: impl FnOnce(Timestamp)) {
+    pub(crate) fn observe(&self, tenure: Tenure, at: Option<Timestamp>, freeze: impl FnOnce(Timestamp)) {
         let state = &mut *self.state.lock();
         // The rest of a system call follows within a keep-alive interval, and a thread that has ended makes
         // no further request.
@@ -165,7 +165,7 @@ impl Tenures {
     }
 
     /// Completes the validation for `tenure`, unless that has ended meanwhile.
-    pub(super) fn conclude(&self, tenure: Tenure, decide: impl FnOnce()) {
+    pub(crate) fn conclude(&self, tenure: Tenure, decide: impl FnOnce()) {
         let state = &mut *self.state.lock();
         if state.current == Some(tenure) {
             decide();
@@ -209,7 +209,7 @@ impl Tenures {
     }
 
     /// Records the inodes that a command of this mount has used.
-    pub(super) fn note_own(&self, touched: &[Attributes]) {
+    pub(crate) fn note_own(&self, touched: &[Attributes]) {
         let ctimes = || touched.iter().map(|after| (after.inode, after.ctime));
         self.state
             .lock()

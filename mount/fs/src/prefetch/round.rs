@@ -11,8 +11,8 @@ use super::walk::{DEPTH_MAX, INODE_COST, Kind, LEASE_COST, Walk};
 use crate::Cluster;
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::known_names::KnownNames;
-use crate::metadata::leased::Leased;
 use crate::mount::Mount;
+use crate::mount::leased::Leased;
 
 /// The usual and the largest size of an entry with its attributes.
 pub(super) const ENTRY_BYTES: u64 = 144;

@@ -7,7 +7,7 @@
 //! Data either joins the write-back queue or is committed *directly*. If there is no space for the data of a
 //! direct commit, it is kept and retried. After a conflict it is saved in the recovery directory. After any
 //! other failure it is discarded, and each handle reports the error, as after a failed write-back in the
-//! kernel ([`crate::write::failures`]).
+//! kernel ([`crate::state::failures`]).
 
 mod accept;
 mod append;
@@ -26,8 +26,8 @@ use crate::call_time::{Awaited, spawn_commit};
 use crate::handles::InodeState;
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::mount::Mount;
-use crate::write::buffer::{Pack, Scope};
-use crate::write::pending::Waiting;
+use crate::state::buffer::{Pack, Scope};
+use crate::state::pending::Waiting;
 use crate::write::send::{Part, Requester, Source};
 use crate::write_back::WriteBack;
 use crate::write_back::deferral::DirectCommit;

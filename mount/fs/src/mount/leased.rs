@@ -31,7 +31,7 @@ use crate::caches::file_extents::{EXTENTS_OF_FILE_MAX, FileExtents};
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
 use crate::counted::Counted;
-use crate::write_back::queue::WriteBackQueue;
+use crate::state::queue::WriteBackQueue;
 use crate::{Cluster, OpenInode};
 
 /// The cache and the write-back queue. They share a lock, so that a recall either precedes a deferred change

@@ -9,7 +9,7 @@
 //! - Nothing is deferred while a direct commit is pending, so neither route overtakes the other.
 //! - Rejected data never reaches its file, and refused data is committed directly, one pack at a time.
 //!
-//! This module does no I/O and takes no lock. [`crate::write::dirty`] starts the puts and charges the memory.
+//! This module does no I/O and takes no lock. [`crate::handles::dirty`] starts the puts and charges the memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::rules::attributes::without_privileges;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, SessionId, Timestamp};
 
-use crate::write::buffer::{Pack, Scope, WriteBuffer};
+use crate::state::buffer::{Pack, Scope, WriteBuffer};
 
 /// The end of a prefix of the pending data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -170,8 +170,8 @@ impl<Put> Default for PendingWrites<Put> {
     }
 }
 
-/// Writing. The transitions that change the memory footprint are private to `write`, where
-/// [`crate::write::dirty`] charges them.
+/// Writing. Only [`crate::handles::dirty`] makes the transitions that change the memory footprint, because it
+/// charges them.
 impl<Put> PendingWrites<Put> {
     pub fn buffer(&self) -> &WriteBuffer {
         &self.buffer
@@ -200,13 +200,13 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Buffers `data`, and returns the packs that have become full.
-    pub(super) fn write(&mut self, offset: u64, data: Bytes, attributes: WriteAttributes) -> Vec<Arc<Pack>> {
+    pub(crate) fn write(&mut self, offset: u64, data: Bytes, attributes: WriteAttributes) -> Vec<Arc<Pack>> {
         self.note_change(attributes);
         self.buffer.write(offset, data)
     }
 
     /// Empties the file, which the application knows by this directory and `name`.
-    pub(super) fn truncate(&mut self, attributes: WriteAttributes, name: Option<(InodeNumber, Name)>) {
+    pub(crate) fn truncate(&mut self, attributes: WriteAttributes, name: Option<(InodeNumber, Name)>) {
         self.note_change(attributes);
         let sequence = self.buffer.truncate();
         self.rewritten_names.extend(name.map(|name| (sequence, name)));
@@ -226,7 +226,7 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Seals all bytes, and returns the new packs.
-    pub(super) fn seal(&mut self) -> Vec<Arc<Pack>> {
+    pub(crate) fn seal(&mut self) -> Vec<Arc<Pack>> {
         let packs = self.buffer.seal_all();
         if let Route::Queued(queued) = &mut self.route {
             let last = Through::Pack(self.buffer.last_sequence());
@@ -236,16 +236,16 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// See [`WriteBuffer::seal_inline`]. The caller seals the rest.
-    pub(super) fn seal_inline(&mut self) {
+    pub(crate) fn seal_inline(&mut self) {
         self.buffer.seal_inline();
     }
 
-    pub(super) fn put_started(&mut self, pack: &Pack, put: Put) {
+    pub(crate) fn put_started(&mut self, pack: &Pack, put: Put) {
         self.puts.insert(pack.sequence, put);
     }
 
     /// Holds an append that may be the first of two parts.
-    pub(super) fn hold_append(&mut self, first: Bytes, privileges: Privileges, expects_more: bool) {
+    pub(crate) fn hold_append(&mut self, first: Bytes, privileges: Privileges, expects_more: bool) {
         debug_assert!(self.held_append.is_none());
         self.held_append = Some(HeldAppend {
             first,
@@ -260,7 +260,7 @@ impl<Put> PendingWrites<Put> {
 
     /// Closes the held append. Joins `data` to it if both fit into one chunk and nothing was written beyond
     /// the end of the first part meanwhile, and returns whether it did.
-    pub(super) fn join_append(&mut self, data: &Bytes, privileges: Privileges, committed_size: u64) -> bool {
+    pub(crate) fn join_append(&mut self, data: &Bytes, privileges: Privileges, committed_size: u64) -> bool {
         let Some(held) = self.held_append.as_mut().filter(|held| held.is_open) else {
             return false;
         };
@@ -472,7 +472,7 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Cancels the commit by age, because the caller commits or queues all data.
-    pub(super) fn commit_now(&mut self) {
+    pub(crate) fn commit_now(&mut self) {
         self.dirty_since = None;
     }
 
@@ -548,7 +548,7 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Removes the packs up to `last`, which are committed, saved elsewhere or lost.
-    pub(super) fn settle(&mut self, last: u64) {
+    pub(crate) fn settle(&mut self, last: u64) {
         self.buffer.remove_through(last);
         self.puts = self.puts.split_off(&(last + 1));
         self.rewritten_names = self.rewritten_names.split_off(&(last + 1));
@@ -562,7 +562,7 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Like [`Self::settle`], for the held append.
-    pub(super) fn settle_append(&mut self) {
+    pub(crate) fn settle_append(&mut self) {
         self.held_append = None;
         self.note_settled();
     }
@@ -596,7 +596,7 @@ impl<Put> PendingWrites<Put> {
 
     /// Keeps the data for later direct commits. It leaves the queue, where it would block the removals that
     /// free space.
-    pub(super) fn refuse(&mut self, refusal: Refusal) {
+    pub(crate) fn refuse(&mut self, refusal: Refusal) {
         self.refusal.get_or_insert(refusal).error = refusal.error;
         (self.route, self.entered_through) = (Route::Direct, 0);
         if refusal.error == FsError::NoSpace {
@@ -623,7 +623,7 @@ impl<Put> PendingWrites<Put> {
 
     /// Prepares the data for the recovery directory: the held append becomes a write at the `end` of the
     /// file.
-    pub(super) fn begin_saving(&mut self, end: u64) {
+    pub(crate) fn begin_saving(&mut self, end: u64) {
         self.rejections += 1;
         if let Some(held) = self.held_append.take() {
             self.buffer.write(end, held.joined());

@@ -1,6 +1,6 @@
 //! Decides whether a write at an offset is accepted into the buffer, or committed before it returns.
 //!
-//! Invariant: a write is buffered only if space is ample ([`crate::write::space`]), if it needs no quota, or
+//! Invariant: a write is buffered only if space is ample ([`crate::state::space`]), if it needs no quota, or
 //! if the allowance of a write lease covers it. Any other write bypasses the buffer, so its failure affects
 //! no accepted data and leaves no error behind.
 
@@ -13,7 +13,7 @@ use quorumfs_proto::command::Privileges;
 use super::Committer;
 use crate::caches::page_tail::PageWrite;
 use crate::handles::{InodeState, OpenFile, WriteKind};
-use crate::write::space::Space;
+use crate::state::space::Space;
 use crate::{Cluster, OpenInode, Put};
 
 impl<C: Cluster> Committer<C> {

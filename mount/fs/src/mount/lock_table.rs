@@ -31,7 +31,7 @@ pub struct LockedFile {
     holdings: Arc<Mutex<Holdings>>,
 }
 
-/// What [`super::sqlite`] records about a file.
+/// What `locks/sqlite.rs` records about a file.
 #[derive(Debug, Default)]
 pub struct Hosting {
     /// The number of requests in progress that need the host lock.
