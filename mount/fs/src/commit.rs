@@ -128,7 +128,7 @@ impl<C: Cluster> Committer<C> {
             // This close must also commit the attributes that were set meanwhile.
             self.write_back.commit_before(open_inode.inode).await?;
         }
-        Ok(open_inode.state.lock().pending.refusal().is_none())
+        Ok(open_inode.state.lock().pending.awaiting_space().is_none())
     }
 
     /// Commits outside the queue. Drops `behind_queue` once the entries that must come first are committed.
@@ -175,7 +175,7 @@ impl<C: Cluster> Committer<C> {
                 let is_behind = last < open_inode.state.lock().pending.buffer().last_sequence();
                 // A failure is recorded for the handles, or its data is retried by age.
                 let _recorded = committer.commit_up_to(&open_inode, last).await;
-                is_behind && open_inode.state.lock().pending.refusal().is_none()
+                is_behind && open_inode.state.lock().pending.awaiting_space().is_none()
             };
             drop(direct);
             if is_behind {
@@ -203,7 +203,7 @@ impl<C: Cluster> Committer<C> {
                 return result;
             }
             let sent = self.send_batch(open_inode, &packs).await;
-            match open_inode.state.lock().pending.refusal() {
+            match open_inode.state.lock().pending.awaiting_space() {
                 None => result = result.and(sent),
                 // The oldest pack alone may still fit.
                 Some(_) if packs.len() > 1 => {}
@@ -228,10 +228,10 @@ impl<C: Cluster> Committer<C> {
         }
     }
 
-    /// Drops the refused data of a file that was closed and deleted, which would otherwise keep the file's
+    /// Drops the data that awaits space if its file was closed and deleted, because it would keep the file's
     /// space from being freed.
     fn drop_if_deleted(&self, open_inode: &OpenInode<C>) {
-        if open_inode.state.lock().pending.refusal().is_none()
+        if open_inode.state.lock().pending.awaiting_space().is_none()
             || self.mount.open.use_count(open_inode.inode) > 0
         {
             return;
@@ -239,7 +239,7 @@ impl<C: Cluster> Committer<C> {
         let (here, elsewhere) = self.mount.unlinked.all();
         let state = &mut *open_inode.state.lock();
         if here.contains(&open_inode.inode)
-            || (!state.pending.is_rejected()
+            || (!state.pending.is_conflicting()
                 && (state.is_unlinked() || elsewhere.contains(&open_inode.inode)))
         {
             self.mount.dirty.remove_all(open_inode, state);
@@ -254,7 +254,7 @@ impl<C: Cluster> Committer<C> {
         operation: Operation,
         requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
-        let rejections = open_inode.state.lock().pending.rejections();
+        let conflicts = open_inode.state.lock().pending.conflicts();
         let direct = self
             .write_back
             .announce_direct_commit(open_inode, Scope::Everything);
@@ -289,26 +289,26 @@ impl<C: Cluster> Committer<C> {
         // Lost data is recorded for the handles, and does not concern the operation.
         let _recorded = self.commit_up_to(open_inode, last).await;
         check_interrupted()?;
-        let drops_refused = {
+        let drops_awaiting = {
             let state = open_inode.state.lock();
-            match state.pending.refusal() {
-                // The operation was meant for the rejected data.
-                _ if state.pending.rejections() != rejections => return Err(FsError::Io),
+            match state.pending.awaiting_space() {
+                // The operation was meant for the conflicting data.
+                _ if state.pending.conflicts() != conflicts => return Err(FsError::Io),
                 Some(_) if matches!(&operation, Operation::SetAttributes { changes, .. } if changes.size.is_none()) => {
                     false
                 }
-                Some(refusal) if !cuts_off_pending(&operation, &state) => return Err(refusal.error),
-                refusal => refusal.is_some(),
+                Some(awaiting) if !cuts_off_pending(&operation, &state) => return Err(awaiting.error),
+                awaiting => awaiting.is_some(),
             }
         };
         let sent = interruptible(self.mount.send(Part::buffered(open_inode, &[]), &add, requester)).await;
         let state = &mut *open_inode.state.lock();
         if let (Operation::SetAttributes { changes, .. }, Some(_), Ok(_)) =
-            (&operation, state.pending.refusal(), &sent)
+            (&operation, state.pending.awaiting_space(), &sent)
         {
             state.pending.attributes_set(changes);
         }
-        if drops_refused && sent.is_ok() {
+        if drops_awaiting && sent.is_ok() {
             self.mount.dirty.change(open_inode, state, |pending| {
                 pending.settle_append();
                 pending.settle(last);
@@ -318,7 +318,7 @@ impl<C: Cluster> Committer<C> {
     }
 
     /// Waits until the mount can buffer more data of `open_inode`, and commits all dirty files meanwhile. Any
-    /// put helps to free space. Returns false if the buffers are full of refused data.
+    /// put helps to free space. Returns false if the buffers are full of data that awaits space.
     async fn has_buffer_space(self: &Arc<Self>, open_inode: &OpenInode<C>) -> Result<bool, FsError> {
         let commit_all = || {
             for dirty in self.mount.dirty.open_inodes() {
@@ -372,8 +372,8 @@ impl<C: Cluster> Committer<C> {
         let last = self.write_back.last_in_order(direct);
         // Lost data is recorded for the handles.
         let _recorded = self.commit_up_to(open_inode, last).await;
-        let refusal = open_inode.state.lock().pending.refusal();
-        refusal.map_or(Ok(last), |refusal| Err(refusal.error))
+        let awaiting = open_inode.state.lock().pending.awaiting_space();
+        awaiting.map_or(Ok(last), |awaiting| Err(awaiting.error))
     }
 }
 

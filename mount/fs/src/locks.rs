@@ -582,9 +582,9 @@ impl<C: Cluster> FileLocks<C> {
         match self.mount.open.find(inode) {
             Some(open_inode) => {
                 let committed = uninterruptible(self.committer.commit_before_change(&open_inode)).await;
-                // Refused data must not keep a lock until somebody frees space. It is rejected if the next
+                // Data that awaits space must not keep a lock meanwhile. It becomes conflicting if the next
                 // holder writes first.
-                if open_inode.state.lock().pending.refusal().is_some() {
+                if open_inode.state.lock().pending.awaiting_space().is_some() {
                     Ok(())
                 } else {
                     committed

@@ -250,8 +250,8 @@ impl<C: Cluster> Reads<C> {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
                 let _recorded = self.committer.commit(open_inode, Scope::Sealed).await;
                 check_interrupted()?;
-                if let Some(refusal) = open_inode.state.lock().pending.refusal() {
-                    return Err(refusal.error);
+                if let Some(awaiting) = open_inode.state.lock().pending.awaiting_space() {
+                    return Err(awaiting.error);
                 }
                 continue;
             }

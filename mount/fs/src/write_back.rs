@@ -148,8 +148,8 @@ pub struct WriteBack<C: Cluster> {
     recovery: RecoveryDirectory<C>,
     /// Held while entries are committed. It is taken before any commit lock.
     turn: tokio::sync::Mutex<Turn>,
-    /// Where the rejected data of direct commits is saved, and the tenure in which that began. Taken after a
-    /// commit lock.
+    /// Where the conflicting data of direct commits is saved, and the tenure in which that began. Taken after
+    /// a commit lock.
     direct_recovery: tokio::sync::Mutex<(Option<Tenure>, Recovery)>,
     is_stalled: AtomicBool,
     /// The number of rejected entries on which a later call may have relied.
@@ -537,7 +537,7 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         let error = if incident.is_open()
-            && (incident.withholds(change) || self.belongs_to_rejected(change, incident))
+            && (incident.withholds(change) || self.belongs_to_conflicting(change, incident))
         {
             None
         } else {

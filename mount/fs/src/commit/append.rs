@@ -63,7 +63,7 @@ impl<C: Cluster> Committer<C> {
             }
             let committed = self.commit_held_append(open_inode).await;
             // Both parts are kept if there is no space, so the application must not repeat the second.
-            return if open_inode.state.lock().pending.refusal().is_some() {
+            return if open_inode.state.lock().pending.awaiting_space().is_some() {
                 Ok(())
             } else {
                 committed

@@ -127,7 +127,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Fails with [`FsError::Io`] if `process` has only fenced write handles of `inode`. FUSE does not say
-    /// through which handle a mode or time is set, and those that were meant for rejected data must not be
+    /// through which handle a mode or time is set, and those that were meant for conflicting data must not be
     /// given to another client's.
     pub fn require_unfenced(&self, inode: InodeNumber, process: impl FnOnce() -> u32) -> Result<(), FsError> {
         self.mount.open.require_unfenced(inode, process)

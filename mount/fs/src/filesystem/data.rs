@@ -385,9 +385,9 @@ impl<C: Cluster> Filesystem<C> {
             Durability::Close => INLINE_BYTES_MAX,
             Durability::Fsync => CHUNK_BYTES_MAX,
         };
-        // Refused data can be read, but has no chunks to share.
+        // Data that awaits space can be read, but has no chunks to share.
         if left.min(range.length) <= u64::from(written_bytes_max)
-            || source.open_inode.state.lock().pending.refusal().is_some()
+            || source.open_inode.state.lock().pending.awaiting_space().is_some()
         {
             return Err(FsError::NotSupported);
         }

@@ -223,7 +223,7 @@ impl<C: Cluster> Filesystem<C> {
             self.require_guarding_lock((parent, name.as_bytes()), Some(open_inode.inode), || process)
                 .await?;
         }
-        if open_inode.state.lock().pending.is_rejected() {
+        if open_inode.state.lock().pending.is_conflicting() {
             Box::pin(self.committer.commit_before_change(open_inode)).await?;
         }
         if self.mount.open.stale_mapper(open_inode.inode).is_some() {

@@ -20,7 +20,7 @@ use crate::at_risk::{Mark, Risk};
 use crate::handles::{InodeState, SharedInode};
 use crate::state::buffer::{Pack, Scope};
 use crate::state::drain_limit::DrainLimit;
-use crate::state::pending::{PendingWrites, Refusal, WriteAttributes};
+use crate::state::pending::{AwaitingSpace, PendingWrites, WriteAttributes};
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
 /// One sixteenth of the limit is reserved for files with less dirty data than that, so that a large copy does
@@ -113,7 +113,7 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// Waits until there is space for more dirty data of `open_inode`. Calls `write_back_all` whenever there
-    /// is none. Returns false if refused data fills the buffers, because that may never leave.
+    /// is none. Returns false if data that awaits space fills the buffers, because that may never leave.
     pub(crate) async fn wait_for_space(
         &self,
         open_inode: &SharedInode<Put<C>>,
@@ -127,11 +127,11 @@ impl<C: Cluster> DirtyData<C> {
             if self.bytes() + if is_large { kept } else { 0 } < self.options.dirty_bytes_max {
                 return true;
             }
-            let refused_bytes = |open_inode: &OpenInode<C>| {
+            let awaiting_bytes = |open_inode: &OpenInode<C>| {
                 let pending = &open_inode.state.lock().pending;
-                pending.refusal().map_or(0, |_| pending.footprint_bytes())
+                pending.awaiting_space().map_or(0, |_| pending.footprint_bytes())
             };
-            if self.open_inodes().iter().map(refused_bytes).sum::<u64>() > self.options.dirty_bytes_max / 2 {
+            if self.open_inodes().iter().map(awaiting_bytes).sum::<u64>() > self.options.dirty_bytes_max / 2 {
                 return false;
             }
             write_back_all();
@@ -260,14 +260,14 @@ impl<C: Cluster> DirtyData<C> {
 
     /// Keeps the data of `open_inode`, which could not be stored because of `error`, for later attempts. The
     /// caller holds the commit lock.
-    pub(crate) fn keep_refused(&self, open_inode: &OpenInode<C>, error: FsError) {
+    pub(crate) fn keep_awaiting_space(&self, open_inode: &OpenInode<C>, error: FsError) {
         let mut state = open_inode.state.lock();
-        if state.pending.refusal().is_none() {
+        if state.pending.awaiting_space().is_none() {
             tracing::warn!(target: "quorumfs_fs::write::dirty", inode = %open_inode.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
             self.freed.notify_waiters();
         }
         let content_version = state.committed_version().unwrap_or(0);
-        state.pending.refuse(Refusal {
+        state.pending.await_space(AwaitingSpace {
             error,
             content_version,
         });

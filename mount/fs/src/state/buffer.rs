@@ -67,7 +67,7 @@ impl PackRange {
 pub struct Pack {
     /// Increases by 1 with each pack of the buffer.
     pub sequence: u64,
-    /// From 1 to [`CHUNK_BYTES_MAX`] bytes; empty for a truncation.
+    /// From 1 to [`CELL_BYTES`] bytes; empty for a truncation.
     pub payload: Bytes,
     /// Disjoint and sorted by file offset; together they cover the payload without gaps.
     pub ranges: Vec<PackRange>,

@@ -7,9 +7,11 @@
 //! - Changes leave in the order in which they were made: the held append, then the packs by sequence.
 //! - The queued packs are the oldest ones, and the acknowledged packs are the oldest of those.
 //! - Nothing is deferred while a direct commit is pending, so neither route overtakes the other.
-//! - Rejected data never reaches its file, and refused data is committed directly, one pack at a time.
+//! - *Conflicting* data never reaches its file: it is saved in the recovery directory.
+//! - Data that is *awaiting space* is kept, and committed directly, one pack at a time.
 //!
-//! This module does no I/O and takes no lock. [`crate::handles::dirty`] starts the puts and charges the memory.
+//! This module does no I/O and takes no lock. [`crate::handles::dirty`] starts the puts and charges the
+//! memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -105,9 +107,9 @@ pub struct WriteAttributes {
     pub privileges: Privileges,
 }
 
-/// The reason why data that the cluster has not stored is kept for another attempt.
+/// The state of data for which there was no space, and which is kept for another attempt.
 #[derive(Clone, Copy, Debug)]
-pub struct Refusal {
+pub struct AwaitingSpace {
     pub error: FsError,
     /// The version of the file at the time. The data may wait for long, and must not then replace newer data.
     pub content_version: u64,
@@ -139,9 +141,9 @@ pub struct PendingWrites<Put> {
     background: Option<Scope>,
     /// The first pack with mapped pages for which no quota was available.
     unadmitted_from: Option<u64>,
-    refusal: Option<Refusal>,
-    is_rejected: bool,
-    rejections: u64,
+    awaiting_space: Option<AwaitingSpace>,
+    is_conflicting: bool,
+    conflicts: u64,
     /// The directory and name under which the file was opened for each deferred truncation, by its sequence.
     rewritten_names: BTreeMap<u64, (InodeNumber, Name)>,
 }
@@ -162,9 +164,9 @@ impl<Put> Default for PendingWrites<Put> {
             direct_commits: 0,
             background: None,
             unadmitted_from: None,
-            refusal: None,
-            is_rejected: false,
-            rejections: 0,
+            awaiting_space: None,
+            is_conflicting: false,
+            conflicts: 0,
             rewritten_names: BTreeMap::new(),
         }
     }
@@ -344,7 +346,10 @@ impl<Put> PendingWrites<Put> {
 
     /// Whether data can join the write-back queue without overtaking other changes of the file.
     pub fn may_defer(&self) -> bool {
-        self.held_append.is_none() && self.direct_commits == 0 && self.refusal.is_none() && !self.is_rejected
+        self.held_append.is_none()
+            && self.direct_commits == 0
+            && self.awaiting_space.is_none()
+            && !self.is_conflicting
     }
 
     /// Routes all data written so far through the write-back queue. `committed` is the file without that
@@ -397,15 +402,15 @@ impl<Put> PendingWrites<Put> {
     pub fn queued_appends(&self) -> Option<(Vec<Arc<Pack>>, Privileges)> {
         let queued = self
             .queued()
-            .filter(|queued| queued.are_appends && !self.is_rejected)?;
+            .filter(|queued| queued.are_appends && !self.is_conflicting)?;
         Some((
             self.buffer.packs_through(self.last_of(queued.through)),
             self.privileges,
         ))
     }
 
-    /// Returns the last pack that the queue must commit for an entry that ends at `last`. Refused data has
-    /// left the queue.
+    /// Returns the last pack that the queue must commit for an entry that ends at `last`. Data that awaits
+    /// space has left the queue.
     pub fn queued_up_to(&self, last: u64) -> u64 {
         self.queued()
             .map_or(0, |queued| self.last_of(queued.through).min(last))
@@ -502,7 +507,7 @@ impl<Put> PendingWrites<Put> {
     /// settled.
     pub fn batch(&self, last: u64) -> Vec<Arc<Pack>> {
         let mut packs = self.buffer.next_batch(last);
-        if self.refusal.is_some() {
+        if self.awaiting_space.is_some() {
             packs.truncate(1);
         }
         packs
@@ -568,11 +573,11 @@ impl<Put> PendingWrites<Put> {
     }
 
     fn note_settled(&mut self) {
-        self.refusal = None;
+        self.awaiting_space = None;
         if self.is_clean() {
             (self.mtime, self.privileges) = (None, Privileges::Keep);
             (self.dirty_since, self.locked_in, self.unadmitted_from) = (None, None, None);
-            self.is_rejected = false;
+            self.is_conflicting = false;
         }
     }
 }
@@ -590,41 +595,41 @@ impl<Put> PendingWrites<Put> {
             .get_or_insert(self.buffer.last_sequence() + 1);
     }
 
-    pub fn refusal(&self) -> Option<Refusal> {
-        self.refusal
+    pub fn awaiting_space(&self) -> Option<AwaitingSpace> {
+        self.awaiting_space
     }
 
     /// Keeps the data for later direct commits. It leaves the queue, where it would block the removals that
     /// free space.
-    pub(crate) fn refuse(&mut self, refusal: Refusal) {
-        self.refusal.get_or_insert(refusal).error = refusal.error;
+    pub(crate) fn await_space(&mut self, awaiting: AwaitingSpace) {
+        self.awaiting_space.get_or_insert(awaiting).error = awaiting.error;
         (self.route, self.entered_through) = (Route::Direct, 0);
-        if refusal.error == FsError::NoSpace {
+        if awaiting.error == FsError::NoSpace {
             // Failed puts must be repeated, and the others would occupy space meanwhile.
             self.puts.clear();
         }
         self.commit_later();
     }
 
-    pub fn is_rejected(&self) -> bool {
-        self.is_rejected
+    pub fn is_conflicting(&self) -> bool {
+        self.is_conflicting
     }
 
     /// Marks all data as conflicting with the work of another client.
-    pub fn reject(&mut self) {
-        self.is_rejected = !self.is_clean();
+    pub fn mark_conflicting(&mut self) {
+        self.is_conflicting = !self.is_clean();
         self.commit_later();
     }
 
     /// How often data was saved in the recovery directory instead of being committed.
-    pub fn rejections(&self) -> u64 {
-        self.rejections
+    pub fn conflicts(&self) -> u64 {
+        self.conflicts
     }
 
     /// Prepares the data for the recovery directory: the held append becomes a write at the `end` of the
     /// file.
     pub(crate) fn begin_saving(&mut self, end: u64) {
-        self.rejections += 1;
+        self.conflicts += 1;
         if let Some(held) = self.held_append.take() {
             self.buffer.write(end, held.joined());
         }

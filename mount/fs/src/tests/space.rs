@@ -100,7 +100,7 @@ async fn mapped_pages_wait_for_quota() {
 }
 
 /// Returns full disks, and a mount that has accepted "er" at the end of "file".
-async fn with_refused_write() -> (Arc<MemoryCluster>, [Mount; 2], InodeNumber, Handle) {
+async fn with_write_awaiting_space() -> (Arc<MemoryCluster>, [Mount; 2], InodeNumber, Handle) {
     let (cluster, one, other) = two_mounts();
     let (file, handle) = create_with(&one, "file", b"old").await;
     write(&one, handle, 3, b"er").await;
@@ -111,7 +111,7 @@ async fn with_refused_write() -> (Arc<MemoryCluster>, [Mount; 2], InodeNumber, H
 
 #[tokio::test]
 async fn accepted_write_waits_for_disks() {
-    let (cluster, [one, other], _, handle) = with_refused_write().await;
+    let (cluster, [one, other], _, handle) = with_write_awaiting_space().await;
     assert_eq!(one.fsync(handle).await, Err(FsError::NoSpace));
     cluster.is_full.store(false, SeqCst);
     assert_eq!(one.fsync(handle).await, Ok(()));
@@ -119,24 +119,24 @@ async fn accepted_write_waits_for_disks() {
 }
 
 #[tokio::test]
-async fn truncation_drops_refused_write() {
-    let (_cluster, [one, other], file, handle) = with_refused_write().await;
+async fn truncation_drops_write_awaiting_space() {
+    let (_cluster, [one, other], file, handle) = with_write_awaiting_space().await;
     assert_eq!(resize(&one, file, handle, 2).await, Ok(()));
     assert_eq!(one.fsync(handle).await, Ok(()));
     assert_eq!(contents(&other, "file").await, b"ol");
 }
 
 #[tokio::test]
-async fn removal_drops_refused_write() {
-    let (_cluster, [one, _], _, handle) = with_refused_write().await;
+async fn removal_drops_write_awaiting_space() {
+    let (_cluster, [one, _], _, handle) = with_write_awaiting_space().await;
     one.unlink(ROOT, b"file").await.unwrap();
     one.release(handle).await.unwrap();
     assert_eq!((one.flush_all().await, one.dirty_bytes()), (Ok(()), 0));
 }
 
 #[tokio::test]
-async fn refused_write_spares_newer_data() {
-    let (cluster, [one, other], _, handle) = with_refused_write().await;
+async fn write_awaiting_space_spares_newer_data() {
+    let (cluster, [one, other], _, handle) = with_write_awaiting_space().await;
     cluster.is_full.store(false, SeqCst);
     save(&other, "file", b"fresh").await;
     assert_eq!(one.fsync(handle).await, Err(FsError::Io));

@@ -21,7 +21,7 @@ use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::{OpenFile, WriteKind};
 use crate::mount::Mount;
 use crate::state::buffer::{Pack, after_truncation, packs_of};
-use crate::state::pending::{HeldAppend, PendingWrites, Queued, Refusal, Through, WriteAttributes};
+use crate::state::pending::{AwaitingSpace, HeldAppend, PendingWrites, Queued, Through, WriteAttributes};
 use crate::state::tenure::Period;
 use crate::{Cluster, FreshContent as _, OpenInode, Put};
 
@@ -239,7 +239,7 @@ impl<C: Cluster> Mount<C> {
         add: AddOperations<'_>,
         requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
-        self.require_unrejected(parts, before)?;
+        self.require_no_conflict(parts, before)?;
         let chunks = self.put_chunks(parts, Puts::Started).await?;
         let attributes = Vec::from_iter(parts.iter().map(|part| match part.source {
             Source::Buffer if part.packs.is_empty() => self.dirty.attributes_of_write(Privileges::Keep),
@@ -279,7 +279,7 @@ impl<C: Cluster> Mount<C> {
         };
         loop {
             let permit = self.permit().await?;
-            self.require_unrejected(parts, before)?;
+            self.require_no_conflict(parts, before)?;
             parts.iter().try_for_each(|part| self.may_commit(part))?;
             let mut command = Command::of(before.operations.clone());
             let mut stored = Vec::new();
@@ -354,15 +354,15 @@ impl<C: Cluster> Mount<C> {
         }
     }
 
-    /// Fails with [`FsError::Stale`] if the command would give a file rejected data, or the attributes that
-    /// belong to such data.
-    fn require_unrejected(&self, parts: &[Part<'_, C>], before: &Entries) -> Result<(), FsError> {
+    /// Fails with [`FsError::Stale`] if the command would give a file conflicting data, or the attributes
+    /// that belong to such data.
+    fn require_no_conflict(&self, parts: &[Part<'_, C>], before: &Entries) -> Result<(), FsError> {
         let changed = before.operations.iter().filter_map(|operation| match operation {
             Operation::SetAttributes { inode, .. } => self.open.find(inode.number()?),
             _ => None,
         });
         let mut open_inodes = changed.chain(parts.iter().map(|part| Arc::clone(part.open_inode)));
-        if open_inodes.any(|open_inode| open_inode.state.lock().pending.is_rejected()) {
+        if open_inodes.any(|open_inode| open_inode.state.lock().pending.is_conflicting()) {
             Err(FsError::Stale)
         } else {
             Ok(())
@@ -414,7 +414,7 @@ impl<C: Cluster> Mount<C> {
                         });
                 }
             }
-            if let Some(Refusal { content_version, .. }) = pending.refusal() {
+            if let Some(AwaitingSpace { content_version, .. }) = pending.awaiting_space() {
                 version = Some(Condition::Version {
                     inode,
                     content_version,

@@ -6,7 +6,7 @@
 //! tenure.
 //!
 //! A database is consistent only as a whole. If one file of a process has changed, or the process has lost a
-//! lock, all write handles that it had open are *fenced*, and their pending data is *rejected*: its next
+//! lock, all write handles that it had open are *fenced*, and their pending data is *conflicting*: its next
 //! commit saves it in the recovery directory. A process without pending data is fenced only when it attempts
 //! a change, because it may first lock the file and read it again.
 //!
@@ -215,7 +215,7 @@ impl<C: Cluster> Mount<C> {
                 || writers_of(open_inode.inode).any(|file| conflicted.contains(&file.flags.process))
         }) {
             let open_inode = undecided.swap_remove(at);
-            open_inode.state.lock().pending.reject();
+            open_inode.state.lock().pending.mark_conflicting();
             fenced.extend(writers_of(open_inode.inode).map(|file| file.flags.process));
             conflicted.extend(&fenced);
         }

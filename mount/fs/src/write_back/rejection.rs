@@ -38,8 +38,8 @@ pub(super) struct Incident {
     through: u64,
     /// The new inodes that were created in the recovery directory instead of at their paths.
     diverted: HashSet<InodeNumber>,
-    /// The files whose data was rejected.
-    rejected: HashSet<InodeNumber>,
+    /// The files whose data was conflicting.
+    conflicting: HashSet<InodeNumber>,
     /// Whether a directory did not get the permissions that an application has set.
     is_unprotected: bool,
     recovery: Recovery,
@@ -89,27 +89,28 @@ impl Incident {
 }
 
 impl<C: Cluster> WriteBack<C> {
-    /// Whether `change` sets the attributes of a file whose data was rejected, or will be.
-    pub(super) fn belongs_to_rejected(&self, change: &Change, incident: &Incident) -> bool {
+    /// Whether `change` sets the attributes of a file whose data is conflicting, or will be.
+    pub(super) fn belongs_to_conflicting(&self, change: &Change, incident: &Incident) -> bool {
         matches!(
             change.operations[1],
             Operation::SetAttributes { .. } | Operation::SetXattr { .. } | Operation::RemoveXattr { .. }
-        ) && (incident.rejected.contains(&change.subject)
+        ) && (incident.conflicting.contains(&change.subject)
             || self.doomed_file(change.subject, incident).is_some())
     }
 
     /// Returns the file `inode` if it has pending data that must not be committed.
     fn doomed_file(&self, inode: InodeNumber, incident: &Incident) -> Option<OpenInode<C>> {
         let file = self.mount.open.find(inode)?;
-        let (is_rejected, queued) = {
+        let (is_conflicting, queued) = {
             let pending = &file.state.lock().pending;
             (
-                pending.is_rejected(),
+                pending.is_conflicting(),
                 pending.buffer().packs_through(pending.queued_up_to(u64::MAX)),
             )
         };
-        (is_rejected || (incident.forbids(&file, &queued) && !file.state.lock().pending.has_only_appends()))
-            .then_some(file)
+        (is_conflicting
+            || (incident.forbids(&file, &queued) && !file.state.lock().pending.has_only_appends()))
+        .then_some(file)
     }
 
     /// Handles a change that the cluster rejected with `error`, or that was withheld because it is
@@ -122,7 +123,7 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         let [_, operation] = &change.operations;
-        if self.belongs_to_rejected(change, incident) {
+        if self.belongs_to_conflicting(change, incident) {
             if let Some(file) = self.doomed_file(change.subject, incident) {
                 let _lock = file.lock_after_append().await?;
                 self.reject_content(&file, error, was_sent, incident).await?;
@@ -150,7 +151,7 @@ impl<C: Cluster> WriteBack<C> {
                 .any(|after| after.kind == FileKind::Directory);
             self.mount.open.fence_writers(change.subject);
             if let Some(file) = self.mount.open.find(change.subject) {
-                file.state.lock().pending.reject();
+                file.state.lock().pending.mark_conflicting();
             }
         }
         let mut new_names = operation
@@ -280,7 +281,7 @@ impl<C: Cluster> WriteBack<C> {
             return Ok(());
         }
         self.open_incident(incident);
-        incident.rejected.insert(file.inode);
+        incident.conflicting.insert(file.inode);
         self.save_content(file, error, &mut incident.recovery).await
     }
 
@@ -293,14 +294,14 @@ impl<C: Cluster> WriteBack<C> {
         packs: &[Arc<Pack>],
         mut error: FsError,
     ) -> FsError {
-        let was_refused = file.state.lock().pending.refusal().is_some();
-        if was_refused && error == FsError::Stale {
+        let was_awaiting_space = file.state.lock().pending.awaiting_space().is_some();
+        if was_awaiting_space && error == FsError::Stale {
             // Another client has changed the file while the data was waiting for space.
             self.mount.open.fence_writers(file.inode);
-            file.state.lock().pending.reject();
+            file.state.lock().pending.mark_conflicting();
         }
         let tenure = self.mount.tenures.current();
-        if file.state.lock().pending.is_rejected() {
+        if file.state.lock().pending.is_conflicting() {
             let (since, recovery) = &mut *self.direct_recovery.lock().await;
             if std::mem::replace(since, tenure) != tenure {
                 *recovery = Recovery::default();
@@ -315,7 +316,7 @@ impl<C: Cluster> WriteBack<C> {
             self.mount.discard_failed(file, packs, error);
             return error;
         }
-        self.mount.dirty.keep_refused(file, error);
+        self.mount.dirty.keep_awaiting_space(file, error);
         error
     }
 
@@ -327,11 +328,11 @@ impl<C: Cluster> WriteBack<C> {
         error: Option<FsError>,
         recovery: &mut Recovery,
     ) -> Result<(), FsError> {
-        if file.state.lock().pending.refusal().is_none() {
+        if file.state.lock().pending.awaiting_space().is_none() {
             self.rejections.fetch_add(1, Relaxed);
         }
         let place = self.recovery.name_of(file.inode);
-        // Later writes build on the rejected ones, so they must not reach the file either. After a
+        // Later writes build on the conflicting ones, so they must not reach the file either. After a
         // truncation, that holds for as long as the writers have the file open: they believe it to be empty,
         // and would overwrite its beginning.
         let is_rewrite = file.state.lock().pending.buffer().truncation().is_some();

@@ -73,9 +73,9 @@ fn foreign_write_stops_the_queued_version() {
 }
 
 #[test]
-fn refused_data_leaves_the_queue() {
+fn data_awaiting_space_leaves_the_queue() {
     let mut pending = two_queued_packs();
-    pending.refuse(Refusal {
+    pending.await_space(AwaitingSpace {
         error: FsError::NoSpace,
         content_version: 1,
     });
