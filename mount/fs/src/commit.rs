@@ -66,7 +66,7 @@ impl<C: Cluster> Committer<C> {
     ) -> Result<(), FsError> {
         if self.write_back.goes_with_queue(open_inode.inode) {
             let committed = Box::pin(self.commit_with_queue(open_inode, scope)).await;
-            if committed.inspect_err(|_| open_inode.state.lock().pending.commit_later())? {
+            if committed.inspect_err(|_| open_inode.commit_later())? {
                 return Ok(());
             }
         }
@@ -97,7 +97,7 @@ impl<C: Cluster> Committer<C> {
         open_inode: &OpenInode<C>,
     ) -> Result<(), FsError> {
         match self.commit(open_inode, Scope::Everything).await {
-            Err(error) if !open_inode.state.lock().is_clean() => Err(error),
+            Err(error) if !open_inode.is_clean() => Err(error),
             _ => Ok(()),
         }
     }
@@ -128,7 +128,7 @@ impl<C: Cluster> Committer<C> {
             // This close must also commit the attributes that were set meanwhile.
             self.write_back.commit_before(open_inode.inode).await?;
         }
-        Ok(open_inode.state.lock().pending.awaiting_space().is_none())
+        Ok(open_inode.awaiting_space().is_none())
     }
 
     /// Commits outside the queue. Drops `behind_queue` once the entries that must come first are committed.
@@ -153,11 +153,11 @@ impl<C: Cluster> Committer<C> {
     pub(crate) fn commit_in_background(self: &Arc<Self>, open_inode: &OpenInode<C>, scope: Scope) {
         if let Some(last) = self.write_back.queue_appends(open_inode) {
             drop(self.write_back.start_commits(last));
-            if open_inode.state.lock().pending.unentered_bytes() == 0 {
+            if open_inode.state.lock().pending().unentered_bytes() == 0 {
                 return;
             }
         }
-        if !open_inode.state.lock().pending.request_background(scope) {
+        if !open_inode.request_background(scope) {
             return;
         }
         let (committer, open_inode) = (Arc::clone(self), Arc::clone(open_inode));
@@ -165,17 +165,17 @@ impl<C: Cluster> Committer<C> {
             // Acquired before the commit is announced, so that the write-back queue never waits for a permit.
             let _permit = committer.background.acquire().await;
             let Ok(mut direct) = committer.write_back.begin_direct_commit(&open_inode, scope).await else {
-                open_inode.state.lock().pending.take_background();
+                open_inode.take_background();
                 return;
             };
             let is_behind = {
                 let _lock = open_inode.lock_in_background().await;
-                direct.scope = open_inode.state.lock().pending.take_background().unwrap_or(scope);
+                direct.scope = open_inode.take_background().unwrap_or(scope);
                 let last = committer.write_back.last_in_order(&direct);
-                let is_behind = last < open_inode.state.lock().pending.buffer().last_sequence();
+                let is_behind = last < open_inode.state.lock().pending().buffer().last_sequence();
                 // A failure is recorded for the handles, or its data is retried by age.
                 let _recorded = committer.commit_up_to(&open_inode, last).await;
-                is_behind && open_inode.state.lock().pending.awaiting_space().is_none()
+                is_behind && open_inode.awaiting_space().is_none()
             };
             drop(direct);
             if is_behind {
@@ -194,7 +194,7 @@ impl<C: Cluster> Committer<C> {
     async fn commit_up_to(&self, open_inode: &OpenInode<C>, last: u64) -> Result<(), FsError> {
         self.drop_if_deleted(open_inode);
         let mut result = self.commit_held_append(open_inode).await;
-        if open_inode.state.lock().pending.held_append().is_some() {
+        if open_inode.has_held_append() {
             return result;
         }
         loop {
@@ -203,7 +203,7 @@ impl<C: Cluster> Committer<C> {
                 return result;
             }
             let sent = self.send_batch(open_inode, &packs).await;
-            match open_inode.state.lock().pending.awaiting_space() {
+            match open_inode.awaiting_space() {
                 None => result = result.and(sent),
                 // The oldest pack alone may still fit.
                 Some(_) if packs.len() > 1 => {}
@@ -231,15 +231,13 @@ impl<C: Cluster> Committer<C> {
     /// Drops the data that awaits space if its file was closed and deleted, because it would keep the file's
     /// space from being freed.
     fn drop_if_deleted(&self, open_inode: &OpenInode<C>) {
-        if open_inode.state.lock().pending.awaiting_space().is_none()
-            || self.mount.open.use_count(open_inode.inode) > 0
-        {
+        if open_inode.awaiting_space().is_none() || self.mount.open.use_count(open_inode.inode) > 0 {
             return;
         }
         let (here, elsewhere) = self.mount.unlinked.all();
         let state = &mut *open_inode.state.lock();
         if here.contains(&open_inode.inode)
-            || (!state.pending.is_conflicting()
+            || (!state.pending().is_conflicting()
                 && (state.is_unlinked() || elsewhere.contains(&open_inode.inode)))
         {
             self.mount.dirty.remove_all(open_inode, state);
@@ -254,7 +252,7 @@ impl<C: Cluster> Committer<C> {
         operation: Operation,
         requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
-        let conflicts = open_inode.state.lock().pending.conflicts();
+        let conflicts = open_inode.state.lock().pending().conflicts();
         let direct = self
             .write_back
             .announce_direct_commit(open_inode, Scope::Everything);
@@ -270,7 +268,7 @@ impl<C: Cluster> Committer<C> {
         let packs = open_inode
             .state
             .lock()
-            .pending
+            .pending()
             .whole_batch(last)
             .unwrap_or_default();
         if !packs.is_empty() && check_interrupted().is_ok() {
@@ -291,9 +289,9 @@ impl<C: Cluster> Committer<C> {
         check_interrupted()?;
         let drops_awaiting = {
             let state = open_inode.state.lock();
-            match state.pending.awaiting_space() {
+            match state.pending().awaiting_space() {
                 // The operation was meant for the conflicting data.
-                _ if state.pending.conflicts() != conflicts => return Err(FsError::Io),
+                _ if state.pending().conflicts() != conflicts => return Err(FsError::Io),
                 Some(_) if matches!(&operation, Operation::SetAttributes { changes, .. } if changes.size.is_none()) => {
                     false
                 }
@@ -304,15 +302,13 @@ impl<C: Cluster> Committer<C> {
         let sent = interruptible(self.mount.send(Part::buffered(open_inode, &[]), &add, requester)).await;
         let state = &mut *open_inode.state.lock();
         if let (Operation::SetAttributes { changes, .. }, Some(_), Ok(_)) =
-            (&operation, state.pending.awaiting_space(), &sent)
+            (&operation, state.pending().awaiting_space(), &sent)
         {
-            state.pending.attributes_set(changes);
+            state.attributes_set(changes);
         }
         if drops_awaiting && sent.is_ok() {
-            self.mount.dirty.change(open_inode, state, |pending| {
-                pending.settle_append();
-                pending.settle(last);
-            });
+            self.mount.dirty.remove_append(open_inode, state);
+            self.mount.dirty.remove_packs_to(open_inode, state, last);
         }
         sent.map_err(|error| state.explain(error))
     }
@@ -333,7 +329,7 @@ impl<C: Cluster> Committer<C> {
 
     /// Commits the held append, if any; the caller holds the commit lock.
     async fn commit_held_append(&self, open_inode: &OpenInode<C>) -> Result<(), FsError> {
-        let Some(held) = open_inode.state.lock().pending.close_append() else {
+        let Some(held) = open_inode.close_append() else {
             return Ok(());
         };
         let source = Source::Append(held.privileges);
@@ -353,7 +349,8 @@ impl<C: Cluster> Committer<C> {
         self: &'a Arc<Self>,
         open_inode: &'a OpenInode<C>,
     ) -> Result<DirectCommit<'a, C>, FsError> {
-        if self.mount.options.call_timeout.is_some() && !open_inode.state.lock().pending.buffer().is_clean() {
+        if self.mount.options.call_timeout.is_some() && !open_inode.state.lock().pending().buffer().is_clean()
+        {
             // Unlike `commit_earlier`, this commit goes on if the call times out.
             self.commit_before_change(open_inode).await?;
         }
@@ -372,7 +369,7 @@ impl<C: Cluster> Committer<C> {
         let last = self.write_back.last_in_order(direct);
         // Lost data is recorded for the handles.
         let _recorded = self.commit_up_to(open_inode, last).await;
-        let awaiting = open_inode.state.lock().pending.awaiting_space();
+        let awaiting = open_inode.awaiting_space();
         awaiting.map_or(Ok(last), |awaiting| Err(awaiting.error))
     }
 }
@@ -383,8 +380,8 @@ fn cuts_off_pending<Put>(operation: &Operation, state: &InodeState<Put>) -> bool
         return false;
     };
     changes.size.is_some_and(|size| {
-        state.pending.buffer().overlay(0..size).is_empty()
-            && (state.pending.held_append().is_none() || size <= state.committed_size())
+        state.pending().buffer().overlay(0..size).is_empty()
+            && (state.pending().held_append().is_none() || size <= state.committed_size())
     })
 }
 
@@ -393,12 +390,12 @@ fn cuts_off_pending<Put>(operation: &Operation, state: &InodeState<Put>) -> bool
 fn next_ready_batch<C: Cluster>(state: &InodeState<Put<C>>, last: u64) -> Vec<Arc<Pack>> {
     let mut awaited = 0;
     let is_ready = |pack: &Arc<Pack>| {
-        let put = state.pending.puts().get(&pack.sequence);
+        let put = state.pending().puts().get(&pack.sequence);
         awaited += usize::from(put.is_some_and(|put| put.peek().is_none()));
         awaited <= AWAITED_PUTS_MAX
     };
     state
-        .pending
+        .pending()
         .batch(last)
         .into_iter()
         .take_while(is_ready)

@@ -313,7 +313,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         let dirty_age = Duration::from_millis(self.mount.options.dirty_age_ms);
         for open_inode in self.mount.dirty.open_inodes() {
-            let dirty_since = open_inode.state.lock().pending.dirty_since();
+            let dirty_since = open_inode.state.lock().pending().dirty_since();
             if dirty_since.is_some_and(|since| since.elapsed() >= dirty_age) {
                 self.committer
                     .commit_in_background(&open_inode, Scope::Everything);

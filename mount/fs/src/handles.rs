@@ -7,6 +7,7 @@
 
 pub(crate) mod dirty;
 mod fencing;
+mod transitions;
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{JoinAll, join_all};
 use parking_lot::Mutex;
+use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
 use tokio::sync::{MutexGuard, Notify};
@@ -165,7 +167,8 @@ impl<Put> SharedInode<Put> {
 pub struct InodeState<Put> {
     /// The newest attributes from the cluster; `None` until the first open has completed.
     pub committed: Option<Attributes>,
-    pub pending: PendingWrites<Put>,
+    /// Only this module and its children change it, so every change is a named transition.
+    pending: PendingWrites<Put>,
     pub base: Base,
     /// The extents of the committed data.
     pub extents: ExtentCache,
@@ -184,6 +187,20 @@ pub struct InodeState<Put> {
 }
 
 impl<Put> InodeState<Put> {
+    pub fn pending(&self) -> &PendingWrites<Put> {
+        &self.pending
+    }
+
+    /// See [`PendingWrites::attributes_set`].
+    pub fn attributes_set(&mut self, changes: &AttributeChanges) {
+        self.pending.attributes_set(changes);
+    }
+
+    /// See [`PendingWrites::take_entry`].
+    pub fn take_entry(&mut self) -> Option<(u64, u64)> {
+        self.pending.take_entry()
+    }
+
     /// Whether the file is open for writing through the page cache, and its latest known attributes show no
     /// capabilities.
     pub fn has_no_capability_for_writers(&self) -> bool {
@@ -432,7 +449,7 @@ impl<Put> OpenFiles<Put> {
         tables.inodes.get(&inode).is_some_and(|entry| {
             let is_reader = |file: &&Arc<OpenFile<Put>>| file.open_inode.inode == inode && !file.flags.write;
             let readers = tables.files.values().filter(is_reader).count();
-            readers < entry.use_count as usize || !entry.open_inode.state.lock().is_clean()
+            readers < entry.use_count as usize || !entry.open_inode.is_clean()
         })
     }
 
@@ -451,7 +468,7 @@ impl<Put> OpenFiles<Put> {
     }
 
     fn remove_entry_if_idle(&self, tables: &mut Tables<Put>, inode: InodeNumber) {
-        let is_idle = |entry: &Entry<Put>| entry.use_count == 0 && entry.open_inode.state.lock().is_clean();
+        let is_idle = |entry: &Entry<Put>| entry.use_count == 0 && entry.open_inode.is_clean();
         if tables.inodes.get(&inode).is_some_and(is_idle) {
             tables.inodes.remove(&inode);
             self.failures
@@ -466,10 +483,7 @@ impl<Put> OpenFiles<Put> {
         flags: OpenFlags,
         drop_id: Option<DropId>,
     ) -> Handle {
-        open_inode.state.lock().page_writers += u32::from(flags.writes_pages());
-        if flags.write {
-            open_inode.state.lock().base.writer_opened();
-        }
+        open_inode.handle_opened(flags);
         let failures = self.failures.for_handle(open_inode.inode);
         let mut tables = self.tables.lock();
         tables.mappable += usize::from(flags.read && flags.write);
@@ -509,10 +523,7 @@ impl<Put> OpenFiles<Put> {
         tables.mappable -= usize::from(file.flags.read && file.flags.write);
         self.has_mappable.set(tables.mappable > 0);
         drop(tables);
-        file.open_inode.state.lock().page_writers -= u32::from(file.flags.writes_pages());
-        if file.flags.write {
-            file.open_inode.state.lock().base.writer_closed();
-        }
+        file.open_inode.handle_closed(file.flags);
         Ok(file)
     }
 
@@ -560,7 +571,7 @@ impl<Put> OpenFiles<Put> {
         }
         for attributes in touched {
             if let Some(open_inode) = self.find(attributes.inode) {
-                open_inode.state.lock().update_attributes(attributes);
+                open_inode.update_attributes(attributes);
             }
         }
     }

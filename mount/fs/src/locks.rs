@@ -254,7 +254,7 @@ impl<C: Cluster> FileLocks<C> {
     /// may have expired unnoticed.
     fn all_released(&self, inode: InodeNumber, session: SessionId) {
         if let Some(open_inode) = self.mount.open.find(inode) {
-            open_inode.state.lock().pending.unlocked(session);
+            open_inode.unlocked(session);
         }
         self.mount.lock_table.released(inode, session);
     }
@@ -584,7 +584,7 @@ impl<C: Cluster> FileLocks<C> {
                 let committed = uninterruptible(self.committer.commit_before_change(&open_inode)).await;
                 // Data that awaits space must not keep a lock meanwhile. It becomes conflicting if the next
                 // holder writes first.
-                if open_inode.state.lock().pending.awaiting_space().is_some() {
+                if open_inode.awaiting_space().is_some() {
                     Ok(())
                 } else {
                     committed

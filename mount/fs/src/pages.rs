@@ -366,7 +366,7 @@ fn expire<C: Cluster>(open_inode: &OpenInode<C>, page_cache: &dyn PageCache) {
 /// Tells the kernel that `open_inode` has at least `size` bytes, unless it has been truncated since. No page
 /// may have zeros below that size.
 fn extend<C: Cluster>(open_inode: &OpenInode<C>, page_cache: &dyn PageCache, size: u64) {
-    let current = || open_inode.state.lock().attributes().map_or(0, |file| file.size);
+    let current = || open_inode.attributes().map_or(0, |file| file.size);
     let size = size.min(current());
     if size == 0 {
         return;

@@ -260,7 +260,7 @@ impl<C: Cluster> Prefetcher<C> {
     pub(crate) fn note_open(&self, file: &OpenFile<Put<C>>) {
         if self.mount.leases.takes_leases
             && self.reach.load(Relaxed) <= HEAD_BYTES
-            && file.open_inode.state.lock().size() > SMALL_FILE_BYTES_MAX
+            && file.open_inode.size() > SMALL_FILE_BYTES_MAX
         {
             file.readahead.lock().start_small();
         }
@@ -270,7 +270,7 @@ impl<C: Cluster> Prefetcher<C> {
         let Some(reach) = file.readahead.lock().reach() else {
             return;
         };
-        let size = file.open_inode.state.lock().size();
+        let size = file.open_inode.size();
         if size > SMALL_FILE_BYTES_MAX {
             self.reach
                 .store(if reach < size { reach } else { FILE_BYTES_MAX }, Relaxed);

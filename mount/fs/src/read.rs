@@ -130,7 +130,7 @@ impl<C: Cluster> Reads<C> {
         if is_direct {
             // Another mount may have written since. Under a lease, this is a cache hit.
             let newest = self.metadata.attributes(file.open_inode.inode).await?;
-            file.open_inode.state.lock().update_attributes(&newest);
+            file.open_inode.update_attributes(&newest);
         }
         let (mut retries, mut growth_retries) = (Retries::default(), 0);
         loop {
@@ -233,7 +233,7 @@ impl<C: Cluster> Reads<C> {
     async fn view(&self, open_inode: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         {
             let state = open_inode.state.lock();
-            if state.pending.held_append().is_none()
+            if state.pending().held_append().is_none()
                 && let Ok(view) = view_of(&state, range.clone())
             {
                 return Ok(view);
@@ -246,11 +246,11 @@ impl<C: Cluster> Reads<C> {
     async fn look_up_view(&self, open_inode: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
         let (mut outdated, mut last_version) = (0, None);
         loop {
-            if open_inode.state.lock().pending.held_append().is_some() {
+            if open_inode.has_held_append() {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
                 let _recorded = self.committer.commit(open_inode, Scope::Sealed).await;
                 check_interrupted()?;
-                if let Some(awaiting) = open_inode.state.lock().pending.awaiting_space() {
+                if let Some(awaiting) = open_inode.awaiting_space() {
                     return Err(awaiting.error);
                 }
                 continue;
@@ -269,7 +269,7 @@ impl<C: Cluster> Reads<C> {
                 }
                 _ => None,
             };
-            if open_inode.state.lock().pending.held_append().is_some() {
+            if open_inode.has_held_append() {
                 continue;
             }
             let (from, extents_max) = match next_query() {
@@ -533,7 +533,7 @@ impl<C: Cluster> Reads<C> {
     /// Fetches the data of `range` into the cache, in the background. If a fetch fails, the read that needs
     /// the chunk retries it and reports any error.
     fn read_ahead(self: &Arc<Self>, open_inode: &OpenInode<C>, range: Range<u64>) {
-        let size = open_inode.state.lock().committed_size();
+        let size = open_inode.committed_size();
         let range = range.start..range.end.min(size);
         if range.is_empty() {
             return;
@@ -675,7 +675,7 @@ fn extents_of<Put>(state: &InodeState<Put>, range: &Range<u64>) -> Result<Vec<(E
 fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView, u64> {
     let end = range.end.min(state.size());
     let range = range.start.min(end)..end;
-    let dirty = state.pending.buffer().overlay(range.clone());
+    let dirty = state.pending().buffer().overlay(range.clone());
     let extents = if buffer::covers(&dirty, range.clone()) {
         Vec::new()
     } else {

@@ -449,8 +449,7 @@ impl<C: Cluster> WriteBack<C> {
                         };
                         locks.push(lock);
                     }
-                    let pending = &file.state.lock().pending;
-                    let Some(packs) = pending.whole_batch(pending.queued_up_to(*last)) else {
+                    let Some(packs) = file.whole_queued_batch(*last) else {
                         break;
                     };
                     let new = &packs[earlier.map_or(0, |at| content[at].1.len()).min(packs.len())..];
@@ -484,15 +483,7 @@ impl<C: Cluster> WriteBack<C> {
         }
         let together = self.entries_of(changes.into_iter().map(Arc::as_ref), decided + count as u64);
         for part in &parts {
-            let puts = Vec::from_iter(part.packs.iter().filter_map(|pack| {
-                part.open_inode
-                    .state
-                    .lock()
-                    .pending
-                    .puts()
-                    .get(&pack.sequence)
-                    .cloned()
-            }));
+            let puts = Vec::from_iter(part.packs.iter().filter_map(|pack| part.open_inode.put_of(pack)));
             let _upload = (!puts.is_empty()).then(|| self.uploads.begin());
             join_all(puts).await;
         }
@@ -577,9 +568,7 @@ impl<C: Cluster> WriteBack<C> {
         incident: &mut Incident,
     ) -> Result<(), FsError> {
         loop {
-            let last = file.state.lock().pending.queued_up_to(last);
-            let mut packs = file.state.lock().pending.batch(last);
-            let acknowledged = packs.partition_point(|pack| file.state.lock().pending.is_acknowledged(pack));
+            let (mut packs, acknowledged) = file.queued_batch(last);
             let part = Part::buffered(file, &packs);
             if acknowledged > 0 && self.mount.may_commit(&part).is_err() {
                 // A truncation or append that preceded a lost lock is still committed.
@@ -598,7 +587,7 @@ impl<C: Cluster> WriteBack<C> {
             else {
                 continue;
             };
-            let is_acknowledged = file.state.lock().pending.is_acknowledged(oldest);
+            let is_acknowledged = file.is_acknowledged(oldest);
             if is_acknowledged && (error.is_undecided() || error == FsError::NoSpace) {
                 return Err(self.note_sent(number, error));
             }
@@ -687,8 +676,7 @@ impl<C: Cluster> WriteBack<C> {
         let Ok(lock) = file.commit_lock.try_lock() else {
             return Ok(None);
         };
-        let last = file.state.lock().pending.queued_up_to(last);
-        let packs = file.state.lock().pending.whole_batch(last).unwrap_or_default();
+        let packs = file.whole_queued_batch(last).unwrap_or_default();
         if packs.is_empty() || !packs.iter().all(|pack| pack.is_inline()) {
             return Ok(None);
         }

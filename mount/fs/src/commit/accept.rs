@@ -44,10 +44,15 @@ impl<C: Cluster> Committer<C> {
         let fits = match may_buffer.then(|| self.write_back.space_for(open_inode.inode)) {
             Some(Space::Ample) => true,
             Some(Space::TightQuota) => {
-                let is_allocated = open_inode.state.lock().is_allocated(offset..end);
-                // An overwrite joins the deferred bytes before it, which it would otherwise have to seal.
-                let wants_allowance =
-                    !is_allocated || open_inode.state.lock().pending.has_unsealed_deferrals();
+                let (is_allocated, wants_allowance) = {
+                    let state = open_inode.state.lock();
+                    let is_allocated = state.is_allocated(offset..end);
+                    // An overwrite joins the deferred bytes before it, which it would otherwise have to seal.
+                    (
+                        is_allocated,
+                        !is_allocated || state.pending().has_unsealed_deferrals(),
+                    )
+                };
                 if wants_allowance
                     && self
                         .write_back
@@ -63,7 +68,7 @@ impl<C: Cluster> Committer<C> {
             self.buffer(open_inode, |state| add(state, data));
             return Ok(());
         }
-        let size_before = open_inode.state.lock().size();
+        let size_before = open_inode.size();
         Box::pin(self.write_through(file, (offset, data), privileges)).await?;
         note_pages(&mut open_inode.state.lock(), size_before);
         Ok(())
@@ -87,10 +92,8 @@ impl<C: Cluster> Committer<C> {
         }
         let is_ample = self.write_back.space_for(open_inode.inode) == Space::Ample;
         self.buffer(open_inode, |state| {
-            if !is_ample && state.pending.is_admitted(u64::MAX) && !state.is_allocated(offset..end) {
-                // The earlier data must not wait for quota with these pages.
-                self.mount.dirty.put_all(open_inode, state);
-                state.pending.end_admission();
+            if !is_ample && state.pending().is_admitted(u64::MAX) && !state.is_allocated(offset..end) {
+                self.mount.dirty.end_admission(open_inode, state);
             }
             self.mount
                 .dirty
@@ -103,12 +106,12 @@ impl<C: Cluster> Committer<C> {
     fn buffer(self: &Arc<Self>, open_inode: &OpenInode<C>, add: impl FnOnce(&mut InodeState<Put<C>>)) {
         let due = {
             let state = &mut *open_inode.state.lock();
-            if state.pending.has_unsealed_deferrals() {
+            if state.pending().has_unsealed_deferrals() {
                 // The queue has admitted those bytes, but not this write.
                 self.mount.dirty.put_all(open_inode, state);
             }
             add(state);
-            state.pending.buffer().due()
+            state.pending().buffer().due()
         };
         if let Some(scope) = due {
             self.commit_in_background(open_inode, scope);

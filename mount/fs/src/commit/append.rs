@@ -47,14 +47,14 @@ impl<C: Cluster> Committer<C> {
         more_bytes: Option<u64>,
     ) -> Result<(), FsError> {
         let open_inode = &file.open_inode;
-        if self.join_held_append(open_inode, &data, privileges) {
+        if self.mount.dirty.join_append(open_inode, &data, privileges) {
             // Not interruptible: the first part may already have been acknowledged to another caller.
             uninterruptible(self.write_back.commit_before(open_inode.inode)).await?;
             let _lock = open_inode.commit_lock.lock().await;
             let is_closed = open_inode
                 .state
                 .lock()
-                .pending
+                .pending()
                 .held_append()
                 .is_some_and(|held| !held.is_open);
             if !is_closed {
@@ -63,7 +63,7 @@ impl<C: Cluster> Committer<C> {
             }
             let committed = self.commit_held_append(open_inode).await;
             // Both parts are kept if there is no space, so the application must not repeat the second.
-            return if open_inode.state.lock().pending.awaiting_space().is_some() {
+            return if open_inode.awaiting_space().is_some() {
                 Ok(())
             } else {
                 committed
@@ -81,9 +81,7 @@ impl<C: Cluster> Committer<C> {
             self.mount.require_writable(file, WriteKind::Append).await?;
             self.mount
                 .dirty
-                .change(open_inode, &mut open_inode.state.lock(), |pending| {
-                    pending.hold_append(data, privileges, more_bytes.is_some())
-                });
+                .hold_append(open_inode, data, privileges, more_bytes.is_some());
             return Ok(());
         }
         while !data.is_empty() {
@@ -113,16 +111,6 @@ impl<C: Cluster> Committer<C> {
                 .bytes
                 .is_none_or(|limit| quota.used.bytes + APPEND_BYTES_MAX as u64 <= limit)
         }))
-    }
-
-    /// See [`crate::state::pending::PendingWrites::join_append`].
-    fn join_held_append(&self, open_inode: &OpenInode<C>, data: &Bytes, privileges: Privileges) -> bool {
-        let mut state = open_inode.state.lock();
-        let committed = state.committed_size();
-        open_inode.append_closed.notify_waiters();
-        self.mount.dirty.change(open_inode, &mut state, |pending| {
-            pending.join_append(data, privileges, committed)
-        })
     }
 }
 

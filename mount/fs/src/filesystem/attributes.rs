@@ -226,7 +226,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         // An attribute may mark a file as complete, so it must not overtake the writes before it.
         let is_in_order = self.mount.open.find(inode).is_none_or(|open_inode| {
-            let has_queued_data = open_inode.state.lock().pending.queued().is_some();
+            let has_queued_data = open_inode.has_queued_data();
             let has_changes = has_queued_data || self.mount.leases.lock().queue.changes(inode);
             has_changes && self.write_back.defer_content(&open_inode)
         });

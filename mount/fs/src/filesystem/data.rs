@@ -227,7 +227,7 @@ impl<C: Cluster> Filesystem<C> {
         self.prepare_reply(&file, position, offset + u64::from(length), order)
             .await;
         if matches!(position, WritePosition::End { .. }) {
-            file.open_inode.state.lock().pending.append_replied();
+            file.open_inode.append_replied();
         }
         Ok(length)
     }
@@ -269,8 +269,6 @@ impl<C: Cluster> Filesystem<C> {
         let length = u32::try_from(data.len()).map_err(|_| FsError::InvalidArgument)?;
         let size = file
             .open_inode
-            .state
-            .lock()
             .attributes()
             .map_or(0, |attributes| attributes.size);
         data.truncate(usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX));
@@ -378,7 +376,7 @@ impl<C: Cluster> Filesystem<C> {
         if !source.flags.read || !copy.flags.write {
             return Err(FsError::NotPermitted);
         }
-        let left = source.open_inode.state.lock().size().saturating_sub(range.offset);
+        let left = source.open_inode.size().saturating_sub(range.offset);
         // For a short range, let the kernel fall back to reading and writing. The data then shares the
         // command that creates the file, and with `durability=fsync` the write does not wait at all.
         let written_bytes_max = match self.mount.options.durability {
@@ -387,7 +385,7 @@ impl<C: Cluster> Filesystem<C> {
         };
         // Data that awaits space can be read, but has no chunks to share.
         if left.min(range.length) <= u64::from(written_bytes_max)
-            || source.open_inode.state.lock().pending.awaiting_space().is_some()
+            || source.open_inode.awaiting_space().is_some()
         {
             return Err(FsError::NotSupported);
         }
@@ -434,7 +432,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Checks that the disks have space for `bytes`, less the bytes that the file already occupies. Ignores
     /// quotas.
     async fn require_space(&self, open_inode: &OpenInode<C>, bytes: u64) -> Result<(), FsError> {
-        let attributes = open_inode.state.lock().attributes();
+        let attributes = open_inode.attributes();
         let written = attributes.map_or(0, |attributes| attributes.allocated_bytes);
         if bytes.saturating_sub(written) <= self.metadata.ask(Query::space()).await?.available_bytes {
             Ok(())

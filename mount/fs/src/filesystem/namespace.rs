@@ -181,10 +181,7 @@ impl<C: Cluster> Filesystem<C> {
         };
         let stays_in_place = self.write_back.diverted().watch(parent);
         let open_inode = self.mount.open.find(inode);
-        if let Some(unnamed) = open_inode
-            .as_ref()
-            .filter(|open_inode| open_inode.state.lock().is_unlinked())
-        {
+        if let Some(unnamed) = open_inode.as_ref().filter(|open_inode| open_inode.is_unlinked()) {
             // The first name publishes the file, so it must not appear if data was lost without the
             // application knowing.
             self.committer.commit_before_change(unnamed).await?;

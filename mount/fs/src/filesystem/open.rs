@@ -178,7 +178,7 @@ impl<C: Cluster> Filesystem<C> {
                 .await?;
         } else {
             let attributes = self.metadata.attributes(open_inode.inode).await?;
-            open_inode.state.lock().update_attributes(&attributes);
+            open_inode.update_attributes(&attributes);
         }
         if flags.write {
             self.clear_absence(open_inode, flags.process).await?;
@@ -223,7 +223,7 @@ impl<C: Cluster> Filesystem<C> {
             self.require_guarding_lock((parent, name.as_bytes()), Some(open_inode.inode), || process)
                 .await?;
         }
-        if open_inode.state.lock().pending.is_conflicting() {
+        if open_inode.is_conflicting() {
             Box::pin(self.committer.commit_before_change(open_inode)).await?;
         }
         if self.mount.open.stale_mapper(open_inode.inode).is_some() {
@@ -269,7 +269,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Returns the newest attributes known of an open file, without a query.
     pub fn known_attributes(&self, handle: Handle) -> Result<Attributes, FsError> {
         let file = self.mount.open.get(handle)?;
-        file.open_inode.state.lock().attributes().ok_or(FsError::Stale)
+        file.open_inode.attributes().ok_or(FsError::Stale)
     }
 
     /// Creates a regular file and opens it.
@@ -432,7 +432,7 @@ impl<C: Cluster> Filesystem<C> {
         let (is_dirty, is_unlinked) = {
             let state = file.open_inode.state.lock();
             // The release of another handle must not queue half of a rewrite.
-            let is_rewritten = state.pending.buffer().truncation().is_some() && state.page_writers > 0;
+            let is_rewritten = state.pending().buffer().truncation().is_some() && state.page_writers > 0;
             (!state.is_clean() && !is_rewritten, state.is_unlinked())
         };
         // Bytes written through a mapping may arrive after the close.

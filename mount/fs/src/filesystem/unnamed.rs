@@ -246,7 +246,7 @@ impl<C: Cluster> Filesystem<C> {
         let last = self.mount.dirty.seal(open_inode, Scope::Everything);
         loop {
             file.failures.pending()?;
-            let packs = open_inode.state.lock().pending.batch(last);
+            let packs = open_inode.state.lock().pending().batch(last);
             if packs.last().is_some_and(|youngest| youngest.sequence < last) {
                 self.committer.send_batch(open_inode, &packs).await?;
                 continue;
@@ -332,7 +332,7 @@ impl<C: Cluster> Filesystem<C> {
         let file = self.mount.open.get(handle)?;
         let mut state = file.open_inode.state.lock();
         self.mount.dirty.put_all(&file.open_inode, &mut state);
-        let put = state.pending.puts().values().next_back().cloned();
+        let put = state.pending().puts().values().next_back().cloned();
         Ok(OptionFuture::from(put).map(drop))
     }
 
@@ -350,7 +350,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> impl Future<Output = Result<(), FsError>> + Send + use<C> {
         let file = self.mount.open.get(handle).inspect(|file| {
             let inode = file.open_inode.inode;
-            let is_unlinked = file.open_inode.state.lock().is_unlinked();
+            let is_unlinked = file.open_inode.is_unlinked();
             if is_unlinked && self.mount.open.use_count(inode) == 1 {
                 self.mount.unlinked.add_closing(inode);
             }

@@ -67,7 +67,7 @@ impl<C: Cluster> DirtyData<C> {
 
     /// Applies `change` to the pending writes of `open_inode`, whose locked state is `state`, and charges the
     /// difference in memory.
-    pub(crate) fn change<T>(
+    fn change<T>(
         &self,
         open_inode: &OpenInode<C>,
         state: &mut InodeState<Put<C>>,
@@ -179,6 +179,40 @@ impl<C: Cluster> DirtyData<C> {
         }
     }
 
+    /// See [`PendingWrites::hold_append`].
+    pub(crate) fn hold_append(
+        &self,
+        open_inode: &OpenInode<C>,
+        first: Bytes,
+        privileges: Privileges,
+        expects_more: bool,
+    ) {
+        self.change(open_inode, &mut open_inode.state.lock(), |pending| {
+            pending.hold_append(first, privileges, expects_more)
+        });
+    }
+
+    /// See [`PendingWrites::join_append`].
+    pub(crate) fn join_append(
+        &self,
+        open_inode: &OpenInode<C>,
+        data: &Bytes,
+        privileges: Privileges,
+    ) -> bool {
+        let mut state = open_inode.state.lock();
+        let committed = state.committed_size();
+        open_inode.append_closed.notify_waiters();
+        self.change(open_inode, &mut state, |pending| {
+            pending.join_append(data, privileges, committed)
+        })
+    }
+
+    /// Records that later writes may exceed a quota. Seals the earlier data, which must not wait with them.
+    pub(crate) fn end_admission(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+        self.put_all(open_inode, state);
+        state.pending.end_admission();
+    }
+
     /// Seals the bytes of `scope`; returns the sequence of the last pack to commit.
     pub(crate) fn seal(&self, open_inode: &OpenInode<C>, scope: Scope) -> u64 {
         let mut state = open_inode.state.lock();
@@ -256,6 +290,11 @@ impl<C: Cluster> DirtyData<C> {
         last: u64,
     ) {
         self.change(open_inode, state, |pending| pending.settle(last));
+    }
+
+    /// Removes the held append; the caller holds the commit lock.
+    pub(crate) fn remove_append(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+        self.change(open_inode, state, PendingWrites::settle_append);
     }
 
     /// Keeps the data of `open_inode`, which could not be stored because of `error`, for later attempts. The

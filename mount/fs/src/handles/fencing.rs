@@ -215,7 +215,7 @@ impl<Put> OpenFiles<Put> {
         self.tables
             .lock()
             .closed
-            .retain(|file| !file.open_inode.state.lock().is_clean());
+            .retain(|file| !file.open_inode.is_clean());
     }
 
     pub(crate) fn handles(&self) -> Vec<(Handle, Arc<OpenFile<Put>>)> {

@@ -56,7 +56,7 @@ fn locked_files<C: Cluster>(mount: &Mount<C>, session: SessionId) -> BTreeMap<In
         files.entry(inode).or_default().may_write |= !is_read_only;
     }
     for open_inode in mount.dirty.open_inodes() {
-        let locked_in = open_inode.state.lock().pending.locked_in();
+        let locked_in = open_inode.locked_in();
         if locked_in.is_some_and(|locked_in| table.survives(open_inode.inode, locked_in, session)) {
             files.entry(open_inode.inode).or_default().may_write = true;
         }
@@ -64,7 +64,7 @@ fn locked_files<C: Cluster>(mount: &Mount<C>, session: SessionId) -> BTreeMap<In
     // A file without a name is freed with the session, which must not cost the locks on all others.
     files.retain(|inode, _| {
         let open_inode = mount.open.find(*inode);
-        open_inode.is_some_and(|open_inode| !open_inode.state.lock().is_unlinked())
+        open_inode.is_some_and(|open_inode| !open_inode.is_unlinked())
     });
     for (inode, file) in &mut files {
         let (locks, last_process) = table.find(*inode).map(|file| file.holders()).unwrap_or_default();

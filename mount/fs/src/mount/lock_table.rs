@@ -262,7 +262,7 @@ impl LockTable {
         open_inode: &SharedInode<Put>,
         session: impl Fn() -> SessionId,
     ) -> Result<(), FsError> {
-        let locked_in = open_inode.state.lock().pending.locked_in();
+        let locked_in = open_inode.locked_in();
         let handles = self.handles.lock();
         let of_file = handles.values().filter(|(inode, _)| *inode == open_inode.inode);
         let mut sessions = of_file.map(|(_, taken_in)| *taken_in).chain(locked_in);

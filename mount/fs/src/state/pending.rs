@@ -202,13 +202,13 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Buffers `data`, and returns the packs that have become full.
-    pub(crate) fn write(&mut self, offset: u64, data: Bytes, attributes: WriteAttributes) -> Vec<Arc<Pack>> {
+    pub fn write(&mut self, offset: u64, data: Bytes, attributes: WriteAttributes) -> Vec<Arc<Pack>> {
         self.note_change(attributes);
         self.buffer.write(offset, data)
     }
 
     /// Empties the file, which the application knows by this directory and `name`.
-    pub(crate) fn truncate(&mut self, attributes: WriteAttributes, name: Option<(InodeNumber, Name)>) {
+    pub fn truncate(&mut self, attributes: WriteAttributes, name: Option<(InodeNumber, Name)>) {
         self.note_change(attributes);
         let sequence = self.buffer.truncate();
         self.rewritten_names.extend(name.map(|name| (sequence, name)));
@@ -228,7 +228,7 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Seals all bytes, and returns the new packs.
-    pub(crate) fn seal(&mut self) -> Vec<Arc<Pack>> {
+    pub fn seal(&mut self) -> Vec<Arc<Pack>> {
         let packs = self.buffer.seal_all();
         if let Route::Queued(queued) = &mut self.route {
             let last = Through::Pack(self.buffer.last_sequence());
@@ -238,16 +238,16 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// See [`WriteBuffer::seal_inline`]. The caller seals the rest.
-    pub(crate) fn seal_inline(&mut self) {
+    pub fn seal_inline(&mut self) {
         self.buffer.seal_inline();
     }
 
-    pub(crate) fn put_started(&mut self, pack: &Pack, put: Put) {
+    pub fn put_started(&mut self, pack: &Pack, put: Put) {
         self.puts.insert(pack.sequence, put);
     }
 
     /// Holds an append that may be the first of two parts.
-    pub(crate) fn hold_append(&mut self, first: Bytes, privileges: Privileges, expects_more: bool) {
+    pub fn hold_append(&mut self, first: Bytes, privileges: Privileges, expects_more: bool) {
         debug_assert!(self.held_append.is_none());
         self.held_append = Some(HeldAppend {
             first,
@@ -262,7 +262,7 @@ impl<Put> PendingWrites<Put> {
 
     /// Closes the held append. Joins `data` to it if both fit into one chunk and nothing was written beyond
     /// the end of the first part meanwhile, and returns whether it did.
-    pub(crate) fn join_append(&mut self, data: &Bytes, privileges: Privileges, committed_size: u64) -> bool {
+    pub fn join_append(&mut self, data: &Bytes, privileges: Privileges, committed_size: u64) -> bool {
         let Some(held) = self.held_append.as_mut().filter(|held| held.is_open) else {
             return false;
         };
@@ -477,7 +477,7 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Cancels the commit by age, because the caller commits or queues all data.
-    pub(crate) fn commit_now(&mut self) {
+    pub fn commit_now(&mut self) {
         self.dirty_since = None;
     }
 
@@ -553,7 +553,7 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Removes the packs up to `last`, which are committed, saved elsewhere or lost.
-    pub(crate) fn settle(&mut self, last: u64) {
+    pub fn settle(&mut self, last: u64) {
         self.buffer.remove_through(last);
         self.puts = self.puts.split_off(&(last + 1));
         self.rewritten_names = self.rewritten_names.split_off(&(last + 1));
@@ -567,7 +567,7 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Like [`Self::settle`], for the held append.
-    pub(crate) fn settle_append(&mut self) {
+    pub fn settle_append(&mut self) {
         self.held_append = None;
         self.note_settled();
     }
@@ -601,7 +601,7 @@ impl<Put> PendingWrites<Put> {
 
     /// Keeps the data for later direct commits. It leaves the queue, where it would block the removals that
     /// free space.
-    pub(crate) fn await_space(&mut self, awaiting: AwaitingSpace) {
+    pub fn await_space(&mut self, awaiting: AwaitingSpace) {
         self.awaiting_space.get_or_insert(awaiting).error = awaiting.error;
         (self.route, self.entered_through) = (Route::Direct, 0);
         if awaiting.error == FsError::NoSpace {
@@ -628,7 +628,7 @@ impl<Put> PendingWrites<Put> {
 
     /// Prepares the data for the recovery directory: the held append becomes a write at the `end` of the
     /// file.
-    pub(crate) fn begin_saving(&mut self, end: u64) {
+    pub fn begin_saving(&mut self, end: u64) {
         self.conflicts += 1;
         if let Some(held) = self.held_append.take() {
             self.buffer.write(end, held.joined());

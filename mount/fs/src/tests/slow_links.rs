@@ -102,7 +102,7 @@ async fn failed_puts_are_repeated_concurrently_and_in_order() {
     let no_commits = open_inode.commit_lock.lock().await;
     *cluster.put_fault.lock() = Some(FsError::ChunkDead);
     write(&fs, handle, 0, &data).await;
-    let puts = Vec::from_iter(open_inode.state.lock().pending.puts().values().cloned());
+    let puts = Vec::from_iter(open_inode.state.lock().pending().puts().values().cloned());
     futures::future::join_all(puts).await;
     assert_eq!(cluster.puts_begun.swap(0, Relaxed), 20);
 

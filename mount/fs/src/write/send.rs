@@ -21,7 +21,7 @@ use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::{OpenFile, WriteKind};
 use crate::mount::Mount;
 use crate::state::buffer::{Pack, after_truncation, packs_of};
-use crate::state::pending::{AwaitingSpace, HeldAppend, PendingWrites, Queued, Through, WriteAttributes};
+use crate::state::pending::{AwaitingSpace, HeldAppend, Queued, Through, WriteAttributes};
 use crate::state::tenure::Period;
 use crate::{Cluster, FreshContent as _, OpenInode, Put};
 
@@ -142,7 +142,7 @@ impl<'a, C: Cluster> Part<'a, C> {
             self.open_inode
                 .state
                 .lock()
-                .pending
+                .pending()
                 .is_admitted(youngest.sequence)
         })
     }
@@ -186,7 +186,7 @@ impl<C: Cluster> Mount<C> {
     /// commands. On nearly full disks, small chunks waste too much: they lengthen the log, and their space
     /// returns only when their segment is rewritten.
     pub(crate) fn prefers_inline(&self, open_inode: &OpenInode<C>) -> bool {
-        let is_rewritten = open_inode.state.lock().committed_size() > 0;
+        let is_rewritten = open_inode.committed_size() > 0;
         is_rewritten
             && self.tenures.current().is_some()
             && self.space.everywhere() != Some(crate::state::space::Space::TightDisks)
@@ -241,23 +241,17 @@ impl<C: Cluster> Mount<C> {
     ) -> Result<Outcome, FsError> {
         self.require_no_conflict(parts, before)?;
         let chunks = self.put_chunks(parts, Puts::Started).await?;
-        let attributes = Vec::from_iter(parts.iter().map(|part| match part.source {
-            Source::Buffer if part.packs.is_empty() => self.dirty.attributes_of_write(Privileges::Keep),
-            Source::Buffer => part.open_inode.state.lock().pending.begin_command(),
-            Source::Write(privileges) | Source::Append(privileges) => {
-                self.dirty.attributes_of_write(privileges)
-            }
+        let attributes = Vec::from_iter(parts.iter().map(|part| {
+            let unbuffered = match part.source {
+                Source::Buffer => part.packs.is_empty().then_some(Privileges::Keep),
+                Source::Write(privileges) | Source::Append(privileges) => Some(privileges),
+            };
+            part.open_inode
+                .begin_command(unbuffered.map(|privileges| self.dirty.attributes_of_write(privileges)))
         }));
-        for part in parts {
-            part.open_inode.state.lock().base.begin_command();
-        }
         let sent = Box::pin(self.send_writes(parts, chunks, &attributes, before, add, requester)).await;
         for part in parts {
-            let mut state = part.open_inode.state.lock();
-            state.pending.end_command(sent.is_err());
-            if !sent.as_ref().is_err_and(|error| error.is_undecided()) {
-                state.base.command_decided();
-            }
+            part.open_inode.end_command(sent.as_ref().err().copied());
         }
         sent
     }
@@ -362,7 +356,7 @@ impl<C: Cluster> Mount<C> {
             _ => None,
         });
         let mut open_inodes = changed.chain(parts.iter().map(|part| Arc::clone(part.open_inode)));
-        if open_inodes.any(|open_inode| open_inode.state.lock().pending.is_conflicting()) {
+        if open_inodes.any(|open_inode| open_inode.is_conflicting()) {
             Err(FsError::Stale)
         } else {
             Ok(())
@@ -383,7 +377,7 @@ impl<C: Cluster> Mount<C> {
         let state = part.open_inode.state.lock();
         let (mut version, mut marker, mut name) = (None, None, None);
         if let Some(youngest) = part.youngest_buffered() {
-            let pending = &state.pending;
+            let pending = state.pending();
             if let Some(queued) = pending
                 .queued()
                 .filter(|queued| Through::Pack(part.packs[0].sequence) <= queued.through)
@@ -444,7 +438,7 @@ impl<C: Cluster> Mount<C> {
     /// files that were just closed still count towards its quota, so a write that exceeds the quota is
     /// repeated once after their release.
     fn releases_for(&self, open_inode: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {
-        let is_unlinked = open_inode.state.lock().is_unlinked();
+        let is_unlinked = open_inode.is_unlinked();
         is_unlinked.then(|| self.unlinked.releases(open_inode.inode).boxed())
     }
 
@@ -455,7 +449,7 @@ impl<C: Cluster> Mount<C> {
             || part
                 .packs
                 .last()
-                .is_some_and(|youngest| !part.open_inode.state.lock().pending.is_acknowledged(youngest));
+                .is_some_and(|youngest| !part.open_inode.is_acknowledged(youngest));
         if may_be_locked {
             self.lock_table
                 .check_fence(part.open_inode, || self.cluster.session())
@@ -485,20 +479,14 @@ impl<C: Cluster> Mount<C> {
         if pack.is_inline() {
             return Ok(self.cluster.new_chunk(pack.payload.clone(), None));
         }
-        let started = open_inode
-            .state
-            .lock()
-            .pending
-            .puts()
-            .get(&pack.sequence)
-            .cloned();
+        let started = open_inode.put_of(pack);
         if let (Puts::Started, Source::Buffer, Some(put)) = (which, part.source, started) {
             match put.await {
                 // Repeat the put if its session has ended, if this commit has no time limit, or if the data
                 // must not be lost.
                 Err(FsError::ChunkDead) => {}
                 Err(FsError::TimedOut) if !has_time_limit() => {}
-                Err(_) if open_inode.state.lock().pending.is_acknowledged(pack) => {}
+                Err(_) if open_inode.is_acknowledged(pack) => {}
                 chunk => return chunk,
             }
         }
@@ -628,7 +616,7 @@ impl<C: Cluster> Mount<C> {
             [] => open_inode
                 .state
                 .lock()
-                .pending
+                .pending()
                 .held_append()
                 .map_or(0, HeldAppend::bytes),
             _ => packs.iter().map(|pack| pack.payload.len()).sum(),
@@ -637,16 +625,14 @@ impl<C: Cluster> Mount<C> {
         let mut state = open_inode.state.lock();
         // ESTALE would be misleading: the handle is valid, but data that was acknowledged is lost.
         let is_late =
-            error == FsError::Stale && (state.pending.queued().is_some() || state.lost_with.is_some());
+            error == FsError::Stale && (state.pending().queued().is_some() || state.lost_with.is_some());
         let error = if is_late { FsError::Io } else { error };
         self.open.failures.record(open_inode.inode, error);
         match packs.last() {
             Some(youngest) => self
                 .dirty
                 .remove_packs_to(open_inode, &mut state, youngest.sequence),
-            None => self
-                .dirty
-                .change(open_inode, &mut state, PendingWrites::settle_append),
+            None => self.dirty.remove_append(open_inode, &mut state),
         }
         drop(state);
         self.open.page_versions.forget(open_inode.inode);
@@ -666,8 +652,7 @@ impl<C: Cluster> Mount<C> {
             state.content_committed(attributes, 1);
             state.appended_end = extents.last().map(Extent::file_end);
         }
-        self.dirty
-            .change(open_inode, &mut state, PendingWrites::settle_append);
+        self.dirty.remove_append(open_inode, &mut state);
         drop(state);
         open_inode.patched.notify_waiters();
         self.open.bound_extents(open_inode);

@@ -59,7 +59,7 @@ impl<C: Cluster> Mount<C> {
             if let Some(known) = &state.committed {
                 state.base.freeze(
                     known,
-                    is_locked || state.pending.locked_in().is_some(),
+                    is_locked || state.pending().locked_in().is_some(),
                     last_contact,
                 );
             }
@@ -110,7 +110,7 @@ impl<C: Cluster> Mount<C> {
         let written = BTreeSet::from_iter(self.absent_writers().iter().map(|file| file.open_inode.inode));
         let mut queries = Vec::new();
         for open_inode in self.open.open_inodes_with_closed() {
-            if written.contains(&open_inode.inode) || !open_inode.state.lock().is_clean() {
+            if written.contains(&open_inode.inode) || !open_inode.is_clean() {
                 queries.push(self.if_changed(open_inode));
             }
         }
@@ -129,7 +129,7 @@ impl<C: Cluster> Mount<C> {
 
     fn has_lost_lock(&self, open_inode: &OpenInode<C>) -> bool {
         // The lock of a file without a name always ends with the session, and has excluded nobody else.
-        let is_unlinked = open_inode.state.lock().is_unlinked();
+        let is_unlinked = open_inode.is_unlinked();
         !is_unlinked
             && self
                 .lock_table
@@ -198,7 +198,7 @@ impl<C: Cluster> Mount<C> {
             let state = open_inode.state.lock();
             state.base.frozen().is_some()
                 && !state.is_clean()
-                && (is_strict || !state.pending.has_only_appends())
+                && (is_strict || !state.pending().has_only_appends())
         });
         let mut conflicted = fenced.clone();
         conflicted.extend(
@@ -215,7 +215,7 @@ impl<C: Cluster> Mount<C> {
                 || writers_of(open_inode.inode).any(|file| conflicted.contains(&file.flags.process))
         }) {
             let open_inode = undecided.swap_remove(at);
-            open_inode.state.lock().pending.mark_conflicting();
+            open_inode.mark_conflicting();
             fenced.extend(writers_of(open_inode.inode).map(|file| file.flags.process));
             conflicted.extend(&fenced);
         }

@@ -80,8 +80,7 @@ impl<C: Cluster> WriteBack<C> {
             ) => {
                 let inode = inode.number()?;
                 let open_inode = self.mount.open.find(inode);
-                let has_queued_data =
-                    open_inode.is_some_and(|open_inode| open_inode.state.lock().pending.queued().is_some());
+                let has_queued_data = open_inode.is_some_and(|open_inode| open_inode.has_queued_data());
                 let queue = &self.mount.leases.lock().queue;
                 // Other attributes may control access too, and a late change of them is not compared with the
                 // current value.
@@ -151,7 +150,7 @@ impl<C: Cluster> WriteBack<C> {
         {
             // This must happen before a commit can see the entry, because the command places earlier writes
             // after the entry, where they would otherwise override the new attributes.
-            open_inode.state.lock().pending.attributes_set(changes);
+            open_inode.state.lock().attributes_set(changes);
         }
         queue.based_on(view);
         queue.append_change(change, now, how);
@@ -306,7 +305,7 @@ impl<C: Cluster> WriteBack<C> {
             // A shell closes one descriptor of a redirection before anything is written, so a truncation
             // keeps waiting for data.
             if state.is_clean()
-                || (waiting == Waiting::Nobody && state.pending.buffer().ends_with_truncation())
+                || (waiting == Waiting::Nobody && state.pending().buffer().ends_with_truncation())
             {
                 return true;
             }
@@ -319,7 +318,7 @@ impl<C: Cluster> WriteBack<C> {
         self.mount.dirty.seal_locked(open_inode, state);
         // There may be nothing new: a commit may have finished meanwhile, and a release follows the close
         // that queued the data.
-        if state.is_clean() || state.pending.is_entered(waiting) {
+        if state.is_clean() || state.pending().is_entered(waiting) {
             return true;
         }
         let Some(tenure) = lease.and_then(|lease| self.admit(leased, lease, open_inode, state, 0, waiting))
@@ -330,13 +329,13 @@ impl<C: Cluster> WriteBack<C> {
         if state.is_left_empty() && waiting == Waiting::Nobody && !leased.queue.is_private(open_inode.inode) {
             return false;
         }
-        state.defer(tenure, waiting, state.pending.has_only_appends());
+        state.defer(tenure, waiting, state.pending().has_only_appends());
         let queue = &mut leased.queue;
         queue.based_on(&leased.view);
         queue.take_appending(open_inode.inode);
         add_entry(queue, open_inode, state);
         let is_due = queue.last().is_multiple_of(BATCH_ENTRIES)
-            || !state.pending.puts().is_empty()
+            || !state.pending().puts().is_empty()
             || self.is_half_full(queue, 0);
         if is_due && waiting == Waiting::Nobody {
             drop(self.start_commits(queue.last()));
@@ -373,7 +372,7 @@ impl<C: Cluster> WriteBack<C> {
         if offset + length > FILE_BYTES_MAX {
             return false;
         }
-        let are_appends = state.pending.has_only_appends();
+        let are_appends = state.pending().has_only_appends();
         self.mount
             .dirty
             .add_to_buffer(open_inode, state, offset, data.clone(), privileges);
@@ -440,7 +439,7 @@ impl<C: Cluster> WriteBack<C> {
         state: &mut InodeState<Put<C>>,
         is_due: impl FnOnce(&WriteBackQueue<OpenInode<C>>, u64) -> bool,
     ) {
-        let (queue, bytes) = (&mut leased.queue, state.pending.unentered_bytes());
+        let (queue, bytes) = (&mut leased.queue, state.pending().unentered_bytes());
         queue.based_on(&leased.view);
         queue.take_appending(open_inode.inode);
         if is_due(queue, bytes) {
@@ -471,7 +470,7 @@ impl<C: Cluster> WriteBack<C> {
         let leased = &mut *self.mount.leases.lock();
         self.queue_other_appends(&mut leased.queue, None);
         let state = &mut *open_inode.state.lock();
-        if state.page_writers == 0 || state.pending.unentered_bytes() > 0 {
+        if state.page_writers == 0 || state.pending().unentered_bytes() > 0 {
             return None;
         }
         let tenure = self.admit(leased, lease, open_inode, state, 0, Waiting::Nobody)?;
@@ -501,7 +500,7 @@ impl<C: Cluster> WriteBack<C> {
             && let Some(open_inode) = self.mount.open.find(inode)
             && !self.defer_content(&open_inode)
         {
-            open_inode.state.lock().pending.commit_later();
+            open_inode.commit_later();
         }
     }
 
@@ -522,13 +521,13 @@ impl<C: Cluster> WriteBack<C> {
             .get(&open_inode.inode)
             .map_or(0, |(_, bytes)| *bytes);
         let growth = Allowance {
-            bytes: (state.pending.unentered_bytes() + more).saturating_sub(counted),
+            bytes: (state.pending().unentered_bytes() + more).saturating_sub(counted),
             inodes: 0,
         };
         // Data written under a lock is discarded if the session expires, so the application must wait for the
         // result.
         let is_locked =
-            || state.pending.locked_in().is_some() || self.mount.lock_table.is_locked(open_inode.inode);
+            || state.pending().locked_in().is_some() || self.mount.lock_table.is_locked(open_inode.inode);
         let (mut allowance, entries_max) = self.queue_limits(&terms)?;
         if more > 0 && waiting == Waiting::Caller {
             // A plain write promises no commit within a second, so only its close is subject to the drain
@@ -537,7 +536,7 @@ impl<C: Cluster> WriteBack<C> {
         }
         let is_taken = queue.accepts(view, growth, (allowance, entries_max))
             && state.base.frozen().is_none()
-            && state.pending.may_defer()
+            && state.pending().may_defer()
             && (waiting == Waiting::Caller || !is_locked())
             && self.own_quota(queue, open_inode.inode).is_some();
         is_taken.then_some(terms.tenure)
@@ -591,7 +590,7 @@ impl<C: Cluster> WriteBack<C> {
         let file = &queue.take_appending(inode)?;
         let state = &mut *file.state.lock();
         // Later writes stay unsealed, so that they are still committed by age.
-        if state.pending.has_unsealed_deferrals() {
+        if state.pending().has_unsealed_deferrals() {
             self.mount.dirty.seal_locked(file, state);
         }
         add_entry(queue, file, state);
@@ -616,7 +615,7 @@ impl<C: Cluster> WriteBack<C> {
         open_inode: &'a OpenInode<C>,
         scope: Scope,
     ) -> DirectCommit<'a, C> {
-        open_inode.state.lock().pending.begin_direct_commit();
+        open_inode.begin_direct_commit();
         self.queue_appends(open_inode);
         let last = self.mount.dirty.seal(open_inode, scope);
         DirectCommit {
@@ -633,7 +632,7 @@ impl<C: Cluster> WriteBack<C> {
         let open_inode = direct.open_inode;
         let last = self.mount.dirty.seal(open_inode, direct.scope);
         if last > direct.last && self.follows_queue(open_inode.inode) {
-            open_inode.state.lock().pending.commit_later();
+            open_inode.commit_later();
             direct.last
         } else {
             last
@@ -664,7 +663,7 @@ pub(crate) struct DirectCommit<'a, C: Cluster> {
 
 impl<C: Cluster> Drop for DirectCommit<'_, C> {
     fn drop(&mut self) {
-        self.open_inode.state.lock().pending.end_direct_commit();
+        self.open_inode.end_direct_commit();
         self.open.remove_if_idle(self.open_inode);
     }
 }
@@ -675,7 +674,7 @@ fn add_entry<Put>(
     open_inode: &Arc<SharedInode<Put>>,
     state: &mut InodeState<Put>,
 ) {
-    if let Some((last, bytes)) = state.pending.take_entry() {
+    if let Some((last, bytes)) = state.take_entry() {
         queue.append_content(Arc::clone(open_inode), last, bytes);
     }
 }

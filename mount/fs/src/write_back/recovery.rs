@@ -156,7 +156,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
         let (packs, seen) = file.map_or((Vec::new(), None), |file| {
             let state = file.state.lock();
             let (mut packs, mut seen) = (
-                state.pending.buffer().packs_through(u64::MAX),
+                state.pending().buffer().packs_through(u64::MAX),
                 state.queued_attributes(),
             );
             // The writer that has emptied the file again can no longer fill it, so the content before that is

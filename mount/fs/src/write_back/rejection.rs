@@ -79,7 +79,7 @@ impl Incident {
             let state = file.state.lock();
             // Data whose caller still waits is in the queue only to keep its order, and would otherwise be
             // committed directly.
-            let packs = &packs[..packs.partition_point(|pack| state.pending.is_acknowledged(pack))];
+            let packs = &packs[..packs.partition_point(|pack| state.pending().is_acknowledged(pack))];
             let size = state.committed.as_ref().map_or(0, |committed| committed.size);
             let mut ranges = packs.iter().flat_map(|pack| &pack.ranges);
             ranges.any(|range| self.is_unprotected || range.file_offset < size)
@@ -102,14 +102,15 @@ impl<C: Cluster> WriteBack<C> {
     fn doomed_file(&self, inode: InodeNumber, incident: &Incident) -> Option<OpenInode<C>> {
         let file = self.mount.open.find(inode)?;
         let (is_conflicting, queued) = {
-            let pending = &file.state.lock().pending;
+            let state = file.state.lock();
+            let pending = state.pending();
             (
                 pending.is_conflicting(),
                 pending.buffer().packs_through(pending.queued_up_to(u64::MAX)),
             )
         };
         (is_conflicting
-            || (incident.forbids(&file, &queued) && !file.state.lock().pending.has_only_appends()))
+            || (incident.forbids(&file, &queued) && !file.state.lock().pending().has_only_appends()))
         .then_some(file)
     }
 
@@ -151,7 +152,7 @@ impl<C: Cluster> WriteBack<C> {
                 .any(|after| after.kind == FileKind::Directory);
             self.mount.open.fence_writers(change.subject);
             if let Some(file) = self.mount.open.find(change.subject) {
-                file.state.lock().pending.mark_conflicting();
+                file.mark_conflicting();
             }
         }
         let mut new_names = operation
@@ -294,14 +295,14 @@ impl<C: Cluster> WriteBack<C> {
         packs: &[Arc<Pack>],
         mut error: FsError,
     ) -> FsError {
-        let was_awaiting_space = file.state.lock().pending.awaiting_space().is_some();
+        let was_awaiting_space = file.awaiting_space().is_some();
         if was_awaiting_space && error == FsError::Stale {
             // Another client has changed the file while the data was waiting for space.
             self.mount.open.fence_writers(file.inode);
-            file.state.lock().pending.mark_conflicting();
+            file.mark_conflicting();
         }
         let tenure = self.mount.tenures.current();
-        if file.state.lock().pending.is_conflicting() {
+        if file.is_conflicting() {
             let (since, recovery) = &mut *self.direct_recovery.lock().await;
             if std::mem::replace(since, tenure) != tenure {
                 *recovery = Recovery::default();
@@ -328,24 +329,24 @@ impl<C: Cluster> WriteBack<C> {
         error: Option<FsError>,
         recovery: &mut Recovery,
     ) -> Result<(), FsError> {
-        if file.state.lock().pending.awaiting_space().is_none() {
+        if file.awaiting_space().is_none() {
             self.rejections.fetch_add(1, Relaxed);
         }
         let place = self.recovery.name_of(file.inode);
         // Later writes build on the conflicting ones, so they must not reach the file either. After a
         // truncation, that holds for as long as the writers have the file open: they believe it to be empty,
         // and would overwrite its beginning.
-        let is_rewrite = file.state.lock().pending.buffer().truncation().is_some();
+        let is_rewrite = file.state.lock().pending().buffer().truncation().is_some();
         if is_rewrite {
             self.mount.open.fence_writers(file.inode);
         }
         let mut last = self.mount.dirty.seal_for_recovery(file);
         let was_deferred = {
-            let pending = &file.state.lock().pending;
-            pending
-                .batch(last)
+            let state = file.state.lock();
+            let packs = state.pending().batch(last);
+            packs
                 .first()
-                .is_some_and(|oldest| pending.is_acknowledged(oldest))
+                .is_some_and(|oldest| state.pending().is_acknowledged(oldest))
         };
         let _upload = self.uploads.begin();
         let stored_as = self
@@ -365,7 +366,7 @@ impl<C: Cluster> WriteBack<C> {
             self.mount.open.fence_writers(file.inode);
             let state = &mut *file.state.lock();
             if state
-                .pending
+                .pending()
                 .queued()
                 .is_none_or(|queued| queued.through <= Through::Pack(last))
             {
@@ -404,7 +405,7 @@ impl<C: Cluster> WriteBack<C> {
         let was_named = file
             .state
             .lock()
-            .pending
+            .pending()
             .queued()
             .is_none_or(|queued| queued.is_named);
         Ok((!was_named || self.mount.unlinked.holds(file.inode)) && self.is_freed(file.inode).await?)
@@ -421,7 +422,7 @@ impl<C: Cluster> WriteBack<C> {
     /// did.
     async fn append_late(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
         self.queue_appends(file);
-        let Some((packs, privileges)) = file.state.lock().pending.queued_appends() else {
+        let Some((packs, privileges)) = file.state.lock().pending().queued_appends() else {
             return Ok(false);
         };
         let found = unless_rejected(self.mount.cluster.ask(Query::attributes(file.inode)).await)?;
