@@ -124,5 +124,7 @@ pub const THEFT: u32 = 31;
 /// `Operation::ChangeSetting`, `Query::Settings` and the `setting` rows of `meta`. The setting
 /// `defer_xattrs`.
 pub const SETTINGS: u32 = 32;
+/// A probe (`Lock::is_probe`) leaves dormant locks as they are. `Condition::Recovering`.
+pub const CONFLICTS: u32 = 33;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = SETTINGS;
+pub const NEWEST: u32 = CONFLICTS;

@@ -68,6 +68,9 @@ impl LockRange {
         last: u64::MAX,
     };
 
+    /// The byte of a [probe](Lock::is_probe), which fcntl(2) cannot name.
+    pub const PROBE: LockRange = LockRange::byte(u64::MAX);
+
     /// Returns the inclusive range from `first` to `last`, or `None` if it is empty. A `last` of [`u64::MAX`]
     /// extends to the end of the file, however large it grows.
     pub fn new(first: u64, last: u64) -> Option<LockRange> {
@@ -138,6 +141,11 @@ impl Lock {
             mode: LockMode::Shared,
             process: 0,
         }
+    }
+
+    /// Whether a mount requests this lock only to make the decider report its locks, for `F_GETLK`.
+    pub fn is_probe(&self) -> bool {
+        (self.range, self.mode) == (LockRange::PROBE, LockMode::Shared)
     }
 
     /// Whether both locks have the same owner.
@@ -335,6 +343,19 @@ pub struct FileLocks {
 }
 
 impl FileLocks {
+    /// Shows the unknown locks of a decider that cannot report them as an exclusive lock on the whole file.
+    pub fn presume_locked(&mut self) {
+        if let Some(session) = self.decider.take() {
+            self.held = Locks(vec![Lock {
+                session,
+                owner: LockOwner::OpenFile(u64::MAX),
+                range: LockRange::WHOLE,
+                mode: LockMode::Exclusive,
+                process: 0,
+            }]);
+        }
+    }
+
     /// Removes the locks, requests and delegation of every session that `is_kept` rejects.
     pub fn retain_sessions(&mut self, is_kept: impl Fn(SessionId) -> bool) {
         self.decider = self.decider.filter(|decider| is_kept(*decider));

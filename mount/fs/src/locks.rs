@@ -195,7 +195,8 @@ impl<C: Cluster> FileLocks<C> {
         }
     }
 
-    /// Returns the first lock in the file with which `wanted` conflicts.
+    /// Returns the first lock in the file with which `wanted` conflicts. A file that is delegated to an
+    /// evicted mount counts as locked entirely, until that mount returns or its session expires.
     pub async fn find_lock(
         self: &Arc<Self>,
         handle: Handle,
@@ -219,7 +220,7 @@ impl<C: Cluster> FileLocks<C> {
             // Only the mount with the delegation knows its locks. A probe lock makes it report them.
             let any = WantedLock {
                 owner: LockOwner::OpenFile(NO_HANDLE),
-                range: LockRange::byte(u64::MAX),
+                range: LockRange::PROBE,
                 mode: LockMode::Shared,
                 process: 0,
             };
@@ -326,6 +327,10 @@ impl<C: Cluster> FileLocks<C> {
         }
         let known = uninterruptible(self.metadata.ask(Query::locks(file.inode))).await?;
         if known.queue.iter().any(|queued| queued.lock == lock) {
+            // A probe waits only for a decider. The leader shows none once that mount has been evicted.
+            if lock.is_probe() && known.decider.is_none() {
+                return Err(FsError::WouldBlock);
+            }
             Ok(Progress::Queued)
         } else if known.decider.is_none() && known.held.covers(&lock) {
             self.accept(file, &mut state, handle, lock).await

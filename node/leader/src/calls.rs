@@ -530,13 +530,17 @@ impl LeaderCalls {
                 .note_use(session, std::mem::take(&mut page.directories));
         }
         self.leases.settle(session, &shown, as_of).await;
-        if let (Query::Locks { inode }, Ok(Reply::Locks(file))) = (query, &answer)
-            && !file.queue.is_empty()
+        if let (Query::Locks { inode }, Ok(Reply::Locks(file))) = (query, &mut answer)
             && let Some(decider) = file.decider
         {
-            // The caller is waiting for the session that manages these locks. Notify that session again, in
-            // case it missed the notice.
-            self.leases.locks_changed(&[(decider, *inode)]);
+            if decider != session && self.sessions.presence.is_absent(decider) {
+                // A test for locks would otherwise wait until that session expires.
+                file.presume_locked();
+            } else if !file.queue.is_empty() {
+                // The caller is waiting for the session that manages these locks. Notify that session again,
+                // in case it missed the notice.
+                self.leases.locks_changed(&[(decider, *inode)]);
+            }
         }
 
         let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, None));

@@ -22,6 +22,9 @@
 //! ([`Lock::mark`]), which proves that nobody has written the file or locked it exclusively. A marked file is
 //! therefore not delegated. Only the mount knows what it held under a delegation, so [`reclaim_locks`]
 //! refuses a mark, and [`reclaim_shared_locks`] takes the mount's own list.
+//!
+//! From [`level::CONFLICTS`] on, a probe ([`Lock::is_probe`]) neither marks nor deletes dormant locks: it is
+//! refused if there are any, and leaves the queue when the decider's session expires.
 
 use std::collections::BTreeSet;
 
@@ -81,6 +84,13 @@ impl RowWriter {
         }
         let result = match action {
             LockAction::Take { lock, waits } => {
+                let is_dormant = |session| !self.is_living(session);
+                if self.is_probe(lock)
+                    && file.decider.is_none_or(is_dormant)
+                    && sessions(&file).into_iter().any(is_dormant)
+                {
+                    return Err(FsError::WouldBlock.into());
+                }
                 if self.only_marks(lock) {
                     self.mark_dormant(&mut file);
                 } else {
@@ -307,6 +317,11 @@ impl RowWriter {
             let before = self.get::<Locks>(&inode)?.unwrap_or_default();
             let mut file = before.clone();
             file.queue.retain(|queued| queued.lock.session != session);
+            if file.decider == Some(session) {
+                let probes = Vec::from_iter(file.queue.extract_if(.., |queued| self.is_probe(&queued.lock)));
+                self.lock_news
+                    .extend(probes.iter().map(|probe| (probe.lock.session, inode)));
+            }
             if file.queue.is_empty() {
                 self.put_locks(inode, &before, &file);
             } else if file.queue.iter().all(|queued| self.only_marks(&queued.lock)) {
@@ -318,6 +333,11 @@ impl RowWriter {
             }
         }
         Ok(0)
+    }
+
+    /// Whether a request for `lock` must leave dormant locks as they are.
+    fn is_probe(&self, lock: &Lock) -> bool {
+        self.summary.feature_level >= level::CONFLICTS && lock.is_probe()
     }
 
     /// Whether a request for `lock` marks dormant locks instead of deleting them.

@@ -357,3 +357,22 @@ fn shared_waiter_marks_at_expiry() {
     files.reclaim_shared(shared(2)).unwrap();
     assert!(files.holds(files.one, &shared(2)));
 }
+
+#[test]
+fn probes_spare_dormant_locks() {
+    let mut files = Files::new();
+    let probe = Lock {
+        range: LockRange::PROBE,
+        ..shared(3)
+    };
+    for inode in [files.one, files.other] {
+        files.take(inode, lock(1, 1, 0), false).unwrap();
+    }
+    assert_eq!(files.take(files.one, probe, false), Ok(LockResult::Queued));
+    files.node.apply(LogBody::ExpireSession {
+        session: SessionId(1),
+    });
+    assert_eq!(files.node.view().locks(files.one).unwrap(), FileLocks::default());
+    assert_eq!(files.take(files.other, probe, false), Err(FsError::WouldBlock));
+    assert_eq!(files.reclaim(1), Ok(()));
+}
