@@ -135,7 +135,9 @@ impl Scope {
             | Operation::CopyRange { .. }
             | Operation::Accessed { .. }
             | Operation::Locks { .. }
-            | Operation::Require(Condition::Entry { .. } | Condition::Version { .. })
+            | Operation::Require(
+                Condition::Entry { .. } | Condition::Version { .. } | Condition::Recovering,
+            )
             | Operation::ReserveInodes { .. }
             | Operation::Deferred { .. }
             | Operation::DeferredAccess { .. }

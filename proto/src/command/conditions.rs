@@ -74,6 +74,9 @@ pub enum Condition {
         /// The expected content version.
         content_version: u64,
     },
+    /// Always holds. The command saves a rejected change in the recovery directory, and may exceed quotas as
+    /// that change could have.
+    Recovering,
 }
 
 /// An expected inode, optionally with its content version.

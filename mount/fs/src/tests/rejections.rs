@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use quorumfs_proto::command::{NewInode, NewKind, RenameMode};
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
+use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name};
 
 use super::closes::{content, leased_file, overwrite, two_mounts};
@@ -307,4 +308,32 @@ async fn stalled_queue_stays_readable() {
         assert_eq!(one.lookup(parent, b"moved").await, Err(FsError::NotFound));
     }
     assert!(has_entries(&one));
+}
+
+#[tokio::test]
+async fn conflict_at_full_quota_is_saved() {
+    for (bytes, inodes) in [(Some(1), None), (None, Some(1))] {
+        let (cluster, one, other) = two_mounts();
+        let notes = leased_file(&one).await;
+        let directory = directory_of(&one, "d").await;
+        save(&one, directory, "film", b"large").await;
+        one.fsync_directory(directory).await.unwrap();
+        assert!(overwrite(&one, notes, b"too late").await);
+        save(&one, directory, "new", b"mine").await;
+        cluster.evict(1).await;
+        overwrite(&other, notes, b"work").await;
+        save(&other, directory, "new", b"theirs").await;
+        other.fsync_directory(ROOT).await.unwrap();
+        for limited in [ROOT, directory] {
+            let limits = Some(QuotaLimits { bytes, inodes });
+            other.set_quota(limited, limits).await.unwrap();
+        }
+        cluster.count_for_quotas();
+        assert_eq!(one.fsync_directory(directory).await, Err(FsError::Io));
+        assert!(!has_entries(&one));
+        let saved = incident(&other).await;
+        assert_eq!(text_at(&other, &format!("{saved}/file")).await, "too late");
+        assert_eq!(text_at(&other, &format!("{saved}/d/new")).await, "mine");
+        one.unlink(directory, b"film").await.unwrap();
+    }
 }

@@ -7,7 +7,8 @@
 //! fixed owner replaces all others.
 //!
 //! All commands here bypass the write-back queue, because this module is called while that queue is being
-//! committed. Each step can be repeated after a failure.
+//! committed. Each step can be repeated after a failure. They may exceed quotas, because the removal that
+//! would make room waits behind that queue.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quorumfs_proto::command::{
-    AttributeChanges, FileRange, IfExists, NewInode, NewKind, Privileges, SetTime, Target, XattrMode,
+    AttributeChanges, Condition, FileRange, IfExists, NewInode, NewKind, Privileges, SetTime, Target,
+    XattrMode,
 };
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, NAME_BYTES_MAX};
@@ -234,6 +236,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
 
     async fn write_copy(&self, copy: InodeNumber, pack: &Pack) -> Result<(), FsError> {
         let mut retries = ChunkRetries::default();
+        let mut overdraws = false;
         loop {
             let mut write = Command::of(Vec::new());
             let stored = self
@@ -241,7 +244,13 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 .add_write(&mut write, Target::Inode(copy), pack, &mut retries)
                 .await?;
             let session = write.chunks[0].id.session;
-            match self.mount.leases.send_command(write, &stored, 0).await {
+            let sent = if overdraws {
+                self.overdraw(write, &stored).await
+            } else {
+                self.mount.leases.send_command(write, &stored, 0).await
+            };
+            match sent {
+                Err(FsError::QuotaExceeded) if !overdraws => overdraws = true,
                 Err(FsError::ChunkDead) => retries.record(session)?,
                 sent => return sent.map(drop),
             }
@@ -330,7 +339,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 privileges: Privileges::Keep,
             };
             match self.send_alone(share).await?.results[..] {
-                [OperationResult::Processed { bytes }] if bytes > 0 => offset += bytes,
+                [OperationResult::Processed { bytes }, ..] if bytes > 0 => offset += bytes,
                 // The original has become shorter.
                 _ => break,
             }
@@ -442,7 +451,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 Some((statement, then)) => Command::of([&[statement.clone(), create], then].concat()),
                 None => Command::single(create),
             };
-            match self.mount.leases.send_command(command, &[], 0).await {
+            match self.send(command).await {
                 Err(FsError::Exists) => taken += 1,
                 outcome => {
                     // `send_command` assumes that a deferred creation is already cached, but this one has a
@@ -459,10 +468,25 @@ impl<C: Cluster> RecoveryDirectory<C> {
     }
 
     async fn send_alone(&self, operation: Operation) -> Result<Outcome, FsError> {
-        self.mount
-            .leases
-            .send_command(Command::single(operation), &[], 0)
-            .await
+        self.send(Command::single(operation)).await
+    }
+
+    /// Sends a command without chunks. It asks for an overdraft only if it needs one, because older nodes
+    /// know none.
+    async fn send(&self, command: Command) -> Result<Outcome, FsError> {
+        match self.mount.leases.send_command(command.clone(), &[], 0).await {
+            Err(FsError::QuotaExceeded) => self.overdraw(command, &[]).await,
+            sent => sent,
+        }
+    }
+
+    /// Sends a command again that a quota has refused.
+    async fn overdraw(&self, mut command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
+        command.operations.push(Operation::Require(Condition::Recovering));
+        match self.mount.leases.send_command(command, stored, 0).await {
+            Err(FsError::NotSupported) => Err(FsError::QuotaExceeded),
+            sent => sent,
+        }
     }
 
     /// Records that `name` in `parent` refers to `found`.

@@ -9,8 +9,8 @@ use crate::tables::{DirentKey, InodeRecord};
 pub(crate) struct Charges {
     /// The names that files have gained or lost.
     pub(super) file_names: Vec<(InodeNumber, DirentKey)>,
-    /// Whether the command's growth was granted with write leases or is a restore's temporary excess, so that
-    /// quotas do not reject it.
+    /// Whether the command's growth was granted with write leases, saves a rejected change or is a restore's
+    /// temporary excess, so that quotas do not reject it.
     pub(super) is_within_allowance: bool,
     /// The directory of the multipart upload that the command completes, and the size of its parts.
     pub(super) completed_upload: Option<(InodeNumber, u64)>,
@@ -24,7 +24,7 @@ impl Charges {
         }
     }
 
-    /// Lets a restore exceed the quotas temporarily.
+    /// Lets a restore, or the copy of a rejected change, exceed the quotas.
     pub(crate) fn allow_overdraft(&mut self) {
         self.is_within_allowance = true;
     }

@@ -48,6 +48,10 @@ pub(crate) fn require(
             transaction.charges.complete_upload(*upload, *part_bytes);
             transaction.inode(*upload)?.attributes.links > 0
         }
+        Condition::Recovering => {
+            transaction.charges.allow_overdraft();
+            true
+        }
         Condition::Tenure(tenure) => !is_late(transaction, *tenure)?,
         Condition::Version {
             inode,

@@ -184,8 +184,8 @@ fn removed_parts(transaction: &Transaction) -> BTreeMap<InodeNumber, u64> {
 ///
 /// # Errors
 /// [`FsError::QuotaExceeded`] if usage grows and ends up above a limit, unless that growth was admitted under
-/// a write lease or is the temporary excess of a restore. The excess of a confined session is limited. Steps
-/// without a session, such as a recount, are never rejected.
+/// a write lease, saves a rejected change or is the temporary excess of a restore. The excess of a confined
+/// session is limited. Steps without a session, such as a recount, are never rejected.
 pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure> {
     if transaction.writer.summary.quotas.records.is_empty() {
         return Ok(());
