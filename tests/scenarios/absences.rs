@@ -3,12 +3,14 @@
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use quorumfs_fs::WantedLock;
+use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 use quorumfs_proto::{FsError, Operation};
 use quorumfs_tests::Cluster;
 use quorumfs_tests::environment::HANG;
 
 use super::mount::Mount;
-use super::stage::stage;
+use super::stage::{machine_of, stage};
 
 /// Longer than the session timeout.
 const LONG_ABSENCE: Duration = Duration::from_secs(75);
@@ -201,6 +203,60 @@ fn untouched_locks_survive_expiry() {
     let rival = other.run(other.files.open("/database", libc::O_RDWR)).unwrap();
     let waited = other.run(async { tokio::time::timeout(Duration::from_secs(5), rival.lock()).await });
     assert!(waited.is_err(), "the lock still excludes other mounts");
+}
+
+#[test]
+fn tests_and_reads_cost_no_lock() {
+    let sandbox = stage("tested-locks");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    mount.write("database", "old").unwrap();
+    let file = mount.run(mount.files.open("/database", libc::O_RDWR)).unwrap();
+    let (inode, fs) = (other.stat("database").unwrap().inode, &other.files.fs);
+    let viewer = other.run(fs.open(inode, libc::O_RDONLY.into())).unwrap().handle;
+    let wanted = WantedLock {
+        owner: LockOwner::Process(1),
+        range: LockRange::byte(0),
+        mode: LockMode::Shared,
+        process: 1,
+    };
+    let test = || other.run(fs.locks().find_lock(viewer, wanted)).unwrap();
+    mount.run(file.lock()).unwrap();
+    mount.paused(|| {
+        for moment in ["before the eviction", "after it"] {
+            assert_eq!(test().map(|lock| lock.range), Some(LockRange::WHOLE), "{moment}");
+        }
+        std::thread::sleep(LONG_ABSENCE);
+        assert_eq!(test(), None);
+        assert_eq!(other.read("database").unwrap(), b"old");
+        assert_eq!(other.list(""), ["database"]);
+    });
+    mount.run(file.write_bytes(&"new", "new".into())).unwrap();
+    mount.run(file.fsync()).unwrap();
+    assert_eq!(other.read("database").unwrap(), b"new");
+}
+
+#[test]
+fn locks_last_thirty_days() {
+    for (days, expected) in [(29, Ok(())), (31, Err(FsError::Io))] {
+        let sandbox = stage(&format!("holiday-{days}"));
+        let cluster = Cluster::builder(&sandbox).nodes(1).start();
+        let mount = Mount::deferring(&cluster);
+        mount.write("database", "old").unwrap();
+        let file = mount.run(mount.files.open("/database", libc::O_RDWR)).unwrap();
+        mount.run(file.lock()).unwrap();
+        mount.paused(|| {
+            std::thread::sleep(LONG_ABSENCE);
+            for slot in cluster.slots() {
+                machine_of(&cluster, slot).set_clock_error(days * 86_400);
+            }
+            // The leader looks for old sessions once a minute.
+            std::thread::sleep(2 * LONG_ABSENCE);
+        });
+        // This command waits for the new session.
+        mount.mkdir("back").unwrap();
+        assert_eq!(mount.run(file.fsync()), expected, "{days} days");
+    }
 }
 
 #[test]

@@ -361,8 +361,8 @@ impl crate::interface::Cluster for Client {
     /// - [`FsError::TimedOut`]: the outcome is unknown. The mutation is voided in the background before a
     ///   later one of this client is sent.
     /// - [`FsError::Io`]: the client is closed, or the cluster no longer knows the session, so the outcome is
-    ///   unknown. (The cluster remembers an ended session for a day: it reports what the session decided, and
-    ///   what it did not decide is sent again under the next session.)
+    ///   unknown. (The cluster remembers an ended session for a day, and a mount's for 30 days: it reports
+    ///   what the session decided, and what it did not decide is sent again under the next session.)
     /// - [`FsError::ChunkDead`]: nothing was changed, because the chunks belong to an earlier session; create
     ///   them again.
     async fn mutate_covered(

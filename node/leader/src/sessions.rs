@@ -45,6 +45,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const FORGETTING_INTERVAL: Duration = Duration::from_mins(1);
 /// Time for which the results of an ended session are kept, in seconds: a day.
 const RESULTS_KEPT_S: i64 = 24 * 3600;
+/// The same for the results and dormant locks of a mount that may return: longer than a holiday.
+const AWAITED_S: i64 = 30 * RESULTS_KEPT_S;
+/// Maximum number of sessions that are kept for so long. They then need no more space than live ones may.
+const AWAITED_SESSIONS_MAX: usize = SESSIONS_LIVING_MAX;
 /// Maximum number of live sessions; each costs a keep-alive every few seconds.
 const SESSIONS_LIVING_MAX: usize = 4096;
 /// Time within which a running client reconnects. The client's own timeouts for an unresponsive leader are
@@ -430,10 +434,19 @@ impl SessionTracker {
 
     async fn forget_ended_sessions(&self) -> Result<(), Failure> {
         let now = self.context.stamps.now();
-        for (session, record) in self.context.view().sessions()? {
+        let (sessions, awaited) = {
+            let view = self.context.view();
+            (view.sessions()?, view.awaited_sessions(AWAITED_SESSIONS_MAX)?)
+        };
+        for (session, record) in sessions {
+            let kept_s = if awaited.contains(&session) {
+                AWAITED_S
+            } else {
+                RESULTS_KEPT_S
+            };
             if record
                 .ended
-                .is_some_and(|ended| now.seconds - ended.seconds > RESULTS_KEPT_S)
+                .is_some_and(|ended| now.seconds - ended.seconds > kept_s)
             {
                 self.propose_some(LogBody::ForgetSession { session }).await;
             }

@@ -100,9 +100,9 @@ pub enum LogBody {
         /// ID of the session.
         session: SessionId,
     },
-    /// Removes a session's remaining rows a day after it ended. Has no effect on a live session. If more
-    /// pins, holds or locks are left than one step drops, the session stays known and the leader proposes
-    /// this again.
+    /// Removes a session's remaining rows a day after it ended, or 30 days if its mount may return. Has no
+    /// effect on a live session. If more pins, holds or locks are left than one step drops, the session stays
+    /// known and the leader proposes this again.
     #[display("forget session {session}")]
     ForgetSession {
         /// ID of the session.

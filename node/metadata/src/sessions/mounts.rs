@@ -4,12 +4,15 @@
 //! A record outlives the mount's sessions, so that a machine can be fenced after any absence. There are none
 //! below [`level::FAILOVER`](crate::level::FAILOVER), and none for mounts that predate [`MountId`].
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
 use quorumfs_proto::{FsError, MountId, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
-use crate::tables::{Rows as _, SessionRecord, Sessions, rows_of_meta};
+use crate::tables::{LockSessions, Rows as _, SessionRecord, Sessions, rows_of_meta};
 use crate::tokens::TokenId;
 use crate::view::View;
 
@@ -42,13 +45,41 @@ impl AbsentMount {
 impl View {
     /// Returns the mounts that have no live session, including fenced ones.
     pub fn absent_mounts(&self) -> Result<Vec<AbsentMount>, Failure> {
-        let mut mounts = std::collections::BTreeMap::from_iter(self.mount_records()?);
+        let mut mounts = BTreeMap::from_iter(self.mount_records()?);
         for session in self.living_sessions() {
             if let Some(id) = self.identity_of(session)? {
                 mounts.remove(&id);
             }
         }
         Ok(mounts.into_values().collect())
+    }
+
+    /// Returns at most `max` ended sessions whose mounts may still come for their locks and results. The last
+    /// session of every mount has priority over the earlier ones, and then the most recent absence.
+    ///
+    /// A mount with a live session counts too, because it opens that before it asks for either.
+    pub fn awaited_sessions(&self, max: usize) -> Result<BTreeSet<SessionId>, Failure> {
+        let mut ranked = Vec::new();
+        for (session, record) in self.sessions()? {
+            let Some(ended) = record.ended else { continue };
+            let rank = if let Some(id) = MountId::of_description(&record.description) {
+                let mount = self
+                    .get::<AbsentMounts>(&id)?
+                    .filter(|mount| mount.fenced.is_none());
+                mount.and_then(|mount| mount.sessions().position(|own| own == session))
+            } else {
+                // Only its locks show that an older mount may return.
+                let locked = self.collect_keys::<LockSessions>(KeyRange::prefix(&session), 1)?;
+                (!locked.is_empty()).then_some(0)
+            };
+            ranked.extend(rank.map(|rank| (rank, Reverse(ended), session)));
+        }
+        ranked.sort_unstable();
+        Ok(ranked
+            .into_iter()
+            .take(max)
+            .map(|(.., session)| session)
+            .collect())
     }
 
     /// Returns the mount that has or had `session`.

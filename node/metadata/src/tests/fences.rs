@@ -121,3 +121,21 @@ fn records_are_bounded() {
     assert_eq!(absent(&node), [2, 3, 4, 7, 8, 9]);
     assert_eq!(open(&mut node, 2, 11), FENCED);
 }
+
+#[test]
+fn last_sessions_of_mounts_are_awaited_first() {
+    let mut node = Node::at_newest_level(0);
+    for (mount, number) in [(7, 1), (8, 2), (8, 3), (9, 4), (10, 5)] {
+        let session = SessionId(number);
+        open(&mut node, mount, number);
+        node.apply(LogBody::ExpireSession { session });
+    }
+    fence(&mut node, 4);
+    node.apply(LogBody::CloseSession {
+        session: SessionId(5),
+    });
+    open(&mut node, 7, 6);
+    let awaited = |max| Vec::from_iter(node.view().awaited_sessions(max).unwrap());
+    assert_eq!(awaited(9), [1, 2, 3].map(SessionId));
+    assert_eq!(awaited(2), [1, 3].map(SessionId));
+}
