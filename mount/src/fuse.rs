@@ -775,9 +775,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     ) {
         let call = (Verb::FsyncDirectory, request, inode, reply);
         let inode = self.cluster_inode(inode);
+        let caller = self.caller(request);
         self.serve(
             call,
-            move |fs| async move { fs.fsync_directory(inode?).await },
+            move |fs| async move { fs.fsync_directory_for(inode?, || caller.process()).await },
             reply_ok,
         );
     }

@@ -7,6 +7,7 @@ use crate::access::{Access, AclDigest};
 use crate::attributes::Timestamp;
 use crate::chunk::{ChunkBody, Extent, NewChunk};
 use crate::codec;
+use crate::conflict::Seen;
 use crate::durability::{Durability, WriteBackSettings};
 use crate::error::FsError;
 use crate::ids::{InodeNumber, SessionId};
@@ -405,7 +406,7 @@ pub enum Operation {
     /// Like [`Operation::Deferred`], before an operation that removes a name: unlink, rmdir or rename. If the
     /// change is late and an inode is no longer as the sender saw it, the command is rejected with
     /// [`FsError::Stale`]. Returns `Done`.
-    DeferredRemoval {
+    DeferredRemovalV1 {
         /// As for `Deferred`.
         at: Timestamp,
         /// As for `Deferred`.
@@ -533,6 +534,21 @@ pub enum Operation {
     RebindPublicBuckets(Vec<(InodeNumber, InodeNumber)>),
     /// Sets a setting of [`level::SETTINGS`] or later. Returns `Done`.
     ChangeSetting(Setting, u32),
+    /// Like [`Operation::DeferredRemovalV1`], but it can also compare permissions. Returns `Done`.
+    DeferredRemoval {
+        /// As for `Deferred`.
+        at: Timestamp,
+        /// As for `Deferred`.
+        inode: InodeNumber,
+        /// As for `Deferred`.
+        other: Option<InodeNumber>,
+        /// As for `DeferredRemovalV1`.
+        tenure: Tenure,
+        /// The inode that the operation removes or replaces.
+        removed: Option<Box<Seen>>,
+        /// The files that it moves.
+        moved: Vec<SeenState>,
+    },
 }
 
 impl Operation {
@@ -633,7 +649,11 @@ impl Operation {
             Operation::ReserveInodes { count } if !(1..=limits::RESERVED_INODES_MAX).contains(count) => {
                 Err(FsError::InvalidArgument)
             }
-            Operation::DeferredRemoval { seen, .. } if seen.len() > 2 => Err(FsError::InvalidArgument),
+            Operation::DeferredRemoval { moved: seen, .. } | Operation::DeferredRemovalV1 { seen, .. }
+                if seen.len() > 2 =>
+            {
+                Err(FsError::InvalidArgument)
+            }
             Operation::RecordWriteLeases { inodes, new_kinds }
                 if inodes.len() > limits::WRITE_LEASES_MAX || new_kinds.len() > 2 =>
             {

@@ -43,7 +43,7 @@ pub const DURABILITY: u32 = 11;
 /// `Operation::DeferredPermissions`.
 pub const PERMISSIONS: u32 = 12;
 /// Write leases are recorded in the log (`Operation::RecordWriteLeases`, `LogBody::WriteLeases`), and none
-/// are granted below this level. `Operation::DeferredRemoval`, `Operation::DeferredWrite` and
+/// are granted below this level. `Operation::DeferredRemovalV1`, `Operation::DeferredWrite` and
 /// `Operation::SetWriteBack`. Quotas do not reject deferred changes. A new cluster allows deferred appends.
 pub const WRITE_LEASES: u32 = 13;
 /// A new entry may be called `.snapshots` again.
@@ -124,7 +124,8 @@ pub const THEFT: u32 = 31;
 /// `Operation::ChangeSetting`, `Query::Settings` and the `setting` rows of `meta`. The setting
 /// `defer_xattrs`.
 pub const SETTINGS: u32 = 32;
-/// A probe (`Lock::is_probe`) leaves dormant locks as they are. `Condition::Recovering`.
+/// A probe (`Lock::is_probe`) leaves dormant locks as they are. `Condition::Recovering`. A late removal also
+/// compares permissions (`Operation::DeferredRemoval`).
 pub const CONFLICTS: u32 = 33;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = CONFLICTS;

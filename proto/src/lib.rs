@@ -17,6 +17,7 @@ pub mod call;
 pub mod chunk;
 pub mod codec;
 pub mod command;
+pub mod conflict;
 pub mod durability;
 pub mod error;
 pub mod extras;

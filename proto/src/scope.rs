@@ -144,6 +144,7 @@ impl Scope {
             | Operation::DeferredCreation { .. }
             | Operation::DeferredPermissions { .. }
             | Operation::DeferredRemoval { .. }
+            | Operation::DeferredRemovalV1 { .. }
             | Operation::DeferredWrite { .. }
             | Operation::DeferredWriteV1 { .. } => true,
         };

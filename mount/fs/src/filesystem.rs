@@ -42,6 +42,7 @@ use crate::mount::leased::Leases;
 use crate::pages::KernelPages;
 use crate::read::Reads;
 use crate::state::buffer::Scope;
+use crate::write::refresh::{self, Confirmations};
 use crate::write_back::{Holder, RecoveryDirectory, WriteBack};
 use crate::{Cluster, FsOptions, Synchronous};
 
@@ -168,6 +169,18 @@ impl<C: Cluster> Filesystem<C> {
                 !unlinked.is_empty()
             },
         );
+        if takes_leases {
+            tasks
+                .worker("refresh-bases", &Arc::downgrade(&filesystem.mount))
+                .every(refresh::CHECK_INTERVAL)
+                .start_with_state(async |mount: Weak<Mount<C>>, confirmations: &mut Confirmations| {
+                    let Some(mount) = mount.upgrade() else {
+                        return Ok(Step::Done);
+                    };
+                    mount.refresh_bases(confirmations).await;
+                    Ok(Step::Idle)
+                });
+        }
         filesystem
     }
 

@@ -317,6 +317,11 @@ impl<C: Cluster> WriteBack<C> {
         self.reports.lock().sync(inode, Instant::now())
     }
 
+    /// Whether [`Self::report_to_sync`] would fail. This uses up no report.
+    pub(crate) fn has_report(&self, inode: InodeNumber) -> bool {
+        self.reports.lock().is_due(inode, Instant::now())
+    }
+
     /// Returns [`FsError::Io`] if any deferred change was rejected since the last call by somebody who
     /// `may_unmount`.
     pub(crate) fn report_to_unmount(&self, may_unmount: bool) -> Result<(), FsError> {

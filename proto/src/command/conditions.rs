@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Target;
+use crate::conflict::Seen;
 use crate::ids::InodeNumber;
 use crate::lease::Tenure;
 use crate::name::Name;
@@ -98,4 +99,14 @@ pub struct SeenState {
     pub content_version: u64,
     /// Its link count before the operation.
     pub links: u32,
+}
+
+impl From<&SeenState> for Seen {
+    fn from(state: &SeenState) -> Seen {
+        Seen {
+            content_version: Some(state.content_version),
+            links: Some(state.links),
+            ..Seen::unknown(state.inode)
+        }
+    }
 }

@@ -89,9 +89,10 @@ impl Operation {
             Operation::DeferredCreation { inode, .. } | Operation::DeferredAccess { inode, .. } => {
                 it.shown(inode).since(level::TEAMS)
             }
-            Operation::DeferredRemoval { inode, .. } | Operation::DeferredWrite { inode, .. } => {
+            Operation::DeferredRemovalV1 { inode, .. } | Operation::DeferredWrite { inode, .. } => {
                 it.shown(inode).since(level::WRITE_LEASES)
             }
+            Operation::DeferredRemoval { inode, .. } => it.shown(inode).since(level::CONFLICTS),
             // The remaining operations change nothing that leases cover.
             Operation::ReleaseUnlinked { .. } => it,
             Operation::Locks { .. } => it.since(level::LOCKS),
@@ -238,7 +239,10 @@ impl Command {
     pub fn deferred_inodes(&self) -> Vec<InodeNumber> {
         let mut inodes = Vec::new();
         for (held, operation) in self.with_deferred() {
-            if let Operation::Deferred { other, .. } | Operation::DeferredRemoval { other, .. } = operation {
+            if let Operation::Deferred { other, .. }
+            | Operation::DeferredRemovalV1 { other, .. }
+            | Operation::DeferredRemoval { other, .. } = operation
+            {
                 inodes.extend(other);
             } else if let Some(held) = held {
                 inodes.push(held);

@@ -4,14 +4,16 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorumfs_proto::lock::{Lock, LockMode, LockOwner};
 use quorumfs_proto::query::TypedQuery;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Query};
 
 use super::Filesystem;
 use crate::kernel::interrupt::interruptible;
+use crate::mount::Mount;
 use crate::state::tenure::Period;
 use crate::write::validation::unless_rejected;
-use crate::{Cluster, ThreadId};
+use crate::{Cluster, Handle, ThreadId};
 
 /// The start of a request with which the kernel resolves a path.
 pub struct PathStep(Arc<Period>);
@@ -124,6 +126,34 @@ impl<C: Cluster> Filesystem<C> {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether `process` holds an fcntl(2) write lock on a file in `directory` that no conflict affects. It
+    /// then syncs the directory for its own files.
+    pub(super) fn is_database_in(&self, directory: InodeNumber, process: u32) -> bool {
+        let Mount { lock_table, open, .. } = &*self.mount;
+        let is_its_lock = |lock: &Lock| {
+            lock.process == process
+                && lock.mode == LockMode::Exclusive
+                && !matches!(lock.owner, LockOwner::Flock(_))
+        };
+        let is_database = |(handle, inode): (Handle, InodeNumber)| {
+            self.recovery()
+                .name_of(inode)
+                .is_some_and(|(parent, _)| parent == directory)
+                && lock_table
+                    .find(inode)
+                    .is_some_and(|file| file.holders().0.iter().any(is_its_lock))
+                && open.get(handle).is_ok_and(|file| !file.is_fenced())
+                && !open.failures.contains(inode)
+                && !self.write_back.has_report(inode)
+        };
+        // Unknown processes cannot be told apart.
+        process != 0
+            && lock_table
+                .locking_handles(self.cluster().session())
+                .into_iter()
+                .any(is_database)
     }
 
     /// Fails with [`FsError::Io`] if `process` has only fenced write handles of `inode`. FUSE does not say

@@ -455,8 +455,21 @@ impl<C: Cluster> Filesystem<C> {
     /// The error of the commit; [`FsError::Io`] if a deferred change in this directory was rejected, or any
     /// change if it is the mounted directory.
     pub async fn fsync_directory(&self, inode: InodeNumber) -> Result<(), FsError> {
+        self.fsync_directory_for(inode, || 0).await
+    }
+
+    /// Like [`Filesystem::fsync_directory`], for a known `process`. A database in the directory hears nothing
+    /// of other files' conflicts.
+    pub async fn fsync_directory_for(
+        &self,
+        inode: InodeNumber,
+        process: impl FnOnce() -> u32 + Send,
+    ) -> Result<(), FsError> {
         self.write_back.commit_before(inode).await?;
         check_interrupted()?;
+        if self.write_back.has_report(inode) && self.is_database_in(inode, process()) {
+            return Ok(());
+        }
         self.write_back.report_to_sync(inode)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorumfs_proto::lock::LockMode;
-use quorumfs_proto::{FsError, InodeNumber};
+use quorumfs_proto::{FsError, InodeNumber, Timestamp};
 
 use super::{Handle, OpenFile, OpenFiles, SharedInode};
 
@@ -14,6 +14,15 @@ use super::{Handle, OpenFile, OpenFiles, SharedInode};
 pub(crate) enum WriteKind {
     Append,
     Other,
+}
+
+impl<Put> SharedInode<Put> {
+    /// Returns the known change time, unless the file is known to have no name.
+    pub(crate) fn ctime_if_named(&self) -> Option<Timestamp> {
+        let state = self.state.lock();
+        let named = state.committed.as_ref().filter(|known| known.links > 0);
+        named.map(|known| known.ctime)
+    }
 }
 
 impl<Put> OpenFile<Put> {

@@ -5,13 +5,13 @@
 //! tenure ends, before any later attributes arrive, and stays frozen until [`crate::write::validation`] has
 //! compared it. This module does no I/O.
 
+use quorumfs_proto::conflict::Seen;
 use quorumfs_proto::{Attributes, Timestamp};
 
 /// A file as the mount knew it at the end of a tenure.
 #[derive(Clone, Copy, Debug)]
 pub struct Frozen {
-    pub content_version: u64,
-    pub is_named: bool,
+    pub seen: Seen,
     /// Whether its writers were covered by a lock.
     pub was_locked: bool,
     /// The leader's time at its last response in the tenure.
@@ -70,8 +70,7 @@ impl Base {
     /// Freezes the base at `known`, unless it is still frozen from an earlier tenure.
     pub fn freeze(&mut self, known: &Attributes, was_locked: bool, last_contact: Timestamp) {
         self.frozen.get_or_insert(Frozen {
-            content_version: known.content_version,
-            is_named: known.links > 0,
+            seen: Seen::of(known),
             was_locked,
             last_contact,
         });
@@ -90,7 +89,7 @@ impl Base {
     pub fn committed(&mut self, version: u64, changes: u64) {
         match &mut self.frozen {
             // The command was applied before the tenure ended, and only its reply is late.
-            Some(frozen) => frozen.content_version = frozen.content_version.max(version),
+            Some(frozen) => frozen.seen.content_version = frozen.seen.content_version.max(Some(version)),
             None => {
                 self.is_shared |= self
                     .last_own
@@ -104,7 +103,7 @@ impl Base {
     /// before it writes.
     pub fn locked_at(&mut self, version: u64) {
         if let Some(frozen) = &mut self.frozen {
-            frozen.content_version = version;
+            frozen.seen.content_version = Some(version);
         }
     }
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
 use quorumfs_proto::{Attributes, InodeNumber, Timestamp};
@@ -43,7 +44,12 @@ impl Period {
     /// Whether another client has created, changed or moved `found` since the last contact.
     pub(crate) fn is_changed(&self, found: &Attributes) -> bool {
         let state = self.0.lock();
-        found.ctime > state.last_contact && state.own_changes.get(&found.inode) != Some(&found.ctime)
+        let own = state.own_changes.get(&found.inode).copied();
+        let seen = Seen {
+            ctime: own.max(Some(state.last_contact)),
+            ..Seen::unknown(found.inode)
+        };
+        seen.conflicts(&Seen::of(found), Intent::Remove)
     }
 }
 

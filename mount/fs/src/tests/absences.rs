@@ -399,3 +399,58 @@ async fn conflict_spares_unrelated_removals() {
         assert_eq!(one.mount.require_untouched(&[unlink], &began).await, expected);
     }
 }
+
+#[tokio::test]
+async fn earlier_changes_are_no_conflict() {
+    for is_removed in [true, false] {
+        let (cluster, one, other) = with_files().await;
+        open(&one, "log", libc::O_RDWR, SERVICE).await;
+        let table = open(&one, "table", libc::O_RDWR, SERVICE).await;
+        let log = inode(&other, "log").await;
+        if is_removed {
+            other.unlink(ROOT, b"log").await.unwrap();
+        } else {
+            save(&other, "log", b"new").await;
+        }
+        let ctime = other
+            .attributes(log, None)
+            .await
+            .ok()
+            .filter(|_| !is_removed)
+            .map(|found| found.ctime);
+        let known = one.mount.open.find(log).unwrap();
+        let refreshed = async {
+            while known.ctime_if_named() != ctime {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_mins(1), refreshed)
+            .await
+            .unwrap();
+        cluster.evict(1).await;
+        let changes = AttributeChanges {
+            mode: Some(0o600),
+            ..AttributeChanges::default()
+        };
+        let _ = other.set_attributes(log, None, changes).await;
+        write(&one, table, 0, b"x").await;
+        assert_eq!(one.fsync(table).await, Ok(()));
+    }
+}
+
+#[tokio::test]
+async fn database_hears_of_no_other_conflict() {
+    let (cluster, one, other) = with_files().await;
+    let table = open(&one, "table", libc::O_RDWR, SERVICE).await;
+    let log = open(&one, "log", libc::O_RDWR, 8).await;
+    write(&one, log, 0, b"x").await;
+    cluster.evict(1).await;
+    save(&other, "log", b"new").await;
+    assert_eq!(one.fsync(log).await, FENCED);
+    one.locks()
+        .lock(table, exclusive(LockOwner::Process(1)), false)
+        .await
+        .unwrap();
+    let sync = async |process: u32| one.fsync_directory_for(ROOT, || process).await;
+    assert_eq!([sync(SERVICE).await, sync(8).await], [Ok(()), FENCED]);
+}

@@ -215,3 +215,38 @@ async fn unprotected_directory_gets_no_late_files() {
         "secret"
     );
 }
+
+#[tokio::test]
+async fn late_save_keeps_new_permissions() {
+    for change in ["chmod", "acl", "label"] {
+        let (cluster, one, other) = two_mounts();
+        let directory = directory_of(&one, "team").await;
+        let old = save(&one, directory, "pay").await;
+        one.fsync_directory(directory).await.unwrap();
+        one.get_xattr(old, b"user.label").await.unwrap();
+        let new = save(&one, directory, "draft").await;
+        one.rename(directory, b"draft", directory, b"pay", RenameMode::Replace)
+            .await
+            .unwrap();
+        cluster.evict(1).await;
+        match change {
+            "chmod" => chmod(&other, old, 0o600).await,
+            "acl" => set(&other, old, ACCESS, acl_for(101)).await,
+            _ => set(&other, old, b"user.label", "other").await,
+        }
+        let is_conflict = change != "label";
+        assert_eq!(
+            one.fsync_directory(directory).await.is_err(),
+            is_conflict,
+            "{change}"
+        );
+        let found = find(&other, "team/pay").await.unwrap();
+        assert_eq!(found.inode, if is_conflict { old } else { new });
+        if is_conflict {
+            let saved = format!("{}/team/pay", incident(&other).await);
+            for path in ["team/draft", &saved] {
+                assert_eq!(find(&other, path).await.unwrap().mode & 0o077, 0, "{path}");
+            }
+        }
+    }
+}

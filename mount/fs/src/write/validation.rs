@@ -21,6 +21,7 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::{Report, has_time_limit};
 use quorumfs_proto::command::{Condition, NameUse};
+use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query, Timestamp};
 use tokio::sync::RwLockReadGuard;
@@ -28,7 +29,6 @@ use tokio::sync::RwLockReadGuard;
 use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
-use crate::state::base::Frozen;
 use crate::state::tenure::Period;
 use crate::{Cluster, OpenInode, Put};
 
@@ -68,7 +68,7 @@ impl<C: Cluster> Mount<C> {
 
     /// Like [`crate::state::tenure::Tenures::validated`], but also fails in a new session of which no report
     /// has arrived yet.
-    fn validated(&self) -> Result<Option<Tenure>, Tenure> {
+    pub(super) fn validated(&self) -> Result<Option<Tenure>, Tenure> {
         match self.tenures.validated()? {
             Some(tenure) if tenure.session != self.cluster.session() => Err(tenure),
             tenure => Ok(tenure),
@@ -141,26 +141,29 @@ impl<C: Cluster> Mount<C> {
     /// expect.
     async fn if_changed(&self, open_inode: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
         let base = open_inode.state.lock().base.frozen();
-        let is_exposed =
-            base.is_some_and(|base| base.is_named && (!base.was_locked || self.has_lost_lock(&open_inode)));
+        let is_exposed = base.is_some_and(|base| {
+            base.seen.links > Some(0) && (!base.was_locked || self.has_lost_lock(&open_inode))
+        });
         if !is_exposed || self.leases.lock().queue.creates(open_inode.inode) {
             return Ok(None);
         }
         let found = unless_rejected(self.cluster.ask(Query::attributes(open_inode.inode)).await)?;
-        let is_changed = match found.filter(|found| found.links > 0) {
-            Some(found) => {
-                let state = open_inode.state.lock();
-                // An idle handle does not hear of the writes that other clients make while the mount is in
-                // contact.
-                let is_newer = |base: Frozen| {
-                    base.content_version != found.content_version
-                        && (!state.is_clean() || found.ctime > base.last_contact)
-                };
-                !state.base.is_shared() && state.base.frozen().is_some_and(is_newer)
-            }
-            // This mount may have removed the file itself, and then forgotten a closed one.
-            None => !self.unlinked.holds(open_inode.inode) && self.open.find(open_inode.inode).is_some(),
-        };
+        let is_removed = found.as_ref().is_none_or(|found| found.links == 0);
+        // This mount may have removed the file itself, and then forgotten a closed one.
+        if is_removed && (self.unlinked.holds(open_inode.inode) || self.open.find(open_inode.inode).is_none())
+        {
+            return Ok(None);
+        }
+        let is_changed = found.is_none_or(|found| {
+            let state = open_inode.state.lock();
+            state.base.frozen().is_some_and(|base| {
+                // With very many idle files, the refresh of a base may lag.
+                let is_recent = !state.is_clean() || found.ctime > base.last_contact;
+                base.seen.conflicts(&Seen::of(&found), Intent::Write)
+                    && is_recent
+                    && (is_removed || !state.base.is_shared())
+            })
+        });
         Ok(is_changed.then_some(open_inode.inode))
     }
 

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, NewKind, RenameMode, SeenState, Target};
+use quorumfs_proto::conflict::Seen;
 use quorumfs_proto::extras::{Extras, XATTRS_MAX};
 use quorumfs_proto::lease::WriteTerms;
 use quorumfs_proto::name::CAPABILITY;
@@ -102,6 +103,7 @@ pub(super) fn predict(
         }
         _ => None,
     };
+    let removed_state = removed.and_then(|removed| prediction.seen_before(removed));
     let before = prediction
         .inodes
         .iter()
@@ -121,7 +123,7 @@ pub(super) fn predict(
                     default_acl,
                 },
                 (_, Some(seen)) => Operation::DeferredAccess { at, inode, seen },
-                _ => prediction.statement(operation, inode, other, &seen),
+                _ => prediction.statement(operation, inode, other, &seen, removed_state),
             },
             operation.clone(),
         ],
@@ -272,6 +274,22 @@ impl Prediction<'_> {
         Ok(existed)
     }
 
+    /// Returns what was known of `inode` before the operation, which removes it.
+    fn seen_before(&mut self, inode: InodeNumber) -> Option<Seen> {
+        let seen = Seen::of(self.load(inode).ok()?.before.as_ref()?);
+        // A pending direct change by this mount would look like a conflict.
+        if self.known.changing.announced.contains(&inode) {
+            return Some(Seen { ctime: None, ..seen });
+        }
+        Some(Seen {
+            // The ACLs may not be cached, and a removal is not worth a query.
+            access: Access::of(self, inode).ok(),
+            // Queued writes will set the change time, too.
+            ctime: seen.ctime.max(Some(self.known.now)),
+            ..seen
+        })
+    }
+
     /// Returns the marker that tells the cluster what the prediction assumed. `inode` and `other` come from
     /// the predicted result. `seen` is the prior state of the inodes that must be unchanged if the operation
     /// arrives after an eviction.
@@ -281,6 +299,7 @@ impl Prediction<'_> {
         inode: InodeNumber,
         other: Option<InodeNumber>,
         seen: &[&Attributes],
+        removed: Option<Seen>,
     ) -> Operation {
         let at = self.known.now;
         if !seen.is_empty() {
@@ -289,12 +308,24 @@ impl Prediction<'_> {
                 content_version: seen.content_version,
                 links: seen.links,
             };
+            let tenure = self.known.terms.tenure;
+            if self.known.terms.level < level::CONFLICTS {
+                return Operation::DeferredRemovalV1 {
+                    at,
+                    inode,
+                    other,
+                    tenure,
+                    seen: seen.iter().map(state).collect(),
+                };
+            }
+            let is_moved = |seen: &&&Attributes| removed.is_none_or(|removed| removed.inode != seen.inode);
             return Operation::DeferredRemoval {
                 at,
                 inode,
                 other,
-                tenure: self.known.terms.tenure,
-                seen: seen.iter().map(state).collect(),
+                tenure,
+                removed: removed.map(Box::new),
+                moved: seen.iter().filter(is_moved).map(state).collect(),
             };
         }
         if let Operation::SetAttributes { changes, .. } = operation

@@ -17,9 +17,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorumfs_proto::command::{NameUse, NewKind};
+use quorumfs_proto::command::{AttributeChanges, NameUse, NewKind, Target};
+use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::rules::xattrs::Access;
-use quorumfs_proto::{AclKind, Command, FileKind, FsError, InodeNumber, Operation, Query, XattrName};
+use quorumfs_proto::{
+    AclKind, Attributes, Command, FileKind, FsError, InodeNumber, Operation, Query, XattrName,
+};
 
 use super::WriteBack;
 use super::recovery::Recovery;
@@ -174,6 +177,9 @@ impl<C: Cluster> WriteBack<C> {
             }
             _ => None,
         };
+        if let Some(occupant) = &occupant {
+            self.protect_replacement(change, occupant).await?;
+        }
         let stored_as = match (place, operation) {
             // With `durability=close` the file is not closed yet, and its close fails.
             _ if self.mount.options.durability == Durability::Close => None,
@@ -229,6 +235,50 @@ impl<C: Cluster> WriteBack<C> {
             );
         }
         Ok(())
+    }
+
+    /// Makes the file that `change` was to put in the place of `occupant` private, if the occupant's
+    /// permissions may have changed. `sed -i` has copied the old ones to it, and it keeps its old name.
+    async fn protect_replacement(&self, change: &Change, occupant: &Attributes) -> Result<(), FsError> {
+        let Operation::DeferredRemoval {
+            removed: Some(seen), ..
+        } = &change.operations[0]
+        else {
+            return Ok(());
+        };
+        let now = Seen {
+            access: Some(self.access_of(occupant).await?),
+            ..Seen::of(occupant)
+        };
+        if seen.conflicts(&now, Intent::SetAccess)
+            && let Some(file) =
+                unless_rejected(self.mount.cluster.ask(Query::attributes(change.subject)).await)?
+            && file.kind == FileKind::File
+        {
+            let changes = AttributeChanges {
+                mode: Some(file.mode & 0o700),
+                ..AttributeChanges::default()
+            };
+            let inode = Target::Inode(file.inode);
+            let protect = Command::single(Operation::SetAttributes { inode, changes });
+            unless_rejected(self.mount.leases.send_command(protect, &[], 0).await)?;
+        }
+        Ok(())
+    }
+
+    async fn access_of(&self, found: &Attributes) -> Result<Access, FsError> {
+        let acl = async |kind: AclKind| {
+            unless_rejected(
+                self.mount
+                    .cluster
+                    .ask(Query::xattr(found.inode, kind.name()))
+                    .await,
+            )
+        };
+        Ok(Access::new(
+            found,
+            &[acl(AclKind::Access).await?, acl(AclKind::Default).await?],
+        ))
     }
 
     /// Reports a committed change if it landed in a diverted directory, and thus not at the path that the
@@ -494,11 +544,7 @@ impl<C: Cluster> WriteBack<C> {
                 _ => false,
             });
         }
-        let acls = [
-            xattr(AclKind::Access.name()).await?,
-            xattr(AclKind::Default.name()).await?,
-        ];
-        let access = Some(Access::new(&now, &acls));
+        let access = Some(self.access_of(&now).await?);
         let leads_there = |change: &Change| {
             change.access == access
                 && change

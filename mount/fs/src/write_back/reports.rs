@@ -53,6 +53,12 @@ impl Reports {
         self.has_unreported.set(true);
     }
 
+    /// Whether a sync of `inode` would fail.
+    pub(super) fn is_due(&self, inode: InodeNumber, now: Instant) -> bool {
+        let found = self.affected.get(&inode);
+        found.is_some_and(|(until, is_reported)| !is_reported || now < *until)
+    }
+
     /// Returns the result of a sync of `inode`.
     pub(super) fn sync(&mut self, inode: InodeNumber, now: Instant) -> Result<(), FsError> {
         match self.affected.get_mut(&inode) {

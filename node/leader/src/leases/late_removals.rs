@@ -178,6 +178,9 @@ fn removed_late(view: &View, session: SessionId, command: &Command) -> Result<Ve
             [
                 Operation::DeferredRemoval {
                     inode, other, tenure, ..
+                }
+                | Operation::DeferredRemovalV1 {
+                    inode, other, tenure, ..
                 },
                 _,
             ] => (*inode, *other, *tenure),

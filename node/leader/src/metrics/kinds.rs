@@ -161,6 +161,7 @@ impl OperationKind {
             | Operation::DeferredCreation { .. }
             | Operation::DeferredPermissions { .. }
             | Operation::DeferredRemoval { .. }
+            | Operation::DeferredRemovalV1 { .. }
             | Operation::DeferredWrite { .. }
             | Operation::RecordWriteLeases { .. }
             | Operation::Require(_) => {

@@ -2,6 +2,7 @@
 //! on this module.
 
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::conflict::Intent;
 use quorumfs_proto::rules::Rows as _;
 use quorumfs_proto::rules::names::directory;
 use quorumfs_proto::rules::xattrs::{AclDigest, acl, apply_inheritance};
@@ -138,7 +139,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         Operation::DeferredAccess { at, inode, seen } => {
             begin_deferred_access(transaction, *at, *inode, *seen)
         }
-        Operation::DeferredRemoval {
+        Operation::DeferredRemovalV1 {
             at,
             inode,
             other,
@@ -147,7 +148,25 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         } => {
             if is_late(transaction, *tenure)? {
                 seen.iter()
-                    .try_for_each(|seen| require_unchanged(transaction, seen))?;
+                    .try_for_each(|seen| require_unchanged(transaction, &seen.into(), Intent::Move))?;
+            }
+            begin_deferred(transaction, *at, *inode, *other)
+        }
+        Operation::DeferredRemoval {
+            at,
+            inode,
+            other,
+            tenure,
+            removed,
+            moved,
+        } => {
+            if is_late(transaction, *tenure)? {
+                removed
+                    .iter()
+                    .try_for_each(|seen| require_unchanged(transaction, seen, Intent::Remove))?;
+                moved
+                    .iter()
+                    .try_for_each(|seen| require_unchanged(transaction, &seen.into(), Intent::Move))?;
             }
             begin_deferred(transaction, *at, *inode, *other)
         }

@@ -266,7 +266,7 @@ pub(crate) struct Loaded {
     pub(crate) record: InodeRecord,
     pub(super) state: LoadedState,
     /// Its ctime before the mutation.
-    ctime_before: Timestamp,
+    pub(crate) ctime_before: Timestamp,
     /// Its content version before the mutation.
     pub(crate) version_before: u64,
     pub(crate) charge: InodeCharge,

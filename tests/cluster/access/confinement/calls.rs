@@ -271,12 +271,23 @@ pub fn changes(session: SessionId, tree: Tree, content_version: u64) -> Vec<Comm
         privileges,
     }]);
     commands.push(vec![
-        Operation::DeferredRemoval {
+        Operation::DeferredRemovalV1 {
             at,
             inode: tree.file,
             other: None,
             tenure,
             seen: Vec::new(),
+        },
+        unlink("file"),
+    ]);
+    commands.push(vec![
+        Operation::DeferredRemoval {
+            at,
+            inode: tree.file,
+            other: None,
+            tenure,
+            removed: Some(Box::new(quorumfs_proto::conflict::Seen::unknown(tree.file))),
+            moved: Vec::new(),
         },
         unlink("file"),
     ]);

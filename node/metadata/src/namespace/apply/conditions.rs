@@ -8,7 +8,7 @@ use quorumfs_proto::{FsError, OperationResult};
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
 use crate::locks::paths::require_unlocked;
-use crate::sessions::apply::deferred::is_late;
+use crate::sessions::apply::deferred::{is_late, require_content_version};
 
 pub(crate) fn require(
     transaction: &mut Transaction,
@@ -56,7 +56,7 @@ pub(crate) fn require(
         Condition::Version {
             inode,
             content_version,
-        } => transaction.inode(*inode)?.attributes.content_version == *content_version,
+        } => return require_content_version(transaction, *inode, *content_version),
         Condition::Unlocked { path, change, tokens } => {
             require_unlocked(transaction, path, *change, tokens)?;
             true

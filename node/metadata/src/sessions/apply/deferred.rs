@@ -4,7 +4,7 @@
 //! eviction, another session may have changed the same inodes. A deferred operation must then fail instead of
 //! destroying that session's work.
 
-use quorumfs_proto::command::SeenState;
+use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::rules::attributes::valid_time;
 use quorumfs_proto::rules::xattrs::{Access, AclDigest};
@@ -60,9 +60,15 @@ pub(crate) fn begin_deferred_access(
     inode: InodeNumber,
     seen: Access,
 ) -> Result<OperationResult, Failure> {
-    if Access::of(transaction, inode)? != seen {
-        return Err(FsError::Stale.into());
-    }
+    let with = |access: Access| Seen {
+        access: Some(access),
+        ..Seen::unknown(inode)
+    };
+    require_no_conflict(
+        &with(seen),
+        &with(Access::of(transaction, inode)?),
+        Intent::SetAccess,
+    )?;
     begin_deferred(transaction, at, inode, None)
 }
 
@@ -80,39 +86,43 @@ pub(crate) fn begin_deferred_permissions(
     }
 }
 
-/// Applies [`Operation::DeferredWriteV1`].
+/// Applies [`Operation::DeferredWriteV1`] and [`quorumfs_proto::command::Condition::Version`].
 pub(crate) fn require_content_version(
     transaction: &mut Transaction,
     inode: InodeNumber,
     version: u64,
 ) -> Result<OperationResult, Failure> {
-    match transaction.inode(inode)?.attributes.content_version == version {
-        true => Ok(OperationResult::Done),
-        false => Err(FsError::Stale.into()),
-    }
+    let now = Seen::of(&transaction.inode(inode)?.attributes);
+    let seen = Seen {
+        content_version: Some(version),
+        ..Seen::unknown(inode)
+    };
+    require_no_conflict(&seen, &now, Intent::Write).map(|()| OperationResult::Done)
 }
 
-/// Checks a condition of a late [`Operation::DeferredRemoval`].
-pub(crate) fn require_unchanged(transaction: &mut Transaction, seen: &SeenState) -> Result<(), Failure> {
+/// Checks an inode that a late [`Operation::DeferredRemoval`] removes or moves.
+pub(crate) fn require_unchanged(
+    transaction: &mut Transaction,
+    seen: &Seen,
+    intent: Intent,
+) -> Result<(), Failure> {
     let loaded = transaction.load(seen.inode)?;
-    let Attributes {
-        kind,
-        content_version,
-        links,
-        ..
-    } = loaded.record.attributes;
+    if loaded.is_new() {
+        return Ok(());
+    }
+    let mut now = Seen {
+        ctime: Some(loaded.ctime_before),
+        ..Seen::of(&loaded.record.attributes)
+    };
     // A mount can predict a directory's version, but not a file's, which depends on how many writes commit
     // its data.
-    let version = if kind == FileKind::Directory {
-        content_version
-    } else {
-        loaded.version_before
-    };
-    if loaded.is_new() || (version, links) == (seen.content_version, seen.links) {
-        Ok(())
-    } else {
-        Err(FsError::Stale.into())
+    if loaded.record.attributes.kind != FileKind::Directory {
+        now.content_version = Some(loaded.version_before);
     }
+    if seen.access.is_some() {
+        now.access = Some(Access::of(transaction, seen.inode)?);
+    }
+    require_no_conflict(seen, &now, intent)
 }
 
 /// Applies [`Operation::DeferredWrite`].
@@ -127,10 +137,26 @@ pub(crate) fn require_unwritten(
         return Ok(OperationResult::Done);
     }
     let loaded = transaction.load(inode)?;
-    if is_named && !loaded.is_new() && !loaded.charge.was_linked() {
-        return Err(FsError::Stale.into());
+    // The command itself may have removed the name.
+    let had_name = loaded.is_new() || loaded.charge.was_linked();
+    let now = Seen {
+        links: Some(had_name.into()),
+        ..Seen::of(&transaction.inode(inode)?.attributes)
+    };
+    let seen = Seen {
+        content_version: Some(version),
+        links: Some(is_named.into()),
+        ..Seen::unknown(inode)
+    };
+    require_no_conflict(&seen, &now, Intent::Write).map(|()| OperationResult::Done)
+}
+
+fn require_no_conflict(seen: &Seen, now: &Seen, intent: Intent) -> Result<(), Failure> {
+    if seen.conflicts(now, intent) {
+        Err(FsError::Stale.into())
+    } else {
+        Ok(())
     }
-    require_content_version(transaction, inode, version)
 }
 
 /// Whether the sender has lost the write leases of `tenure`.
