@@ -1,5 +1,5 @@
 //! Path-based calls on a mount's real filesystem code. This module replaces the kernel and the FUSE adapter,
-//! and caches nothing.
+//! and caches nothing. Every change is recorded in the [`history`], and every error goes to the [`judge`].
 //!
 //! The calls that move data return boxed futures, so that they are compiled here and not again, unoptimized,
 //! in the scenarios.
@@ -13,8 +13,9 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture, ready};
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
 use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags};
+use quorumfs_machines::elapsed;
 use quorumfs_proto::command::{
-    AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode, XattrMode,
+    AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode, SetTime, XattrMode,
 };
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::XATTR_VALUE_BYTES_MAX;
@@ -26,6 +27,8 @@ use quorumfs_runtime::Tasks;
 pub use self::open_file::File;
 use crate::calls::call;
 use crate::content;
+use crate::history::{self, Act};
+use crate::judge::{self, Subject};
 use crate::processes::{self, restartable};
 use crate::risk::{Risk, next_sequence};
 
@@ -144,8 +147,11 @@ impl Mount {
     }
 
     pub async fn unmount(&self) -> Outcome {
-        let flushed = call("umount".to_owned(), self.fs.flush_all().boxed_local()).await;
+        let flushed = self
+            .call("umount", "", Subject::Unmount, self.fs.flush_all())
+            .await;
         self.client.close().await;
+        history::note_unmount(self.risk);
         flushed
     }
 
@@ -166,6 +172,20 @@ impl Mount {
         Ok(inode)
     }
 
+    /// Makes a call, and has its result judged.
+    pub(crate) async fn call<T: std::fmt::Debug>(
+        &self,
+        verb: &str,
+        path: &str,
+        subject: Subject,
+        work: impl Future<Output = Outcome<T>>,
+    ) -> Outcome<T> {
+        let began = elapsed();
+        let outcome = call(format!("{verb} {path}"), work.boxed_local()).await;
+        judge::check(self.risk, verb, path, subject, began, outcome.as_ref().err());
+        outcome
+    }
+
     /// Makes a call on a name in a directory.
     async fn at<T: std::fmt::Debug>(
         &self,
@@ -174,11 +194,8 @@ impl Mount {
         work: impl AsyncFnOnce(InodeNumber, &[u8]) -> Outcome<T>,
     ) -> Outcome<T> {
         let (parent, name) = path.rsplit_once('/').expect("paths begin with a slash");
-        call(
-            format!("{verb} {path}"),
-            async { work(self.walk(parent).await?, name.as_bytes()).await }.boxed_local(),
-        )
-        .await
+        let work = async { work(self.walk(parent).await?, name.as_bytes()).await };
+        self.call(verb, path, Subject::Name, work).await
     }
 
     /// Makes a call on an inode.
@@ -188,11 +205,24 @@ impl Mount {
         path: &str,
         work: impl AsyncFnOnce(InodeNumber) -> Outcome<T>,
     ) -> Outcome<T> {
-        call(
-            format!("{verb} {path}"),
-            async { work(self.walk(path).await?).await }.boxed_local(),
-        )
-        .await
+        let work = async { work(self.walk(path).await?).await };
+        self.call(verb, path, Subject::Name, work).await
+    }
+
+    /// Makes a call that changes an inode.
+    pub(crate) async fn change(
+        &self,
+        verb: &str,
+        act: Act,
+        path: &str,
+        work: impl AsyncFnOnce(InodeNumber) -> Outcome,
+    ) -> Outcome {
+        let entry = history::begin(self.risk, act, path);
+        let work = async |inode| {
+            entry.found(inode);
+            work(inode).await
+        };
+        entry.returned(self.on(verb, path, work).await)
     }
 
     pub async fn stat<T: std::fmt::Debug>(&self, path: &str, field: fn(Attributes) -> T) -> Outcome<T> {
@@ -207,7 +237,7 @@ impl Mount {
             uid: Some(uid),
             ..AttributeChanges::default()
         };
-        self.on(&format!("chown {uid}"), path, async |inode| {
+        self.change(&format!("chown {uid}"), Act::Permissions, path, async |inode| {
             self.fs.set_attributes(inode, None, changes).await.map(drop)
         })
         .await
@@ -218,7 +248,18 @@ impl Mount {
             mode: Some(mode),
             ..AttributeChanges::default()
         };
-        self.on(&format!("chmod {mode}"), path, async |inode| {
+        self.change(&format!("chmod {mode}"), Act::Permissions, path, async |inode| {
+            self.fs.set_attributes(inode, None, changes).await.map(drop)
+        })
+        .await
+    }
+
+    pub async fn touch(&self, path: &str) -> Outcome {
+        let changes = AttributeChanges {
+            mtime: Some(SetTime::Now),
+            ..AttributeChanges::default()
+        };
+        self.change("touch", Act::Times, path, async |inode| {
             self.fs.set_attributes(inode, None, changes).await.map(drop)
         })
         .await
@@ -257,11 +298,12 @@ impl Mount {
             uid: 0,
             gid: 0,
         };
-        self.at("mkdir", path, async |parent, name| {
+        let entry = history::begin(self.risk, Act::Create, path);
+        let making = self.at("mkdir", path, async |parent, name| {
             self.require_free(parent, name).await?;
             self.fs.make_node(parent, name, new, 0, &[]).await.map(drop)
-        })
-        .await
+        });
+        entry.returned(making.await)
     }
 
     /// Creates the directory `path` unless the name exists. Its parent must exist.
@@ -274,20 +316,28 @@ impl Mount {
 
     /// Removes a file or an empty directory.
     pub async fn remove(&self, path: &str) -> Outcome {
-        self.at("remove", path, async |parent, name| {
-            match self.fs.lookup(parent, name).await?.kind {
+        let entry = history::begin(self.risk, Act::Remove, path);
+        let removing = self.at("remove", path, async |parent, name| {
+            let found = self.fs.lookup(parent, name).await?;
+            entry.found(found.inode);
+            match found.kind {
                 quorumfs_proto::FileKind::Directory => self.fs.remove_directory(parent, name).await,
                 _ => self.fs.unlink(parent, name).await,
             }
-        })
-        .await
+        });
+        entry.returned(removing.await)
     }
 
     pub async fn rename(&self, from: &str, to: &str) -> Outcome {
         let (from_parent, from_name) = from.rsplit_once('/').expect("paths begin with a slash");
-        self.at(&format!("rename {from}"), to, async |parent, name| {
-            self.walk(from).await?;
-            let _either = self.require_free(parent, name).await;
+        let moved = history::begin(self.risk, Act::Move, from);
+        let replaced = history::begin(self.risk, Act::Remove, to);
+        let verb = format!("rename {from}");
+        let renaming = self.at(&verb, to, async |parent, name| {
+            moved.found(self.walk(from).await?);
+            if let Ok(found) = self.fs.lookup(parent, name).await {
+                replaced.found(found.inode);
+            }
             self.fs
                 .rename(
                     self.walk(from_parent).await?,
@@ -298,25 +348,30 @@ impl Mount {
                 )
                 .await
                 .map(drop)
-        })
-        .await
+        });
+        moved.returned(replaced.returned(renaming.await))
     }
 
     pub async fn link(&self, inode: InodeNumber, to: &str) -> Outcome {
-        self.at(&format!("link {inode:?} as"), to, async |parent, name| {
-            self.require_free(parent, name).await?;
-            self.fs.link(inode, parent, name).await.map(drop)
-        })
-        .await
+        let (parent, name) = to.rsplit_once('/').expect("paths begin with a slash");
+        let entry = history::begin(self.risk, Act::Create, to).found(inode);
+        let linking = async {
+            let parent = self.walk(parent).await?;
+            self.require_free(parent, name.as_bytes()).await?;
+            self.fs.link(inode, parent, name.as_bytes()).await.map(drop)
+        };
+        let verb = format!("link {inode:?} as");
+        entry.returned(self.call(&verb, to, Subject::Link(inode), linking).await)
     }
 
     pub async fn sync_directory(&self, path: &str) -> Outcome {
         let began = next_sequence();
-        self.on("fsync", path, async |directory| {
-            self.fs.fsync_directory(directory).await
-        })
-        .await
-        .inspect(|()| self.risk.note_sync(began))
+        let began_at = elapsed();
+        let syncing = async { self.fs.fsync_directory(self.walk(path).await?).await };
+        self.call("fsync", path, Subject::Directory, syncing).await?;
+        self.risk.note_sync(began);
+        history::note_sync(self.risk, None, began_at);
+        Ok(())
     }
 
     pub async fn list(&self, path: &str) -> Outcome<Vec<String>> {
@@ -353,7 +408,21 @@ impl Mount {
 
     /// Opens a file, which the caller must close. O_EXCL creates it.
     pub async fn open(&self, path: &str, flags: i32) -> Outcome<File<'_>> {
-        File::new(self, path, self.open_handle(path, flags).await?)
+        let opened = elapsed();
+        let begin = |act| history::begin(self.risk, act, path);
+        let created = (flags & libc::O_EXCL != 0).then(|| begin(Act::Create));
+        let kept = (flags & libc::O_ACCMODE != libc::O_RDONLY).then(|| begin(Act::Open));
+        let handle = self.open_handle(path, flags).await;
+        let mut file = handle.and_then(|handle| File::new(self, path, handle, opened, kept));
+        for entry in created.into_iter().chain(kept) {
+            file = entry.returned(file).inspect(|file| {
+                entry.found(file.inode);
+            });
+        }
+        if let (Err(_), Some(entry)) = (&file, kept) {
+            entry.end();
+        }
+        file
     }
 
     async fn open_handle(&self, path: &str, flags: i32) -> Outcome<Handle> {
@@ -412,7 +481,7 @@ impl Mount {
                     let copying =
                         self.fs
                             .copy_range((source.handle, range), (copy.handle, offset), Privileges::Keep);
-                    match copy.call("copy to", copying).await {
+                    match copy.change("copy to", Act::Write, copying).await {
                         // The kernel reads and writes a short remainder.
                         Err(FsError::NotSupported) if offset > 0 => {
                             let rest = source.bytes().await?.split_off(offset as usize);

@@ -6,6 +6,8 @@
 //! final state, and panic on a violation. Each run has its own process ([`seeds`]), whose output is its
 //! [`trace`]. Two seeds in five change and destroy unequal [`hardware`] instead. Both kinds use any subset of
 //! the [`features`], and are compared with the ground [`truth`]. With `--days`, a run is a [`year`] of use.
+//! In a few seeds, a mount only leaves and [`returns`]. There and in random runs, the [`judge`] requires a
+//! cause for every error.
 //!
 //! # Mutation testing
 //!
@@ -63,6 +65,8 @@ mod faults;
 mod features;
 pub mod files;
 mod hardware;
+mod history;
+mod judge;
 mod linearizable;
 mod mounts;
 pub mod nodes;
@@ -70,6 +74,7 @@ mod plan;
 mod processes;
 mod programs;
 pub mod random_run;
+mod returns;
 pub mod risk;
 mod seeds;
 pub mod time;
@@ -137,6 +142,9 @@ pub fn run() -> ExitCode {
         Some(days) => year::run(days),
         None if arguments.hardware || rand::random_bool(0.4) => {
             time::block_on(hardware::run(arguments.with, arguments.no_deferring))
+        }
+        None if rand::random_bool(0.1) => {
+            time::block_on(returns::run(arguments.with, arguments.no_deferring))
         }
         None => time::block_on(random_run::run(arguments.with, arguments.no_deferring)),
     });

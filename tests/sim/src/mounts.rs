@@ -67,6 +67,7 @@ impl Mounts {
         for (machine, durability) in self.machines.iter().zip(&self.plan.mounts) {
             if !machine.has_process() {
                 let risk = Risk::new(*durability == Durability::Fsync);
+                risk.note_start(elapsed());
                 self.risks.lock().entry(*machine).or_default().push(risk);
                 machine.start(move || block_on(self.work(*durability, risk)));
             }
@@ -179,7 +180,8 @@ impl Mounts {
         );
     }
 
-    /// Calls must block rather than fail, except where `node/docs/semantics.md` allows an error.
+    /// Calls must block rather than fail, except where `node/docs/semantics.md` allows an error. The
+    /// [`crate::judge`] has already found a cause for each EIO and ESTALE; this limits them by workload.
     fn require_excuse(&self, mount: &Mount, program: &dyn Program, outcome: Outcome) {
         let risk = mount.risk;
         let is_excused = match outcome {
@@ -189,7 +191,6 @@ impl Mounts {
                 (risk.may_be_evicted() && !mount.is_strict() && program.may_be_rejected())
                     || (risk.may_be_evicted() && program.may_conflict() && outcome == Err(FsError::Io))
                     || (risk.may_have_lost_session() && program.needs_session())
-                    || risk.was_away_for_a_day()
             }
             Err(_) => false,
         };

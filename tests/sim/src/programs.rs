@@ -17,8 +17,8 @@ mod races;
 mod register;
 mod saves;
 pub mod service;
-mod survivors;
-mod teams;
+pub mod survivors;
+pub mod teams;
 mod turns;
 mod walks;
 

@@ -24,12 +24,13 @@ use crate::plan::{Fault, Plan, one_of};
 use crate::programs::Program;
 use crate::programs::service::Service;
 pub use crate::programs::service::{Action, Script};
+use crate::programs::survivors::judge_recovered;
 use crate::risk::EVICTION_TIME;
 use crate::time::{block_on, sleep_ms, sleep_up_to};
 use crate::trace::tell_fault;
 use crate::truth::site::{Equipment, Site};
 use crate::truth::{self, oracle, user};
-use crate::{checkers, cues, processes, programs};
+use crate::{checkers, cues, history, processes, programs};
 
 /// Maximum pause of a call while one node fails (P6).
 pub const FAILOVER_PAUSE: Duration = Duration::from_secs(3);
@@ -66,6 +67,7 @@ pub fn run_service(script: Script, durability: Durability, moves: bool) {
 
 async fn execute(plan: &'static Plan, programs: &'static [Box<dyn Program>]) {
     processes::enable();
+    history::enable();
     plan.set_limits();
     let nodes = Nodes::prepare(SLOTS, plan.founders, 1, || plan.some_hardware());
     let site = Site::start(nodes, &<[Equipment; SLOTS]>::default(), plan.layout, plan.flags());
@@ -109,6 +111,7 @@ async fn course(plan: &'static Plan, programs: &'static [Box<dyn Program>], site
 
     let mount = Mount::new(nodes.addresses(), Durability::Close).await;
     user::read_all(site, &mount).await;
+    judge_recovered(&mount).await?;
     for program in programs {
         program.check_result(&mount).await?;
     }

@@ -17,17 +17,32 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
 
 use crate::trace::tell_fault;
 
 /// The cluster evicts a mount that makes no progress for this long.
 pub const EVICTION_TIME: Duration = Duration::from_secs(15);
 /// A mount whose link has healed may stay silent for this long: TCP retransmits at intervals of up to 3.2 s.
-const RECOVERY_TIME: Duration = Duration::from_secs(4);
+pub const RECOVERY_TIME: Duration = Duration::from_secs(4);
 /// Covers the time from a mount's last message to the start of an outage, and clocks that run at different
 /// rates.
 const MARGIN: Duration = Duration::from_secs(2);
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+/// A mount that is in contact learns of a change to one of its open files within this time.
+pub const NOTICE_TIME: Duration = Duration::from_millis(KEEP_ALIVE_INTERVAL_MS).saturating_add(MARGIN);
+
+/// An outage that may have ended a mount's tenure.
+#[derive(Clone, Copy, Debug)]
+pub struct Absence {
+    /// The mount has had the time to learn of all earlier changes.
+    pub since: Duration,
+    /// The time by which its connections have recovered.
+    pub reachable_at: Duration,
+    pub ends_session: bool,
+    /// Whether an administrator has ended the session.
+    pub is_fence: bool,
+}
 
 /// Orders events that happen at the same simulated time.
 pub fn next_sequence() -> u64 {
@@ -46,6 +61,9 @@ struct State {
     /// The maximum time for which the cluster may not have heard from the mount.
     silence_max: Duration,
     was_away_for_a_day: bool,
+    /// The start of any further absence.
+    informed_until: Duration,
+    absences: Vec<Absence>,
 }
 
 /// The faults that have struck one mount process.
@@ -75,11 +93,37 @@ impl Risk {
             _ => now,
         };
         state.outage = Some((start, now));
-        state.silence_max = state.silence_max.max(now - start + RECOVERY_TIME + MARGIN);
+        let silence = now - start + RECOVERY_TIME + MARGIN;
+        state.silence_max = state.silence_max.max(silence);
+        // An outage prolongs an absence from which the mount has not recovered.
+        let earlier = state.absences.pop_if(|last| last.reachable_at >= now);
+        if earlier.is_some() || silence >= EVICTION_TIME {
+            let absence = Absence {
+                since: state.informed_until,
+                reachable_at: now + RECOVERY_TIME,
+                ends_session: silence >= SESSION_TIMEOUT || earlier.is_some_and(|last| last.ends_session),
+                is_fence: earlier.is_some_and(|last| last.is_fence),
+            };
+            state.absences.push(absence);
+        }
         drop(state);
         if !was_evictable && self.may_be_evicted() {
             tell_fault("a mount has been away for so long that it may be evicted");
         }
+    }
+
+    /// Records that the mount knows all changes up to `time`, because it starts then.
+    pub fn note_start(&self, time: Duration) {
+        self.state.lock().informed_until = time;
+    }
+
+    /// Records that neither the mount nor the cluster has had a fault for the [`NOTICE_TIME`] before `now`.
+    pub fn note_contact(&self, now: Duration) {
+        self.state.lock().informed_until = now - NOTICE_TIME;
+    }
+
+    pub fn absences(&self) -> Vec<Absence> {
+        self.state.lock().absences.clone()
     }
 
     pub fn note_crash(&self) {
@@ -87,9 +131,16 @@ impl Risk {
     }
 
     /// Records that an administrator is about to end the session, which has the consequences of its expiry.
-    pub fn note_end_of_session(&self) {
+    pub fn note_end_of_session(&self, now: Duration) {
         let mut state = self.state.lock();
         state.silence_max = state.silence_max.max(SESSION_TIMEOUT);
+        let absence = Absence {
+            since: state.informed_until,
+            reachable_at: now + RECOVERY_TIME,
+            ends_session: true,
+            is_fence: true,
+        };
+        state.absences.push(absence);
     }
 
     pub fn note_day_away(&self) {
@@ -127,8 +178,7 @@ impl Risk {
         self.state.lock().silence_max >= SESSION_TIMEOUT
     }
 
-    /// Whether the cluster may have forgotten the results of the mount's calls in flight, which then fail
-    /// with EIO.
+    /// Whether the mount's own timeouts may have expired.
     pub fn was_away_for_a_day(&self) -> bool {
         self.state.lock().was_away_for_a_day
     }

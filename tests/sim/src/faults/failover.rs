@@ -92,7 +92,7 @@ async fn maybe_strike_node(faults: &Faults<'_>) {
 /// Does what `quorumfs mounts evict` does.
 async fn evict(nodes: &Nodes, owner: Owner) {
     tell_fault(format_args!("the session {} is evicted", owner.session));
-    owner.risk.note_end_of_session();
+    owner.risk.note_end_of_session(elapsed());
     let path = format!("/mounts/{:x}", owner.session.0);
     wait_until("a mount is evicted", async || {
         let node = one_of(&nodes.members());

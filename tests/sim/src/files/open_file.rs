@@ -1,9 +1,10 @@
 //! The calls on an open file. Each successful `fsync` is checked: the file must still extend to the end of
 //! the data that was written.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::LocalBoxFuture;
@@ -16,6 +17,8 @@ use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 
 use super::{Mount, Mounted, Outcome};
 use crate::calls::{blocking_call, call, note_commit};
+use crate::history::{self, Act, Entry};
+use crate::judge::{self, Subject};
 use crate::risk::{Risk, next_sequence};
 use crate::{content, processes};
 
@@ -26,19 +29,30 @@ pub struct File<'a> {
     fs: &'a Arc<Mounted>,
     risk: &'static Risk,
     path: String,
-    inode: InodeNumber,
+    pub(super) inode: InodeNumber,
+    opened: Duration,
+    /// The records that last until the file is closed.
+    entries: RefCell<Vec<Entry>>,
     pub(crate) handle: Handle,
     /// The end of the data that was written at an offset since the last `fsync`.
     written_to: Cell<u64>,
 }
 
 impl<'a> File<'a> {
-    pub(super) fn new(mount: &'a Mount, path: &str, handle: Handle) -> Outcome<File<'a>> {
+    pub(super) fn new(
+        mount: &'a Mount,
+        path: &str,
+        handle: Handle,
+        opened: Duration,
+        entry: Option<Entry>,
+    ) -> Outcome<File<'a>> {
         Ok(File {
             fs: &mount.fs,
             risk: mount.risk,
             path: path.to_owned(),
             inode: mount.fs.known_attributes(handle)?.inode,
+            opened,
+            entries: Vec::from_iter(entry).into(),
             handle,
             written_to: Cell::default(),
         })
@@ -51,13 +65,48 @@ impl<'a> File<'a> {
         }
     }
 
-    pub(super) async fn call<T: std::fmt::Debug>(
+    /// Has the result of a call judged.
+    async fn judged<T>(&self, verb: &str, work: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+        let began = elapsed();
+        let outcome = work.await;
+        let subject = Subject::Handle {
+            inode: self.inode,
+            opened: self.opened,
+            reports: matches!(verb, "fsync" | "close" | "a child closes"),
+        };
+        judge::check(
+            self.risk,
+            verb,
+            &self.path,
+            subject,
+            began,
+            outcome.as_ref().err(),
+        );
+        outcome
+    }
+
+    fn begin(&self, act: Act) -> Entry {
+        history::begin(self.risk, act, &self.path).found(self.inode)
+    }
+
+    pub(super) async fn change<T: std::fmt::Debug>(
+        &self,
+        verb: &str,
+        act: Act,
+        work: impl Future<Output = Outcome<T>>,
+    ) -> Outcome<T> {
+        let entry = self.begin(act);
+        entry.returned(self.call(verb, work).await)
+    }
+
+    async fn call<T: std::fmt::Debug>(
         &self,
         verb: &str,
         work: impl Future<Output = Outcome<T>>,
     ) -> Outcome<T> {
         let began = elapsed();
-        let result = call(format!("{verb} {}", self.path), work.boxed_local()).await;
+        let calling = call(format!("{verb} {}", self.path), work.boxed_local());
+        let result = self.judged(verb, calling).await;
         if verb != "read" && elapsed() > began {
             note_commit();
         }
@@ -90,8 +139,12 @@ impl<'a> File<'a> {
     /// Writes back pages of a shared mapping.
     pub async fn write_pages(&self, offset: usize, bytes: Bytes) -> Outcome {
         let writing = self.fs.write_pages(self.handle, offset as u64, bytes);
-        self.call(&format!("write pages at {offset} to"), writing.map_ok(drop))
-            .await
+        self.change(
+            &format!("write pages at {offset} to"),
+            Act::Write,
+            writing.map_ok(drop),
+        )
+        .await
     }
 
     pub async fn append(&self, value: u32, length: usize) -> Outcome {
@@ -117,7 +170,9 @@ impl<'a> File<'a> {
             let writing = self
                 .fs
                 .write(self.handle, at, bytes, Privileges::Keep, Transfer::default());
-            let length = self.call(&format!("write {what} to"), writing).await?;
+            let length = self
+                .change(&format!("write {what} to"), Act::Write, writing)
+                .await?;
             if let WritePosition::At(offset) = at {
                 self.written_to.update(|end| end.max(offset + u64::from(length)));
             }
@@ -137,9 +192,10 @@ impl<'a> File<'a> {
 
     pub fn read_at(&self, offset: usize, length: usize) -> LocalBoxFuture<'_, Outcome<Bytes>> {
         Box::pin(async move {
-            self.fs
-                .read(self.handle, offset as u64, length as u32, Transfer::default())
-                .await
+            let reading = self
+                .fs
+                .read(self.handle, offset as u64, length as u32, Transfer::default());
+            self.judged("read", reading).await
         })
     }
 
@@ -169,8 +225,9 @@ impl<'a> File<'a> {
             ..AttributeChanges::default()
         };
         self.allow_truncation();
-        self.call(
+        self.change(
             &format!("truncate to {size}"),
+            Act::Truncate,
             self.fs.set_attributes(self.inode, handle, changes).map_ok(drop),
         )
         .await
@@ -187,7 +244,9 @@ impl<'a> File<'a> {
             clears: false,
             extends: true,
         };
-        self.fs.allocate(self.handle, range, how, Privileges::Keep).await
+        let entry = self.begin(Act::Write);
+        let reserving = self.fs.allocate(self.handle, range, how, Privileges::Keep);
+        entry.returned(self.judged("reserve space in", reserving).await)
     }
 
     pub async fn punch_hole(&self, offset: u64, length: u64) -> Outcome {
@@ -198,14 +257,17 @@ impl<'a> File<'a> {
         let punching = self
             .fs
             .allocate(self.handle, FileRange { offset, length }, how, Privileges::Keep);
-        self.call(&format!("punch a hole at {offset} in"), punching).await
+        self.change(&format!("punch a hole at {offset} in"), Act::Write, punching)
+            .await
     }
 
     pub fn fsync(&self) -> LocalBoxFuture<'_, Outcome> {
         Box::pin(async move {
             self.let_child_exit().await;
             let (began, written_to) = (next_sequence(), self.written_to.take());
+            let began_at = elapsed();
             self.call("fsync", self.fs.fsync(self.handle)).await?;
+            history::note_sync(self.risk, Some(self.inode), began_at);
             self.risk.note_sync(began);
             let size = self.fs.known_attributes(self.handle)?.size;
             assert!(
@@ -217,15 +279,36 @@ impl<'a> File<'a> {
         })
     }
 
-    pub async fn lock(&self) -> Outcome {
-        let wanted = WantedLock {
-            owner: LockOwner::Flock(self.handle),
-            range: LockRange::WHOLE,
-            mode: LockMode::Exclusive,
-            process: processes::current_id(),
-        };
+    async fn take_lock(&self, act: Act, owner: LockOwner) -> Outcome {
+        let wanted = whole_file(owner);
+        self.entries.borrow_mut().push(self.begin(act));
         let lock = || self.fs.locks().lock(self.handle, wanted, true).boxed_local();
-        blocking_call(&format!("lock {}", self.path), processes::restartable(&lock)).await?;
+        let what = format!("lock {}", self.path);
+        self.judged("lock", blocking_call(&what, processes::restartable(&lock)))
+            .await
+    }
+
+    /// Takes an `fcntl` write lock, which the caller must release before it closes the file.
+    pub async fn lock_records(&self) -> Outcome {
+        self.take_lock(Act::RecordLock, this_process()).await
+    }
+
+    pub async fn unlock_records(&self) -> Outcome {
+        let unlocking = self
+            .fs
+            .locks()
+            .unlock(self.handle, this_process(), LockRange::WHOLE);
+        self.call("unlock", unlocking).await
+    }
+
+    /// Calls F_GETLK.
+    pub async fn test_lock(&self) -> Outcome {
+        let testing = self.fs.locks().find_lock(self.handle, whole_file(this_process()));
+        self.call("test the locks of", testing).await.map(drop)
+    }
+
+    pub async fn lock(&self) -> Outcome {
+        self.take_lock(Act::Flock, LockOwner::Flock(self.handle)).await?;
         processes::note_locked(self.inode, self.risk, self.handle);
         Ok(())
     }
@@ -244,12 +327,27 @@ impl<'a> File<'a> {
     pub async fn close(self) -> Outcome {
         self.let_child_exit().await;
         processes::note_unlocking(self.inode, self.risk, self.handle);
-        self.call("close", async {
+        let closing = self.call("close", async {
             self.fs
                 .flush(self.handle)
                 .await
                 .and(self.fs.release(self.handle).await)
-        })
-        .await
+        });
+        let closed = closing.await;
+        self.entries.take().into_iter().for_each(Entry::end);
+        closed
+    }
+}
+
+fn this_process() -> LockOwner {
+    LockOwner::Process(processes::current_id().into())
+}
+
+fn whole_file(owner: LockOwner) -> WantedLock {
+    WantedLock {
+        owner,
+        range: LockRange::WHOLE,
+        mode: LockMode::Exclusive,
+        process: processes::current_id(),
     }
 }

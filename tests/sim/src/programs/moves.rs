@@ -227,7 +227,7 @@ impl Moves {
             let written = self.write_sources(mount).await;
             // Nothing conflicts with new files in a new directory, so not even an eviction may fail them.
             assert!(
-                !matches!(written, Err(FsError::Io | FsError::Stale)) || mount.risk.was_away_for_a_day(),
+                !matches!(written, Err(FsError::Io | FsError::Stale)),
                 "P6: an unrelated new file in {PATH} got {:?}",
                 written.err()
             );

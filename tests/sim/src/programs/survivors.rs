@@ -13,6 +13,7 @@ use quorumfs_proto::{FileKind, FsError};
 use super::images::{self, Images};
 use super::service;
 use crate::files::{Mount, Outcome};
+use crate::judge;
 use crate::risk::Receipt;
 
 /// The directory in which mounts save files whose deferred commit was rejected.
@@ -42,6 +43,26 @@ pub async fn values_in_trees(mount: &Mount, mut pending: Vec<String>) -> Outcome
         }
     }
     Ok(values)
+}
+
+/// Requires a cause for each file in the recovery directory.
+pub async fn judge_recovered(mount: &Mount) -> Outcome {
+    let mut pending = vec![RECOVERED.to_owned()];
+    while let Some(path) = pending.pop() {
+        match mount.stat(&path, |found| found.kind).await {
+            Ok(FileKind::Directory) => {
+                let names = mount.list(&path).await?;
+                pending.extend(names.iter().map(|name| format!("{path}/{name}")));
+            }
+            Ok(_) => {
+                let original = path.splitn(4, '/').nth(3).expect("each incident has a directory");
+                judge::check_recovered(&format!("/{original}"));
+            }
+            Err(FsError::NotFound) if path == RECOVERED => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 struct Claim {

@@ -12,6 +12,7 @@ use super::{Program, Work};
 use crate::bursts;
 use crate::content::unique;
 use crate::files::{Mount, Outcome};
+use crate::history::Act;
 use crate::time::sleep_up_to;
 
 const PATH: &str = "/teams";
@@ -34,7 +35,7 @@ pub fn group_of(acl: &[u8]) -> u32 {
 impl Mount {
     pub async fn set_xattr(&self, path: &str, name: &[u8], value: Bytes) -> Outcome {
         let set = async |inode| self.fs.set_xattr(inode, name, value, XattrMode::Set).await;
-        self.on("setxattr", path, set).await
+        self.change("setxattr", Act::Permissions, path, set).await
     }
 
     pub async fn xattr(&self, path: &str, name: &[u8]) -> Outcome<Bytes> {

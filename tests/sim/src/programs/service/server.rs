@@ -21,6 +21,8 @@ use crate::bursts;
 use crate::calls::call;
 use crate::content::{self, unique};
 use crate::files::{File, Mount, Outcome};
+use crate::history::{self, Act};
+use crate::judge::Subject;
 use crate::plan::one_of;
 use crate::programs::Work;
 use crate::time::{sleep_ms, sleep_up_to};
@@ -324,7 +326,10 @@ impl Server<'_> {
                 .await
                 .map(drop)
         };
-        let renaming = call(format!("rename {new} {MANIFEST}"), renaming);
+        let renaming = async {
+            let moved = history::begin(mount.risk, Act::Move, &new);
+            moved.returned(self.take_manifest(&format!("rename {new}"), renaming).await)
+        };
         self.change(MANIFEST, 0..1, value, Box::pin(renaming)).await
     }
 
@@ -339,12 +344,18 @@ impl Server<'_> {
         }
         let directory = mount.stat(PATH, |found| found.inode).await?;
         let removing = async { mount.fs.unlink(directory, name_of(MANIFEST)).await };
-        let removing = call(format!("remove {MANIFEST}"), removing);
+        let removing = self.take_manifest("remove", removing);
         match self.change(MANIFEST, 0..1, NOTHING, Box::pin(removing)).await {
             // The rename that made the name has been rejected since the lookup.
             Err(FsError::NotFound) if self.service.may_fail(mount.risk) => Ok(()),
             removed => removed,
         }
+    }
+
+    /// Makes a call that removes or replaces the manifest.
+    async fn take_manifest(&self, verb: &str, work: impl Future<Output = Outcome>) -> Outcome {
+        let entry = history::begin(self.mount.risk, Act::Remove, MANIFEST);
+        entry.returned(self.mount.call(verb, MANIFEST, Subject::Name, work).await)
     }
 
     async fn sync(&self, path: &str) -> Outcome {
