@@ -72,7 +72,7 @@ pub fn check(
     };
     assert!(
         alarm.has_cause(&history),
-        "P6: false alarm: {verb} {path} got {error:?} at {:.3?}, with the absences {:.1?}",
+        "P6: false alarm: {verb} {path} got {error:?} at {:.3?}, with the absences {:?}",
         elapsed(),
         risk.absences()
     );

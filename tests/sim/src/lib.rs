@@ -108,6 +108,9 @@ struct Arguments {
     /// Simulate changes and losses of members, disks and zones with every seed, instead of two in five
     #[arg(long, conflicts_with = "days")]
     hardware: bool,
+    /// Simulate the absence and return of one mount with every seed, instead of one in 17
+    #[arg(long, conflicts_with_all = ["days", "hardware"])]
+    returns: bool,
     /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all
     /// lines
     #[arg(long, value_name = "TEXT")]
@@ -140,6 +143,7 @@ pub fn run() -> ExitCode {
     quorumfs_metadata::simulation::check_invariants_in_audits();
     quorumfs_machines::simulate(arguments.seed, move || match arguments.days {
         Some(days) => year::run(days),
+        None if arguments.returns => time::block_on(returns::run(arguments.with, arguments.no_deferring)),
         None if arguments.hardware || rand::random_bool(0.4) => {
             time::block_on(hardware::run(arguments.with, arguments.no_deferring))
         }
