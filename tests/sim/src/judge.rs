@@ -159,7 +159,7 @@ impl<'a> Verdict<'a> {
         let (own, others): (Vec<_>, Vec<_>) = history
             .records
             .iter()
-            .filter(|record| !record.is_void && record.began <= end && record.ended >= absence.since)
+            .filter(|record| !record.is_void && record.began < end && record.ended >= absence.since)
             .partition(|record| record.is_of(risk));
         let (mut affected, mut spared): (Vec<_>, Vec<_>) = own
             .into_iter()
@@ -204,7 +204,7 @@ impl Alarm<'_> {
 
     fn follows_from(&self, history: &History, verdict: &Verdict<'_>) -> bool {
         let is_in_use = |record: &Record| {
-            self.began <= verdict.end || (!record.act.is_change() && record.ended >= self.began)
+            self.began < verdict.end || (!record.act.is_change() && record.ended >= self.began)
         };
         let is_database = self.subject == Subject::Directory && self.syncs_for_database(history, verdict);
         verdict.affected.iter().any(|record| {
@@ -218,7 +218,7 @@ impl Alarm<'_> {
                     opened,
                     reports,
                 } => {
-                    (is_own && opened <= verdict.end)
+                    (is_own && opened < verdict.end)
                         || (record.concerns(self.path, Some(inode)) && (reports || is_in_use(record)))
                 }
                 Subject::Unmount => true,

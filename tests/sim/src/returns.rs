@@ -33,8 +33,8 @@ const LENGTH_BYTES: usize = 100;
 const BALLAST: &str = "/ballast";
 /// A run that takes this long is hung.
 const RUN_MS_MAX: u64 = 600_000;
-/// The nodes notice within this time that days have passed.
-const AGEING_MS: u64 = 6_000;
+/// The leader looks for old sessions once a minute.
+const AGEING_MS: u64 = 65_000;
 
 /// What the desk does to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
