@@ -231,7 +231,7 @@ impl Draft {
     }
 
     /// Renames the entry to `place`, where nothing may exist.
-    pub fn add(mut self, place: &Path) -> io::Result<()> {
+    pub fn publish(mut self, place: &Path) -> io::Result<()> {
         match rustix::fs::renameat_with(CWD, self.place(), CWD, place, RenameFlags::NOREPLACE) {
             // NFS and many FUSE filesystems lack the flag.
             Err(Errno::INVAL | Errno::NOSYS) if place.symlink_metadata().is_err() => {

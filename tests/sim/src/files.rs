@@ -21,7 +21,7 @@ use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::XATTR_VALUE_BYTES_MAX;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::Snapshot;
-use quorumfs_proto::{Attributes, FsError, InodeNumber, Query, Reply, SessionId};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, MountId, Query, Reply, SessionId};
 use quorumfs_runtime::Tasks;
 
 pub use self::open_file::File;
@@ -109,6 +109,12 @@ impl Mount {
             let options = ClientOptions {
                 addresses,
                 token,
+                // With an identity, the cluster awaits the mount's return for 30 days.
+                description: if history::get().is_some() {
+                    MountId(rand::random()).describe("simulation", "0", 1)
+                } else {
+                    String::new()
+                },
                 connect_timeout: Duration::from_secs(600),
                 tasks: tasks.clone(),
                 ..ClientOptions::default()
@@ -367,7 +373,11 @@ impl Mount {
     pub async fn sync_directory(&self, path: &str) -> Outcome {
         let began = next_sequence();
         let began_at = elapsed();
-        let syncing = async { self.fs.fsync_directory(self.walk(path).await?).await };
+        let syncing = async {
+            self.fs
+                .fsync_directory_for(self.walk(path).await?, crate::processes::current_id)
+                .await
+        };
         self.call("fsync", path, Subject::Directory, syncing).await?;
         self.risk.note_sync(began);
         history::note_sync(self.risk, None, began_at);

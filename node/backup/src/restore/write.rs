@@ -100,7 +100,10 @@ impl<'a, 'b> Writer<'a, 'b> {
             let synced = File::open(self.target.root.entry().path()).map(|root| sync(&root));
             // A directory that this user cannot read gives no descriptor for its filesystem.
             synced
-                .unwrap_or_else(|_| Ok(rustix::fs::sync()))
+                .unwrap_or_else(|_| {
+                    rustix::fs::sync();
+                    Ok(())
+                })
                 .context("cannot write the restored files")?;
         }
         Ok(())
@@ -319,7 +322,7 @@ impl<'a, 'b> Writer<'a, 'b> {
             _ => None,
         };
         match &old {
-            None => draft.add(&place)?,
+            None => draft.publish(&place)?,
             Some(old) => {
                 self.target.require_saved(&path, old)?;
                 if old.is_dir() {
@@ -484,7 +487,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         let file = File::options().write(true).open(entry.path())?;
         // If the result does not fit either, this fails, and the file stays as it was.
         file.set_len(record.version.size)?;
-        file.set_permissions(Permissions::from_mode(0))?;
+        file.set_permissions(Permissions::from_mode(0o000))?;
         copy_ranges(&new, &file, std::slice::from_ref(&(0..record.version.size)))?;
         metadata::set(&record.details, &entry)?;
         file.sync_all()?;
