@@ -492,7 +492,21 @@ impl Judge<'_> {
                 }
             }
             Event::Rival => {
-                let other = self.any_request(request.is_local, event, live);
+                // A file would go into a directory that the first restore has created at its target.
+                let mut either = live.clone();
+                either.extend(
+                    request
+                        .selected
+                        .clone()
+                        .into_iter()
+                        .filter(|(_, entry)| entry.is_directory()),
+                );
+                either.extend(
+                    live.clone()
+                        .into_iter()
+                        .filter(|(_, entry)| matches!(entry.data, Data::Symlink(_))),
+                );
+                let other = self.any_request(request.is_local, event, &either);
                 let mut second = self.start(&other.arguments, None);
                 if one_in(&mut self.random, 2) {
                     second.wait(PAUSE_MAX, || false);
