@@ -544,10 +544,8 @@ pub enum Operation {
         other: Option<InodeNumber>,
         /// As for `DeferredRemovalV1`.
         tenure: Tenure,
-        /// The inode that the operation removes or replaces.
-        removed: Option<Box<Seen>>,
-        /// The files that it moves.
-        moved: Vec<SeenState>,
+        /// The inode that the operation removes or replaces, and the files that it moves.
+        seen: Vec<Seen>,
     },
 }
 
@@ -649,11 +647,8 @@ impl Operation {
             Operation::ReserveInodes { count } if !(1..=limits::RESERVED_INODES_MAX).contains(count) => {
                 Err(FsError::InvalidArgument)
             }
-            Operation::DeferredRemoval { moved: seen, .. } | Operation::DeferredRemovalV1 { seen, .. }
-                if seen.len() > 2 =>
-            {
-                Err(FsError::InvalidArgument)
-            }
+            Operation::DeferredRemovalV1 { seen, .. } if seen.len() > 2 => Err(FsError::InvalidArgument),
+            Operation::DeferredRemoval { seen, .. } if seen.len() > 2 => Err(FsError::InvalidArgument),
             Operation::RecordWriteLeases { inodes, new_kinds }
                 if inodes.len() > limits::WRITE_LEASES_MAX || new_kinds.len() > 2 =>
             {

@@ -31,9 +31,8 @@ pub struct Seen {
 pub enum Intent {
     /// Write to it. That conflicts with a write and with its removal.
     Write,
-    /// Give it another name. That conflicts with a write and with another number of links.
-    Move,
-    /// Remove or replace it. That also conflicts with a change of its permissions.
+    /// Remove, replace or move it. That conflicts with a write, and a change of its links or permissions.
+    /// A move counts because editors save by moving the old file aside.
     Remove,
     /// Change its permissions. That conflicts only with another such change.
     SetAccess,
@@ -74,7 +73,6 @@ impl Seen {
         let has_other_access = self.access.map_or(is_newer, |seen| now.access != Some(seen));
         match intent {
             Intent::Write => is_written || is_removed,
-            Intent::Move => is_written || is_relinked,
             Intent::Remove => is_written || is_relinked || has_other_access,
             Intent::SetAccess => has_other_access,
         }
@@ -83,7 +81,7 @@ impl Seen {
 
 #[cfg(test)]
 mod tests {
-    use super::Intent::{Move, Remove, SetAccess, Write};
+    use super::Intent::{Remove, SetAccess, Write};
     use super::*;
 
     fn state(content_version: u64, links: u32, mode: u16, ctime_ns: i64) -> Seen {
@@ -103,7 +101,7 @@ mod tests {
     }
 
     fn conflicting(seen: Seen, now: Seen) -> Vec<Intent> {
-        let all = [Write, Move, Remove, SetAccess].into_iter();
+        let all = [Write, Remove, SetAccess].into_iter();
         all.filter(|intent| seen.conflicts(&now, *intent)).collect()
     }
 
@@ -111,9 +109,9 @@ mod tests {
     fn each_change_has_its_conflicts() {
         let seen = state(1, 1, 0o644, 1);
         assert_eq!(conflicting(seen, state(1, 1, 0o644, 2)), []);
-        assert_eq!(conflicting(seen, state(2, 1, 0o644, 2)), [Write, Move, Remove]);
-        assert_eq!(conflicting(seen, state(1, 0, 0o644, 2)), [Write, Move, Remove]);
-        assert_eq!(conflicting(seen, state(1, 2, 0o644, 2)), [Move, Remove]);
+        assert_eq!(conflicting(seen, state(2, 1, 0o644, 2)), [Write, Remove]);
+        assert_eq!(conflicting(seen, state(1, 0, 0o644, 2)), [Write, Remove]);
+        assert_eq!(conflicting(seen, state(1, 2, 0o644, 2)), [Remove]);
         assert_eq!(conflicting(seen, state(1, 1, 0o600, 2)), [Remove, SetAccess]);
     }
 

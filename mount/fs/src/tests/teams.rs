@@ -250,3 +250,19 @@ async fn late_save_keeps_new_permissions() {
         }
     }
 }
+
+#[tokio::test]
+async fn late_backup_keeps_new_permissions() {
+    let (cluster, one, other) = two_mounts();
+    let directory = directory_of(&one, "team").await;
+    let old = save(&one, directory, "pay").await;
+    one.fsync_directory(directory).await.unwrap();
+    one.rename(directory, b"pay", directory, b"pay~", RenameMode::Replace)
+        .await
+        .unwrap();
+    save(&one, directory, "pay").await;
+    cluster.evict(1).await;
+    chmod(&other, old, 0o600).await;
+    assert_eq!(one.fsync_directory(directory).await, Err(FsError::Io));
+    assert_eq!(find(&other, "team/pay").await.unwrap().inode, old);
+}

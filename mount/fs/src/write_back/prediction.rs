@@ -103,15 +103,15 @@ pub(super) fn predict(
         }
         _ => None,
     };
-    let removed_state = removed.and_then(|removed| prediction.seen_before(removed));
     let before = prediction
         .inodes
         .iter()
-        .filter_map(|loaded| loaded.before.as_ref());
+        .filter_map(|loaded| loaded.before.clone());
     let is_moved_file = |before: &Attributes| {
         matches!(operation, Operation::Rename { .. }) && before.kind != FileKind::Directory
     };
     let seen = Vec::from_iter(before.filter(|before| Some(before.inode) == removed || is_moved_file(before)));
+    let states = Vec::from_iter(seen.iter().map(|before| prediction.state_of(before)));
     let files = seen.iter().filter(|seen| seen.kind != FileKind::Directory);
     let at = prediction.known.now;
     let mut change = Change {
@@ -123,7 +123,7 @@ pub(super) fn predict(
                     default_acl,
                 },
                 (_, Some(seen)) => Operation::DeferredAccess { at, inode, seen },
-                _ => prediction.statement(operation, inode, other, &seen, removed_state),
+                _ => prediction.statement(operation, inode, other, &seen, states),
             },
             operation.clone(),
         ],
@@ -274,20 +274,20 @@ impl Prediction<'_> {
         Ok(existed)
     }
 
-    /// Returns what was known of `inode` before the operation, which removes it.
-    fn seen_before(&mut self, inode: InodeNumber) -> Option<Seen> {
-        let seen = Seen::of(self.load(inode).ok()?.before.as_ref()?);
+    /// Returns what was known of an inode `before` the operation, which removes or moves it.
+    fn state_of(&mut self, before: &Attributes) -> Seen {
+        let (inode, seen) = (before.inode, Seen::of(before));
         // A pending direct change by this mount would look like a conflict.
         if self.known.changing.announced.contains(&inode) {
-            return Some(Seen { ctime: None, ..seen });
+            return Seen { ctime: None, ..seen };
         }
-        Some(Seen {
+        Seen {
             // The ACLs may not be cached, and a removal is not worth a query.
             access: Access::of(self, inode).ok(),
             // Queued writes will set the change time, too.
             ctime: seen.ctime.max(Some(self.known.now)),
             ..seen
-        })
+        }
     }
 
     /// Returns the marker that tells the cluster what the prediction assumed. `inode` and `other` come from
@@ -298,12 +298,12 @@ impl Prediction<'_> {
         operation: &Operation,
         inode: InodeNumber,
         other: Option<InodeNumber>,
-        seen: &[&Attributes],
-        removed: Option<Seen>,
+        seen: &[Attributes],
+        states: Vec<Seen>,
     ) -> Operation {
         let at = self.known.now;
         if !seen.is_empty() {
-            let state = |seen: &&Attributes| SeenState {
+            let state = |seen: &Attributes| SeenState {
                 inode: seen.inode,
                 content_version: seen.content_version,
                 links: seen.links,
@@ -318,14 +318,12 @@ impl Prediction<'_> {
                     seen: seen.iter().map(state).collect(),
                 };
             }
-            let is_moved = |seen: &&&Attributes| removed.is_none_or(|removed| removed.inode != seen.inode);
             return Operation::DeferredRemoval {
                 at,
                 inode,
                 other,
                 tenure,
-                removed: removed.map(Box::new),
-                moved: seen.iter().filter(is_moved).map(state).collect(),
+                seen: states,
             };
         }
         if let Operation::SetAttributes { changes, .. } = operation

@@ -240,10 +240,10 @@ impl<C: Cluster> WriteBack<C> {
     /// Makes the file that `change` was to put in the place of `occupant` private, if the occupant's
     /// permissions may have changed. `sed -i` has copied the old ones to it, and it keeps its old name.
     async fn protect_replacement(&self, change: &Change, occupant: &Attributes) -> Result<(), FsError> {
-        let Operation::DeferredRemoval {
-            removed: Some(seen), ..
-        } = &change.operations[0]
-        else {
+        let Operation::DeferredRemoval { seen, .. } = &change.operations[0] else {
+            return Ok(());
+        };
+        let Some(seen) = seen.iter().find(|seen| Some(seen.inode) == change.removed) else {
             return Ok(());
         };
         let now = Seen {

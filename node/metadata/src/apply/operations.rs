@@ -2,7 +2,6 @@
 //! on this module.
 
 use quorumfs_proto::call::Mutation;
-use quorumfs_proto::conflict::Intent;
 use quorumfs_proto::rules::Rows as _;
 use quorumfs_proto::rules::names::directory;
 use quorumfs_proto::rules::xattrs::{AclDigest, acl, apply_inheritance};
@@ -148,7 +147,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         } => {
             if is_late(transaction, *tenure)? {
                 seen.iter()
-                    .try_for_each(|seen| require_unchanged(transaction, &seen.into(), Intent::Move))?;
+                    .try_for_each(|seen| require_unchanged(transaction, &seen.into()))?;
             }
             begin_deferred(transaction, *at, *inode, *other)
         }
@@ -157,16 +156,11 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             inode,
             other,
             tenure,
-            removed,
-            moved,
+            seen,
         } => {
             if is_late(transaction, *tenure)? {
-                removed
-                    .iter()
-                    .try_for_each(|seen| require_unchanged(transaction, seen, Intent::Remove))?;
-                moved
-                    .iter()
-                    .try_for_each(|seen| require_unchanged(transaction, &seen.into(), Intent::Move))?;
+                seen.iter()
+                    .try_for_each(|seen| require_unchanged(transaction, seen))?;
             }
             begin_deferred(transaction, *at, *inode, *other)
         }

@@ -286,8 +286,7 @@ pub fn changes(session: SessionId, tree: Tree, content_version: u64) -> Vec<Comm
             inode: tree.file,
             other: None,
             tenure,
-            removed: Some(Box::new(quorumfs_proto::conflict::Seen::unknown(tree.file))),
-            moved: Vec::new(),
+            seen: vec![quorumfs_proto::conflict::Seen::unknown(tree.file)],
         },
         unlink("file"),
     ]);

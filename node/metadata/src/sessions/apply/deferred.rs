@@ -101,11 +101,7 @@ pub(crate) fn require_content_version(
 }
 
 /// Checks an inode that a late [`Operation::DeferredRemoval`] removes or moves.
-pub(crate) fn require_unchanged(
-    transaction: &mut Transaction,
-    seen: &Seen,
-    intent: Intent,
-) -> Result<(), Failure> {
+pub(crate) fn require_unchanged(transaction: &mut Transaction, seen: &Seen) -> Result<(), Failure> {
     let loaded = transaction.load(seen.inode)?;
     if loaded.is_new() {
         return Ok(());
@@ -122,7 +118,7 @@ pub(crate) fn require_unchanged(
     if seen.access.is_some() {
         now.access = Some(Access::of(transaction, seen.inode)?);
     }
-    require_no_conflict(seen, &now, intent)
+    require_no_conflict(seen, &now, Intent::Remove)
 }
 
 /// Applies [`Operation::DeferredWrite`].
