@@ -266,3 +266,23 @@ async fn late_backup_keeps_new_permissions() {
     assert_eq!(one.fsync_directory(directory).await, Err(FsError::Io));
     assert_eq!(find(&other, "team/pay").await.unwrap().inode, old);
 }
+
+#[tokio::test]
+async fn rejected_rename_keeps_recursive_chmod() {
+    let (cluster, one, other) = two_mounts();
+    let directory = directory_of(&one, "team").await;
+    let files = [
+        save(&one, directory, "draft").await,
+        save(&one, directory, "pay").await,
+    ];
+    one.fsync_directory(directory).await.unwrap();
+    one.rename(directory, b"draft", directory, b"pay", RenameMode::Replace)
+        .await
+        .unwrap();
+    cluster.evict(1).await;
+    for file in files {
+        chmod(&other, file, 0o660).await;
+    }
+    assert_eq!(one.fsync_directory(directory).await, Err(FsError::Io));
+    assert_eq!(find(&other, "team/draft").await.unwrap().mode & 0o777, 0o660);
+}

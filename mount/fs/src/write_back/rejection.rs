@@ -254,6 +254,8 @@ impl<C: Cluster> WriteBack<C> {
             && let Some(file) =
                 unless_rejected(self.mount.cluster.ask(Query::attributes(change.subject)).await)?
             && file.kind == FileKind::File
+            // After a recursive change, both have the new permissions.
+            && Some(self.access_of(&file).await?) != now.access
         {
             let changes = AttributeChanges {
                 mode: Some(file.mode & 0o700),
