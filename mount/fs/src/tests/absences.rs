@@ -454,3 +454,23 @@ async fn database_hears_of_no_other_conflict() {
     let sync = async |process: u32| one.fsync_directory_for(ROOT, || process).await;
     assert_eq!([sync(SERVICE).await, sync(8).await], [Ok(()), FENCED]);
 }
+
+#[tokio::test]
+async fn removal_of_locked_file_is_noticed() {
+    let (_cluster, one, other) = with_files().await;
+    let handle = open(&one, "log", libc::O_RDONLY, SERVICE).await;
+    let known = one.mount.open.find(inode(&one, "log").await).unwrap();
+    one.locks()
+        .lock(handle, exclusive(LockOwner::Flock(handle)), false)
+        .await
+        .unwrap();
+    other.unlink(ROOT, b"log").await.unwrap();
+    let refreshed = async {
+        while !known.is_unlinked() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_mins(1), refreshed)
+        .await
+        .unwrap();
+}

@@ -1,4 +1,4 @@
-//! Keeps the known state of files that are open for writing current while the mount is in contact.
+//! Keeps the known state of files that are open for writing or locked current while the mount is in contact.
 //!
 //! An idle handle hears no recall. After an absence, [`crate::write::validation`] would take everything that
 //! other clients have done to its file since the last use for a conflict.
@@ -21,7 +21,7 @@ const AGE_MAX: Duration = Duration::from_millis(KEEP_ALIVE_INTERVAL_MS).saturati
 /// The maximum number of queries per check. The idle files of a large database take turns.
 const QUERIES_MAX: usize = 16;
 
-/// The known change time of each file that is open for writing, and when that was last confirmed.
+/// The known change time of each such file, and when that was last confirmed.
 #[derive(Default)]
 pub(crate) struct Confirmations(HashMap<InodeNumber, (Timestamp, Instant)>);
 
@@ -34,9 +34,10 @@ impl<C: Cluster> Mount<C> {
         let earlier = std::mem::take(&mut confirmations.0);
         for (_, file) in self.open.handles() {
             let inode = file.open_inode.inode;
-            if file.flags.write
-                && let Some(ctime) = file.open_inode.ctime_if_named()
-            {
+            // The lock of a file that is not known to be removed would be reclaimed in vain, and take the
+            // other locks of its process with it.
+            let is_relied_on = file.flags.write || file.history.lock().locker.is_some();
+            if is_relied_on && let Some(ctime) = file.open_inode.ctime_if_named() {
                 let same = earlier.get(&inode).filter(|(known, _)| *known == ctime);
                 confirmations
                     .0
