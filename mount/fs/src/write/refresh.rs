@@ -5,7 +5,7 @@
 //!
 //! Invariant: a reply is used only if it comes from the tenure in which it was requested.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -50,7 +50,9 @@ impl<C: Cluster> Mount<C> {
                 .iter_mut()
                 .filter(|(_, (_, at))| now - *at >= AGE_MAX),
         );
-        due.sort_unstable_by_key(|(inode, (_, at))| (*at, **inode));
+        // A removed file must not wait for its turn: once it is freed, no change time dates its removal.
+        let removed = HashSet::<_>::from_iter(self.unlinked.all().1);
+        due.sort_unstable_by_key(|(inode, (_, at))| (!removed.contains(*inode), *at, **inode));
         // Nobody else can change a file with a write lease, and a reply would lack the queued changes.
         let is_own = |inode: InodeNumber| {
             self.cluster.write_lease(inode).is_some() || self.leases.lock().queue.changes(inode)
