@@ -474,3 +474,21 @@ async fn removal_of_locked_file_is_noticed() {
         .await
         .unwrap();
 }
+
+#[tokio::test]
+async fn late_removal_is_a_conflict() {
+    let (cluster, one, other) = two_mounts();
+    let directory = super::held::directory_of(&other, "team").await;
+    let (file, handle) = super::held::create(&other, directory, "pay").await;
+    close(&other, handle).await;
+    other.fsync_directory(directory).await.unwrap();
+    other.unlink(directory, b"pay").await.unwrap();
+    cluster.evict(2).await;
+    let handle = one.open(file, libc::O_RDWR.into()).await.unwrap().handle;
+    cluster.evict(1).await;
+    other.fsync_directory(directory).await.unwrap();
+    // The reply names the new tenure.
+    one.lookup(ROOT, b"absent").await.unwrap_err();
+    one.mount.validate().await.unwrap();
+    assert_eq!(try_write(&one, handle, 0, b"x").await, FENCED);
+}

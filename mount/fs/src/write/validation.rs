@@ -157,8 +157,9 @@ impl<C: Cluster> Mount<C> {
         let is_changed = found.is_none_or(|found| {
             let state = open_inode.state.lock();
             state.base.frozen().is_some_and(|base| {
-                // With very many idle files, the refresh of a base may lag.
-                let is_recent = !state.is_clean() || found.ctime > base.last_contact;
+                // With very many idle files, the refresh of a base may lag, but not behind a removal. A late
+                // one sets the change time of its call, which may precede the absence.
+                let is_recent = is_removed || !state.is_clean() || found.ctime > base.last_contact;
                 base.seen.conflicts(&Seen::of(&found), Intent::Write)
                     && is_recent
                     && (is_removed || !state.base.is_shared())
