@@ -314,6 +314,8 @@ async fn write_before_absence_is_no_conflict() {
     let (cluster, one, other) = with_files().await;
     let log = open(&one, "log", libc::O_RDWR, SERVICE).await;
     save(&other, "log", b"new").await;
+    // As the refresh does within a keep-alive interval.
+    one.mount.open.update(&[find(&one, "log").await.unwrap()]);
     save(&one, "table", b"in contact").await;
     cluster.evict(1).await;
     inode(&one, "table").await;
@@ -476,19 +478,25 @@ async fn removal_of_locked_file_is_noticed() {
 }
 
 #[tokio::test]
-async fn late_removal_is_a_conflict() {
-    let (cluster, one, other) = two_mounts();
-    let directory = super::held::directory_of(&other, "team").await;
-    let (file, handle) = super::held::create(&other, directory, "pay").await;
-    close(&other, handle).await;
-    other.fsync_directory(directory).await.unwrap();
-    other.unlink(directory, b"pay").await.unwrap();
-    cluster.evict(2).await;
-    let handle = one.open(file, libc::O_RDWR.into()).await.unwrap().handle;
-    cluster.evict(1).await;
-    other.fsync_directory(directory).await.unwrap();
-    // The reply names the new tenure.
-    one.lookup(ROOT, b"absent").await.unwrap_err();
-    one.mount.validate().await.unwrap();
-    assert_eq!(try_write(&one, handle, 0, b"x").await, FENCED);
+async fn late_changes_are_conflicts() {
+    for is_removed in [true, false] {
+        let (cluster, one, other) = two_mounts();
+        let directory = super::held::directory_of(&other, "team").await;
+        let (file, handle) = super::held::create(&other, directory, "pay").await;
+        close(&other, handle).await;
+        other.fsync_directory(directory).await.unwrap();
+        if is_removed {
+            other.unlink(directory, b"pay").await.unwrap();
+        } else {
+            assert!(super::closes::overwrite(&other, file, b"new").await);
+        }
+        cluster.evict(2).await;
+        let handle = one.open(file, libc::O_RDWR.into()).await.unwrap().handle;
+        cluster.evict(1).await;
+        other.fsync_directory(directory).await.unwrap();
+        // The reply names the new tenure.
+        one.lookup(ROOT, b"absent").await.unwrap_err();
+        one.mount.validate().await.unwrap();
+        assert_eq!(try_write(&one, handle, 0, b"x").await, FENCED);
+    }
 }

@@ -20,6 +20,9 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const AGE_MAX: Duration = Duration::from_millis(KEEP_ALIVE_INTERVAL_MS).saturating_sub(CHECK_INTERVAL);
 /// The maximum number of queries per check. The idle files of a large database take turns.
 const QUERIES_MAX: usize = 16;
+/// The number of files that need not take turns.
+pub(super) const CURRENT_FILES_MAX: usize =
+    QUERIES_MAX * (AGE_MAX.as_secs() / CHECK_INTERVAL.as_secs()) as usize;
 
 /// The known change time of each such file, and when that was last confirmed.
 #[derive(Default)]

@@ -30,6 +30,7 @@ use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
 use crate::state::tenure::Period;
+use crate::write::refresh::CURRENT_FILES_MAX;
 use crate::{Cluster, OpenInode, Put};
 
 /// Maximum number of files that are queried concurrently.
@@ -111,7 +112,7 @@ impl<C: Cluster> Mount<C> {
         let mut queries = Vec::new();
         for open_inode in self.open.open_inodes_with_closed() {
             if written.contains(&open_inode.inode) || !open_inode.is_clean() {
-                queries.push(self.if_changed(open_inode));
+                queries.push(self.if_changed(open_inode, written.len() > CURRENT_FILES_MAX));
             }
         }
         let changed: Vec<_> = stream::iter(queries).buffered(QUERIES_MAX).try_collect().await?;
@@ -138,8 +139,12 @@ impl<C: Cluster> Mount<C> {
     }
 
     /// Returns the number of `open_inode` if another client has changed it in a way that its writers do not
-    /// expect.
-    async fn if_changed(&self, open_inode: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
+    /// expect. If the refresh of its base `may_lag`, writes with an earlier change time are excused.
+    async fn if_changed(
+        &self,
+        open_inode: OpenInode<C>,
+        may_lag: bool,
+    ) -> Result<Option<InodeNumber>, FsError> {
         let base = open_inode.state.lock().base.frozen();
         let is_exposed = base.is_some_and(|base| {
             base.seen.links > Some(0) && (!base.was_locked || self.has_lost_lock(&open_inode))
@@ -157,9 +162,10 @@ impl<C: Cluster> Mount<C> {
         let is_changed = found.is_none_or(|found| {
             let state = open_inode.state.lock();
             state.base.frozen().is_some_and(|base| {
-                // With very many idle files, the refresh of a base may lag, but not behind a removal. A late
-                // one sets the change time of its call, which may precede the absence.
-                let is_recent = is_removed || !state.is_clean() || found.ctime > base.last_contact;
+                // The change time is a last resort: a late change sets that of its call, which may precede
+                // the absence. Removed files are refreshed first.
+                let is_recent =
+                    !may_lag || is_removed || !state.is_clean() || found.ctime > base.last_contact;
                 base.seen.conflicts(&Seen::of(&found), Intent::Write)
                     && is_recent
                     && (is_removed || !state.base.is_shared())
