@@ -5,8 +5,8 @@
 //! tenure ends, before any later attributes arrive, and stays frozen until [`crate::write::validation`] has
 //! compared it. This module does no I/O.
 
+use quorumfs_proto::Attributes;
 use quorumfs_proto::conflict::Seen;
-use quorumfs_proto::{Attributes, Timestamp};
 
 /// A file as the mount knew it at the end of a tenure.
 #[derive(Clone, Copy, Debug)]
@@ -14,8 +14,6 @@ pub struct Frozen {
     pub seen: Seen,
     /// Whether its writers were covered by a lock.
     pub was_locked: bool,
-    /// The leader's time at its last response in the tenure.
-    pub last_contact: Timestamp,
 }
 
 /// The base of an open or dirty file.
@@ -68,11 +66,10 @@ impl Base {
     }
 
     /// Freezes the base at `known`, unless it is still frozen from an earlier tenure.
-    pub fn freeze(&mut self, known: &Attributes, was_locked: bool, last_contact: Timestamp) {
+    pub fn freeze(&mut self, known: &Attributes, was_locked: bool) {
         self.frozen.get_or_insert(Frozen {
             seen: Seen::of(known),
             was_locked,
-            last_contact,
         });
     }
 

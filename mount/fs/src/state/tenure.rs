@@ -142,9 +142,9 @@ impl Tenures {
         Arc::clone(&self.state.lock().period)
     }
 
-    /// Records that the leader has named `tenure` at the time `at`. Calls `freeze` with the last contact if
+    /// Records that the leader has named `tenure` at the time `at`. Calls `freeze` if
     /// that ends the current tenure.
-    pub(crate) fn observe(&self, tenure: Tenure, at: Option<Timestamp>, freeze: impl FnOnce(Timestamp)) {
+    pub(crate) fn observe(&self, tenure: Tenure, at: Option<Timestamp>, freeze: impl FnOnce()) {
         let state = &mut *self.state.lock();
         // The rest of a system call follows within a keep-alive interval, and a thread that has ended makes
         // no further request.
@@ -158,7 +158,7 @@ impl Tenures {
         }
         if tenure != current {
             let last_contact = state.period.0.lock().last_contact;
-            freeze(last_contact);
+            freeze();
             (state.current, state.needs_validation) = (Some(tenure), true);
             let ended = std::mem::take(&mut state.period);
             state.period.0.lock().last_contact = last_contact;

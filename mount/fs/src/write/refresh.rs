@@ -1,7 +1,8 @@
 //! Keeps the known state of files that are open for writing or locked current while the mount is in contact.
 //!
 //! An idle handle hears no recall. After an absence, [`crate::write::validation`] would take everything that
-//! other clients have done to its file since the last use for a conflict.
+//! other clients have done to its file since the last use for a conflict. Change times cannot replace
+//! this: a late change sets the time of its call, which may precede the absence.
 //!
 //! Invariant: a reply is used only if it comes from the tenure in which it was requested.
 
@@ -19,10 +20,7 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A file is queried after this time without news, so that a change is known within a keep-alive interval.
 const AGE_MAX: Duration = Duration::from_millis(KEEP_ALIVE_INTERVAL_MS).saturating_sub(CHECK_INTERVAL);
 /// The maximum number of queries per check. The idle files of a large database take turns.
-const QUERIES_MAX: usize = 16;
-/// The number of files that need not take turns.
-pub(super) const CURRENT_FILES_MAX: usize =
-    QUERIES_MAX * (AGE_MAX.as_secs() / CHECK_INTERVAL.as_secs()) as usize;
+const QUERIES_MAX: usize = 64;
 
 /// The known change time of each such file, and when that was last confirmed.
 #[derive(Default)]
@@ -53,7 +51,7 @@ impl<C: Cluster> Mount<C> {
                 .iter_mut()
                 .filter(|(_, (_, at))| now - *at >= AGE_MAX),
         );
-        // A removed file must not wait for its turn: once it is freed, no change time dates its removal.
+        // A removed file goes first, because the cluster has said that there is news.
         let removed = HashSet::<_>::from_iter(self.unlinked.all().1);
         due.sort_unstable_by_key(|(inode, (_, at))| (!removed.contains(*inode), *at, **inode));
         // Nobody else can change a file with a write lease, and a reply would lack the queued changes.

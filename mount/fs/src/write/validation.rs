@@ -23,14 +23,13 @@ use quorumfs_client::{Report, has_time_limit};
 use quorumfs_proto::command::{Condition, NameUse};
 use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::lease::Tenure;
-use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query, Timestamp};
+use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query};
 use tokio::sync::RwLockReadGuard;
 
 use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
 use crate::state::tenure::Period;
-use crate::write::refresh::CURRENT_FILES_MAX;
 use crate::{Cluster, OpenInode, Put};
 
 /// Maximum number of files that are queried concurrently.
@@ -46,23 +45,20 @@ impl<C: Cluster> Mount<C> {
     /// Handles the leader's report, before the response that it came with.
     pub(crate) fn take_report(&self, report: Report<'_>) {
         self.space.take(&report);
-        self.tenures
-            .observe(report.tenure, report.at, |last_contact| self.freeze(last_contact));
+        self.tenures.observe(report.tenure, report.at, || self.freeze());
         if self.tenures.validated().is_ok() {
             self.open.forget_closed();
         }
     }
 
-    fn freeze(&self, last_contact: Timestamp) {
+    fn freeze(&self) {
         for open_inode in self.open.open_inodes_with_closed() {
             let is_locked = self.lock_table.is_locked(open_inode.inode);
             let state = &mut *open_inode.state.lock();
             if let Some(known) = &state.committed {
-                state.base.freeze(
-                    known,
-                    is_locked || state.pending().locked_in().is_some(),
-                    last_contact,
-                );
+                state
+                    .base
+                    .freeze(known, is_locked || state.pending().locked_in().is_some());
             }
         }
     }
@@ -112,7 +108,7 @@ impl<C: Cluster> Mount<C> {
         let mut queries = Vec::new();
         for open_inode in self.open.open_inodes_with_closed() {
             if written.contains(&open_inode.inode) || !open_inode.is_clean() {
-                queries.push(self.if_changed(open_inode, written.len() > CURRENT_FILES_MAX));
+                queries.push(self.if_changed(open_inode));
             }
         }
         let changed: Vec<_> = stream::iter(queries).buffered(QUERIES_MAX).try_collect().await?;
@@ -139,12 +135,8 @@ impl<C: Cluster> Mount<C> {
     }
 
     /// Returns the number of `open_inode` if another client has changed it in a way that its writers do not
-    /// expect. If the refresh of its base `may_lag`, writes with an earlier change time are excused.
-    async fn if_changed(
-        &self,
-        open_inode: OpenInode<C>,
-        may_lag: bool,
-    ) -> Result<Option<InodeNumber>, FsError> {
+    /// expect.
+    async fn if_changed(&self, open_inode: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
         let base = open_inode.state.lock().base.frozen();
         let is_exposed = base.is_some_and(|base| {
             base.seen.links > Some(0) && (!base.was_locked || self.has_lost_lock(&open_inode))
@@ -162,12 +154,7 @@ impl<C: Cluster> Mount<C> {
         let is_changed = found.is_none_or(|found| {
             let state = open_inode.state.lock();
             state.base.frozen().is_some_and(|base| {
-                // The change time is a last resort: a late change sets that of its call, which may precede
-                // the absence. Removed files are refreshed first.
-                let is_recent =
-                    !may_lag || is_removed || !state.is_clean() || found.ctime > base.last_contact;
                 base.seen.conflicts(&Seen::of(&found), Intent::Write)
-                    && is_recent
                     && (is_removed || !state.base.is_shared())
             })
         });
