@@ -123,7 +123,8 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// Adds a pending entry of the backup's directory `saved`, which replaces `old`. Fails if its data is missing.
+    /// Adds a pending entry of the backup's directory `saved`, which replaces `old`. Fails if its data is
+    /// missing.
     pub(super) fn add(
         &mut self,
         record: &Record,

@@ -285,7 +285,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         }
         match access::create_unfinished(&place) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-                // Somebody has created it since the plan, and it keeps its metadata unless that was a restore.
+                // Somebody has created it since the plan. It keeps its metadata, unless that was a restore.
                 let live = metadata::read(self.target.root.below(path)?.entry())?;
                 Ok(if access::is_unfinished(&live, &live) {
                     State::Update

@@ -75,8 +75,8 @@ pub enum BackupAction {
     /// directory.
     ///
     /// Restoring into a cluster needs root, the package quorumfs-mount and an administrator's credential.
-    /// It takes a snapshot first. An interrupted restore can be repeated. Exits with 1 if a file has failed, or
-    /// differs and was kept.
+    /// It takes a snapshot first. An interrupted restore can be repeated. Exits with 1 if a file has failed,
+    /// or differs and was kept.
     Restore(RestoreBackupArgs),
     /// Remove a job: on a node, with its token and snapshots; on the backup machine, with its timer. The
     /// generations stay.
