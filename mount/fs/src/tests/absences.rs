@@ -488,6 +488,8 @@ async fn late_changes_are_conflicts() {
         if is_removed {
             other.unlink(directory, b"pay").await.unwrap();
         } else {
+            // The first commit earns the write lease.
+            super::closes::overwrite(&other, file, b"old").await;
             assert!(super::closes::overwrite(&other, file, b"new").await);
         }
         cluster.evict(2).await;
