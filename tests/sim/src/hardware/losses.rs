@@ -38,6 +38,10 @@ pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
         sleep_ms(10).await;
     }
     let host = site.victim(cues::some_steps().await);
+    // In a swap, the removal may have overtaken the join meanwhile, and left a single voter.
+    if site.view.borrow().f == 0 {
+        return;
+    }
     match loss {
         Loss::DeadNode => destroy(site, round, &[host.node.slot].into()).await,
         Loss::DeadZone => {

@@ -341,6 +341,14 @@ impl Site {
 
     pub fn replace_home(&self, node: &Node) {
         crate::trace::tell_fault(format_args!("node-{} gets an empty home disk", node.slot));
+        // Its settings name the founders. If all have left, the administrator follows the node's warning.
+        let others = Vec::from_iter(self.members().filter(|host| host.node.slot != node.slot));
+        if let Some(other) = others
+            .first()
+            .filter(|_| !others.iter().any(|host| host.node.is_founder))
+        {
+            node.join_through(other.node);
+        }
         self.harm_home(node, || {
             node.machine.cut_power();
             node.machine.wipe_disk();
