@@ -10,7 +10,8 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 use quorumfs_proto::command::{Held, Privileges, RenameMode, Target};
-use quorumfs_proto::lease::RecallScope;
+use quorumfs_proto::conflict::Seen;
+use quorumfs_proto::lease::{RecallScope, Tenure};
 use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::query::Guess;
 use quorumfs_proto::snapshot::SnapshotId;
@@ -581,6 +582,19 @@ impl Clients {
             default_acl: Default::default(),
         };
         outside.push(Command::of(vec![creation, calls::create(b.root)]));
+        let removal = Operation::DeferredRemoval {
+            at: Default::default(),
+            inode: b.file,
+            other: None,
+            tenure: Tenure::ended(client.id),
+            seen: vec![Seen::unknown(b.file)],
+        };
+        let unlink = Operation::Unlink {
+            parent: Target::Inode(b.root),
+            name: name("file"),
+            held: Held::NotOpen,
+        };
+        outside.push(Command::of(vec![removal, unlink]));
         let (ignored, forbidden) = (calls::ignored(b), calls::forbidden(a, self.snapshot));
         let tried = outside
             .iter()

@@ -283,7 +283,7 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     run(&block(BACKUP, "--overwrite --delete"));
     assert_eq!(run("ls projects"), "drafts\nplan.odt\n");
     run("rm -r projects");
-    run(&block(BACKUP, "backup restore /backup/shared\n"));
+    run(&block(BACKUP, "into the new cluster"));
     assert_eq!(run("cat projects/plan.odt"), "plan\n");
     run(&block(SEMANTICS, "sync /mnt/shared"));
     // The status may report warnings.

@@ -280,16 +280,6 @@ pub fn changes(session: SessionId, tree: Tree, content_version: u64) -> Vec<Comm
         },
         unlink("file"),
     ]);
-    commands.push(vec![
-        Operation::DeferredRemoval {
-            at,
-            inode: tree.file,
-            other: None,
-            tenure,
-            seen: vec![quorumfs_proto::conflict::Seen::unknown(tree.file)],
-        },
-        unlink("file"),
-    ]);
     commands.into_iter().map(Command::of).collect()
 }
 
