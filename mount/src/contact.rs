@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use quorumfs_client::{MountToken, TokenFile};
-use quorumfs_proto::{MountId, Sha256};
+use quorumfs_proto::Sha256;
 use quorumfs_runtime::mount_table;
 use quorumfs_runtime::tls::Certificates;
 
@@ -23,7 +23,7 @@ const SINGLE_USE_TOKENS: &str = "/run/quorumfs-volumes";
 /// How a mount reaches its cluster and authenticates.
 #[derive(Debug)]
 pub struct Contact {
-    pub(crate) identity: MountId,
+    pub(crate) identity: crate::identity::Identity,
     pub(crate) addresses: Vec<String>,
     pub(crate) tls: Option<Arc<Certificates>>,
     pub(crate) token: Option<MountToken>,

@@ -8,17 +8,28 @@ use std::path::Path;
 use std::{fs, io};
 
 use anyhow::Context as _;
-use quorumfs_proto::MountId;
+use quorumfs_proto::{MountId, MountOrigin};
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::this_machine;
+
+/// The identity of a mount, and its origin if this machine has an ID.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Identity {
+    pub(crate) mount: MountId,
+    pub(crate) origin: Option<MountOrigin>,
+}
 
 /// Returns the identity in `file`, which is created if necessary, or else a new one.
-pub(crate) fn choose(file: Option<&Path>) -> anyhow::Result<MountId> {
-    match file {
-        Some(path) => {
-            read_or_create(path).with_context(|| format!("cannot use the identity file {}", path.display()))
-        }
-        None => random(),
-    }
+pub(crate) fn choose(file: Option<&Path>) -> anyhow::Result<Identity> {
+    let start = random()?;
+    let in_file = |path: &Path| {
+        read_or_create(path).with_context(|| format!("cannot use the identity file {}", path.display()))
+    };
+    let machine = this_machine::identify().map(|this| this.machine.id);
+    Ok(Identity {
+        mount: file.map_or(Ok(start), in_file)?,
+        origin: machine.map(|machine| MountOrigin { machine, start }),
+    })
 }
 
 fn read_or_create(path: &Path) -> anyhow::Result<MountId> {

@@ -261,6 +261,7 @@ async fn run_until_told(config: Config) -> anyhow::Result<()> {
     // Report readiness as soon as the ports are open. A node that is still waiting for its peers says so in
     // `/status`.
     tell_service_manager(NotifyState::Ready);
+    quorumfs_runtime::this_machine::identify();
     server::serve(config, listeners, Box::pin(shutdown)).await
 }
 

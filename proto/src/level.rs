@@ -127,5 +127,8 @@ pub const SETTINGS: u32 = 32;
 /// A probe (`Lock::is_probe`) leaves dormant locks as they are. `Condition::Recovering`. A late removal also
 /// compares permissions (`Operation::DeferredRemoval`).
 pub const CONFLICTS: u32 = 33;
+/// Machines are recorded and can be fenced (`LogBody::NoteMachine`, `LogBody::FenceMachine`, and the rows
+/// `machine_uses` and `machine_fence` of `meta`).
+pub const MACHINES: u32 = 34;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = CONFLICTS;
+pub const NEWEST: u32 = MACHINES;

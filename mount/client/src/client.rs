@@ -99,7 +99,7 @@ impl Client {
             return Err(ConnectError::NoAddress);
         }
         let trust = options.tls.map(|tls| Trust::new(tls, options.authority_file));
-        let connector = Connector::new(trust.clone(), options.token);
+        let connector = Connector::new(trust.clone(), options.token, options.own_node.is_none());
         for address in &options.addresses {
             if let Err(error) = connector.client(address, Purpose::Calls) {
                 return Err(ConnectError::BadAddress {

@@ -20,6 +20,8 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorumfs_flow::{Activity, Watched};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
+use quorumfs_proto::machine;
+use quorumfs_runtime::this_machine;
 use quorumfs_runtime::tls::demands_tls;
 use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -45,6 +47,13 @@ const LOCAL_ADDRESSES_MAX: usize = 8;
 const BACKOFF_MS_MIN: u64 = 10;
 const BACKOFF_MS_MAX: u64 = 250;
 
+/// Adds this machine to `request`, if the process has identified it.
+pub(crate) fn name_machine<T>(request: &mut Request<T>) {
+    if let Some(Ok(value)) = this_machine::identified().map(|this| this.header.parse()) {
+        request.metadata_mut().insert(machine::HEADER, value);
+    }
+}
+
 /// A connection to one node.
 pub(crate) type NodeClient = FileSystemClient<Channel>;
 
@@ -64,16 +73,19 @@ pub(crate) enum Purpose {
 pub(crate) struct Connector {
     tls: Option<Arc<Trust>>,
     token: Option<MountToken>,
+    /// Whether requests name this machine. A node records its own.
+    names_machine: bool,
     /// Local addresses of the newest [`LOCAL_ADDRESSES_MAX`] connections for calls.
     local: Arc<Mutex<VecDeque<SocketAddr>>>,
     retired: RetiredSockets,
 }
 
 impl Connector {
-    pub(crate) fn new(tls: Option<Arc<Trust>>, token: Option<MountToken>) -> Connector {
+    pub(crate) fn new(tls: Option<Arc<Trust>>, token: Option<MountToken>, names_machine: bool) -> Connector {
         Connector {
             tls,
             token,
+            names_machine,
             ..Connector::default()
         }
     }
@@ -86,8 +98,11 @@ impl Connector {
         self.token.is_some()
     }
 
-    /// Adds the mount token, if there is one, to `request`. Every request must pass through here.
-    pub(crate) fn with_token<T>(&self, request: Request<T>) -> Request<T> {
+    /// Adds the machine, and the mount token if there is one. Every request must pass through here.
+    pub(crate) fn with_token<T>(&self, mut request: Request<T>) -> Request<T> {
+        if self.names_machine {
+            name_machine(&mut request);
+        }
         match &self.token {
             Some(token) => token.attach(request),
             None => request,
@@ -245,7 +260,7 @@ mod tests {
 
     #[test]
     fn an_address_that_cannot_be_one_is_refused() {
-        let connector = Connector::new(None, None);
+        let connector = Connector::new(None, None, false);
         assert!(connector.client("no address", Purpose::Calls).is_err());
     }
 }

@@ -35,6 +35,7 @@ pub fn label_of(invitation: &Invitation) -> String {
 /// Binds `invitation` to `key`, and returns the credentials. The caller must have saved the key's secret
 /// durably, because after an interruption no other key works.
 pub async fn redeem(invitation: &Invitation, key: Key) -> anyhow::Result<RedeemReply> {
+    quorumfs_runtime::this_machine::identify();
     let retry = Retry::every(ROUND_PAUSE).within(PATIENCE);
     loop {
         let (mut problems, mut may_change) = (Vec::new(), false);
@@ -73,10 +74,11 @@ async fn redeem_at(address: &str, invitation: &Invitation, key: Key) -> Result<R
         .ok_or_else(|| Status::failed_precondition(
             "it does not have the invitation's CA, so it belongs to another cluster or the CA was replaced; get a new invitation",
         ))?;
-    let request = RedeemRequest {
+    let mut request = tonic::Request::new(RedeemRequest {
         secret: Bytes::copy_from_slice(&invitation.secret),
         key: Some(key),
-    };
+    });
+    crate::connector::name_machine(&mut request);
     Ok(client(address, Server::VerifiedBy(authority))?
         .redeem(request)
         .await?

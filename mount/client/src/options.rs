@@ -20,8 +20,9 @@ const CONNECT_TIMEOUT_MS: u64 = 30_000;
 const BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 
 /// The cause and remedy that a fenced mount reports.
-pub(crate) const FENCED: &str = "an administrator has fenced this mount, so its services may now run on another machine; \
-    stop them here, then unmount and mount again";
+pub(crate) const FENCED: &str = "an administrator has fenced this mount or its machine, so its services may now run on \
+    another machine; stop them here, run `quorumfs machines unfence` on a node if it lists a fence, then unmount and \
+    mount again";
 
 /// How a client connects to its cluster.
 #[derive(Clone, Debug)]

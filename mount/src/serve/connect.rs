@@ -11,7 +11,7 @@ use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
 use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Synchronous};
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{FileKind, FsError, InodeNumber, MountId, Name, Query};
+use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_runtime::{Step, Tasks};
 
 use crate::fuse::FuseAdapter;
@@ -46,8 +46,9 @@ pub(super) async fn connect(
     }
     let client = match (Client::connect(options).await, &request.options.identity_file) {
         (Err(ConnectError::Fenced), Some(file)) => bail!(
-            "an administrator has fenced this mount, so its services may now run on another machine; make sure that they \
-             do not start here, then delete {} and mount again",
+            "an administrator has fenced this mount or its machine, so its services may now run on another machine; make \
+             sure that they do not start here. Then run `quorumfs machines unfence` on a node, or if only this mount is \
+             fenced, delete {}, and mount again",
             file.display()
         ),
         (connected, _) => connected.context("cannot mount")?,
@@ -171,11 +172,16 @@ fn start_heartbeat(filesystem: &Arc<Filesystem<Client>>, tasks: &Arc<Tasks>) {
 }
 
 /// Returns the description of this mount that administrators see in the list of sessions.
-pub(super) fn description(mount_point: &MountPoint, identity: MountId) -> String {
+pub(super) fn description(mount_point: &MountPoint, identity: crate::identity::Identity) -> String {
     let host = nix::sys::utsname::uname().map(|names| names.nodename().to_string_lossy().into_owned());
     let host = host.unwrap_or_else(|_| "unknown host".to_owned());
     let location = format!("{host}:{}", mount_point.path().display());
-    identity.describe(&location, env!("CARGO_PKG_VERSION"), std::process::id())
+    identity.mount.describe(
+        &location,
+        env!("CARGO_PKG_VERSION"),
+        std::process::id(),
+        identity.origin,
+    )
 }
 
 /// Returns the directory `top` as it is in the snapshot `name`.

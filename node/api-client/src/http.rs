@@ -292,6 +292,9 @@ impl Node {
         if let Some(timeout) = self.timeout {
             request = request.timeout(timeout);
         }
+        if let Some(this) = quorumfs_runtime::this_machine::identify() {
+            request = request.header(quorumfs_proto::machine::HEADER, &this.header);
+        }
         match &self.token {
             Some(token) => request.bearer_auth(token),
             None => request,

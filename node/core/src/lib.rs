@@ -6,4 +6,5 @@ pub mod filesystem_id;
 pub mod identities;
 pub mod node;
 pub mod roles;
+pub mod sightings;
 pub mod token_text;

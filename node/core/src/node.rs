@@ -5,6 +5,7 @@
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
+use crate::sightings::Sightings;
 use parking_lot::Mutex;
 use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::ClusterHealth;
@@ -75,6 +76,7 @@ pub struct Node {
     notifier: Option<Arc<Notifier>>,
     tasks: Arc<Tasks>,
     stream_checks: Notify,
+    sightings: Arc<Sightings>,
     parts: OnceLock<Components>,
     /// Set instead of the components if the metadata is lost but the log is intact. The node then only votes.
     log_only: OnceLock<Consensus>,
@@ -208,6 +210,7 @@ impl Node {
             metrics: Arc::default(),
             tasks,
             stream_checks: Notify::new(),
+            sightings: Arc::default(),
             parts: OnceLock::new(),
             log_only: OnceLock::new(),
             first_lineage: OnceLock::new(),
@@ -453,6 +456,11 @@ impl Node {
     /// Returns this node as a member.
     pub fn own(&self) -> &Member {
         &self.own
+    }
+
+    /// Returns the uses of credentials that this node has yet to record.
+    pub fn sightings(&self) -> &Arc<Sightings> {
+        &self.sightings
     }
 
     /// Returns the node's metrics.

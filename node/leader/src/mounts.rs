@@ -12,8 +12,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorumfs_metadata::{ApplyResult, ClusterKey, Failure, LogBody, MountToken, TokenId};
-use quorumfs_proto::{FsError, InodeNumber, Refusal, SessionId};
+use quorumfs_metadata::{ApplyResult, ClusterKey, Failure, LogBody, MountToken, TokenId, View};
+use quorumfs_proto::{FsError, InodeNumber, Machine, Refusal, SessionId};
 use quorumfs_runtime::ToEnd;
 use tracing::warn;
 
@@ -105,28 +105,48 @@ pub async fn evict(leader: &LeaderCalls, session: SessionId) -> Decision {
     Ok(result)
 }
 
-/// Fences the mount that has or had `session`. Returns the sessions that this has ended.
-pub async fn fence(
+/// The sessions that a fence has ended, the reason for its rejection, or the reason to send it again.
+pub type Fenced = Result<Result<Vec<SessionId>, FsError>, Refusal>;
+
+/// Fences the mount that has or had `session`.
+pub async fn fence(leader: &LeaderCalls, session: SessionId) -> Fenced {
+    let living = |view: &View| view.sessions_of(view.mount_of(session)?);
+    commit_fence(leader, &living, LogBody::FenceMount { session }).await
+}
+
+/// Fences a machine.
+pub async fn fence_machine(leader: &LeaderCalls, machine: Machine) -> Fenced {
+    let id = machine.id;
+    let is_fenced = true;
+    commit_fence(
+        leader,
+        &|view| view.sessions_on(id),
+        LogBody::FenceMachine { machine, is_fenced },
+    )
+    .await
+}
+
+/// Commits the fence `body`, which ends the `living` sessions.
+async fn commit_fence(
     leader: &LeaderCalls,
-    session: SessionId,
-) -> Result<Result<Vec<SessionId>, FsError>, Refusal> {
+    living: &(dyn Fn(&View) -> Result<Vec<SessionId>, Failure> + Sync),
+    body: LogBody,
+) -> Fenced {
     leader.read_path.barrier().await?;
-    let view = leader.context.view();
-    let living = match view.mount_of(session).and_then(|id| view.sessions_of(id)) {
+    let living = match living(&leader.context.view()) {
         Ok(living) => living,
         Err(Failure::Rejected(error)) => return Ok(Err(error)),
         Err(Failure::Fault(fault)) => return Err(Refusal::unavailable(fault)),
     };
-    drop(view);
     if !living.is_empty() {
         let_mounts_commit(leader, Occasion::Commit, EVICTION_GRACE).await;
     }
-    let result = commit(leader, LogBody::FenceMount { session }).await?;
-    Ok(result.map(|()| {
+    let command = body.to_string();
+    Ok(commit(leader, body).await?.map(|()| {
         for ended in &living {
             leader.sessions.request_keep_alive(*ended);
         }
-        warn!(%session, "an administrator fenced a mount");
+        warn!(command, "an administrator fenced a mount");
         living
     }))
 }

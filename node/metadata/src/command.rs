@@ -11,13 +11,15 @@ use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
-    ChunkId, Extent, FsError, InodeNumber, NewChunk, Outcome, RequestId, SessionId, Sha256, Timestamp,
+    ChunkId, Extent, FsError, InodeNumber, Machine, NewChunk, Outcome, RequestId, SessionId, Sha256,
+    Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
 use super::tokens::{ClusterKey, MountToken, Token, TokenId};
 use crate::backups::JobChange;
 use crate::identities::{Credentials, Identities, Provenance};
+use crate::machines::Held;
 use crate::snapshots::retention::{ClockReading, ScheduleState};
 
 /// The payload of one log entry.
@@ -71,6 +73,8 @@ impl LogCommand {
             | LogBody::ChangeIdentities(_)
             | LogBody::ChangeCredentials { .. }
             | LogBody::SetProvenance { .. }
+            | LogBody::NoteMachine { .. }
+            | LogBody::FenceMachine { .. }
             | LogBody::ChangeBackupJob { .. }
             | LogBody::SetTokenWithOwner { .. }
             | LogBody::SetToken { .. } => false,
@@ -387,6 +391,24 @@ pub enum LogBody {
         id: TokenId,
         /// Its creators.
         provenance: Provenance,
+    },
+    /// Records that a machine has used a credential, unless that is gone or has too many uses. From
+    /// [`level::MACHINES`](crate::level::MACHINES) on.
+    #[display("note the machine {}", machine.id)]
+    NoteMachine {
+        /// The credential.
+        held: Held,
+        /// Its user.
+        machine: Machine,
+    },
+    /// Begins or ends the fence of a machine, whose present mounts stay fenced afterwards. Fails with
+    /// [`FsError::NoSpace`] if there are too many. From [`level::MACHINES`](crate::level::MACHINES) on.
+    #[display("change the fence of the machine {}", machine.id)]
+    FenceMachine {
+        /// The machine.
+        machine: Machine,
+        /// Whether its mounts may open no session.
+        is_fenced: bool,
     },
 }
 

@@ -46,6 +46,7 @@ mod invariants;
 mod limits;
 mod lineage;
 mod locks;
+pub mod machines;
 mod namespace;
 mod objects;
 mod omissions;

@@ -19,10 +19,14 @@
 
 use std::sync::Arc;
 
-use super::connections::{Connection, connection_of, is_revoked, role_of_client};
+use super::connections::{
+    Connection, certificate_of_client, connection_of, is_revoked, machine_of, role_of_client,
+};
 use futures::{Stream, StreamExt as _, stream};
+use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::{MountToken, TokenId, View};
 use quorumfs_node_core::node::{Components, NodeHandle};
+use quorumfs_node_core::sightings::key_of;
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
 use quorumfs_runtime::tls::REVOKED;
@@ -61,7 +65,20 @@ pub(super) fn admit<T>(
     let role = role_of_client(request.extensions());
     let is_revoked = is_revoked(request.extensions());
     let connection = connection_of(request.extensions());
+    let machine = machine_of(request);
+    let certificate = machine
+        .as_ref()
+        .and_then(|_| certificate_of_client(request.extensions()));
     async move {
+        let note = |held| {
+            if let Some(machine) = machine.clone() {
+                node.sightings().note(held, machine);
+            }
+        };
+        // A client that also has a token holds both.
+        if let Some(key) = certificate.as_deref().and_then(key_of) {
+            note(key);
+        }
         let Some(header) = header else {
             if is_revoked && let Some(connection) = connection {
                 return Err(refuse_revoked(&node, &connection).await);
@@ -71,6 +88,9 @@ pub(super) fn admit<T>(
                     "this node requires a client certificate (tls-cert and tls-key) or a mount token (token-file)",
                 )
             })?;
+            if certificate.is_none() {
+                note(Held::Nothing);
+            }
             return Ok(Arc::new(Caller {
                 node,
                 role,
@@ -84,6 +104,7 @@ pub(super) fn admit<T>(
             .parts()
             .ok_or_else(|| Status::unavailable("this node is not ready to check mount tokens"))?;
         let confinement = Confinement::of(parts, &text).await?;
+        note(Held::Token(confinement.id));
         if let Some(connection) = connection {
             connection.note_token();
         }

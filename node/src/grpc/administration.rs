@@ -127,6 +127,22 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::SetProvenance(id, provenance) => {
             commit(parts, level::THEFT, LogBody::SetProvenance { id, provenance }).await?;
         }
+        AdminRequest::NoteMachine(held, machine) => {
+            commit(parts, level::MACHINES, LogBody::NoteMachine { held, machine }).await?;
+        }
+        AdminRequest::FenceMachine(machine, true) if parts.context.feature_level() >= level::MACHINES => {
+            for ended in mounts::fence_machine(leader(parts).await?, machine).await?? {
+                node.metrics().mounts.closed(ended);
+            }
+        }
+        AdminRequest::FenceMachine(machine, is_fenced) => {
+            commit(
+                parts,
+                level::MACHINES,
+                LogBody::FenceMachine { machine, is_fenced },
+            )
+            .await?;
+        }
     }
     Ok(reply)
 }

@@ -31,6 +31,7 @@ use self::slots::{NEWCOMERS_MAX, Slot, Slots, User};
 use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_core::roles::{NODE_URI, Role, role_of};
 use quorumfs_node_leader::client_connection::ClientConnection;
+use quorumfs_proto::machine::{self, Machine};
 use quorumfs_runtime::tls::{Certificates, ClientCertificate, IdentityFiles, Port, REVOKED};
 use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
 
@@ -114,13 +115,28 @@ pub fn reports_for<T, A: ProgressReport>(request: &Request<T>, work: Activity) -
 /// Returns the role of a request's client, or `None` if it has no certificate. Without TLS nobody is
 /// authenticated, so every client has the rights of a node.
 pub fn role_of_client(extensions: &Extensions) -> Option<Role> {
-    let Some(tls) = extensions.get::<TlsConnectInfo<Connection>>() else {
+    if extensions.get::<TlsConnectInfo<Connection>>().is_none() {
         return Some(Role::Node);
-    };
+    }
+    with_certificate(extensions, role_of)
+}
+
+/// Returns the certificate of a request's client, unless it is revoked.
+pub fn certificate_of_client(extensions: &Extensions) -> Option<CertificateDer<'static>> {
+    with_certificate(extensions, Clone::clone)
+}
+
+fn with_certificate<T>(extensions: &Extensions, read: fn(&CertificateDer<'static>) -> T) -> Option<T> {
+    let tls = extensions.get::<TlsConnectInfo<Connection>>()?;
     if tls.get_ref().revoked.is_some() {
         return None;
     }
-    tls.peer_certs()?.first().map(role_of)
+    tls.peer_certs()?.first().map(read)
+}
+
+/// Returns the machine that the client of `request` reports.
+pub fn machine_of<T>(request: &Request<T>) -> Option<Machine> {
+    Machine::of_header(request.metadata().get(machine::HEADER)?.as_bytes())
 }
 
 /// Whether the client of a request has presented a revoked certificate.

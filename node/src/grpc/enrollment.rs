@@ -8,10 +8,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::connections::connection_of;
+use super::connections::{connection_of, machine_of};
 use parking_lot::Mutex;
+use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities};
+use quorumfs_metadata::machines::Held;
 use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_core::sightings;
 use quorumfs_node_gateway::connections::ClientAddress;
 use quorumfs_node_gateway::files::error::ErrorCode;
 use quorumfs_proto::Sha256;
@@ -119,6 +122,16 @@ impl Enrollment for EnrollmentService {
                 other => Status::unavailable(other.to_string()),
             })?;
         let reply = reply.into_inner();
+        if let Some(machine) = machine_of(&request) {
+            let held = match &request.get_ref().key {
+                Some(Key::PublicKey(key)) => Held::key(&fingerprint(key)),
+                _ => Held::Token(TokenId(reply.token_id)),
+            };
+            // The machine may not use its credential before it is stolen.
+            if sightings::record(context, held, &machine).await.is_err() {
+                self.node.sightings().note(held, machine);
+            }
+        }
         tracing::info!(
             target: LOG_TARGET,
             id = format!("{:016x}", reply.token_id),

@@ -110,6 +110,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     });
     eviction::start(&calls);
     quorumfs_node_core::identities::keeper::start(&calls);
+    node.sightings().start(context);
 
     Components {
         auditor: start_auditor(context, config, node.clone()),

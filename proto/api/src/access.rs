@@ -155,6 +155,8 @@ pub struct MountView {
     pub state: MountState,
     /// `HOST:MOUNTPOINT`, or the description of a client that does not follow this form.
     pub location: String,
+    /// The ID of its machine; null if it reports none.
+    pub machine: Option<String>,
     /// The version of the mount; null if it reports none.
     pub version: Option<String>,
     /// The IP address from which it connects; null if it has not called the current leader.
@@ -184,6 +186,13 @@ pub struct MountView {
     pub certificate_authority: Option<String>,
     /// A problem with the mount, and its remedy.
     pub warning: Option<String>,
+}
+
+impl MountView {
+    /// Returns the host name in its location.
+    pub fn host(&self) -> Option<&str> {
+        Some(self.location.split_once(':')?.0)
+    }
 }
 
 /// The settings of an S3 client.

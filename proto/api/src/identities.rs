@@ -33,7 +33,7 @@ pub struct InvitedNode {
 }
 
 /// An invitation, without its secret.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct InvitationView {
     /// The invitation's ID, in hexadecimal.
     pub id: String,

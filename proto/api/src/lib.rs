@@ -26,6 +26,7 @@ pub mod health;
 pub mod history;
 pub mod identities;
 pub mod load;
+pub mod machines;
 pub mod membership;
 pub mod metrics;
 pub mod nodes;

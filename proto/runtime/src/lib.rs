@@ -11,6 +11,7 @@ pub mod mount_table;
 pub mod pasted;
 pub mod retry;
 mod tasks;
+pub mod this_machine;
 pub mod tls;
 mod to_end;
 pub mod wall_clock;

@@ -8,10 +8,11 @@ use std::num::NonZeroU32;
 
 use quorumfs_metadata::backups::JobChange;
 use quorumfs_metadata::identities::{Credentials, Identities, Provenance};
+use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::{MountToken, Token, TokenId};
 use quorumfs_proto::layout::Slot;
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{FsError, Refusal, SessionId};
+use quorumfs_proto::{FsError, Machine, Refusal, SessionId};
 use quorumfs_wire::AdminReply;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
@@ -95,6 +96,10 @@ pub enum AdminRequest {
     ChangeCredentials(Identities, Credentials),
     /// Records who has created a token, an invitation or a backup job.
     SetProvenance(TokenId, Provenance),
+    /// Records that a machine has used a credential.
+    NoteMachine(Held, Machine),
+    /// Begins the fence of a machine, or with `false` ends it.
+    FenceMachine(Machine, bool),
 }
 
 impl AdminRequest {

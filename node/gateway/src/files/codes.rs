@@ -109,6 +109,7 @@ error_codes! {
     NoSuchDisk "no_such_disk" NOT_FOUND,
     NoSuchEndpoint "no_such_endpoint" NOT_FOUND,
     NoSuchInvitation "no_such_invitation" NOT_FOUND,
+    NoSuchMachine "no_such_machine" NOT_FOUND,
     NoSuchMount "no_such_mount" NOT_FOUND,
     NoSuchToken "no_such_token" NOT_FOUND,
     NoVersion "no_version" NOT_FOUND,

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::HeaderMap;
 use axum::http::StatusCode;
 use quorumfs_api::errors;
 use quorumfs_api::identities::{
@@ -14,6 +15,7 @@ use quorumfs_api::identities::{
 };
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Credentials, Identities, Rotation, Stage};
+use quorumfs_metadata::machines::Held;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
@@ -23,6 +25,7 @@ use utoipa_axum::routes;
 
 use super::leader::{confirmed_view, unsupported};
 use super::{RequestBody, parts};
+use crate::authorization::machine_of;
 use quorumfs_node_core::identities::rules::{self, IdentityError};
 use quorumfs_node_core::identities::{keeper, store};
 use quorumfs_node_core::node::Node;
@@ -118,7 +121,11 @@ async fn show(State(node): State<Arc<Node>>) -> Result<Json<AuthorityView>, ApiE
         errors::NoLeader,
     )
 )]
-async fn adopt(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<AuthorityView>, ApiError> {
+async fn adopt(
+    State(node): State<Arc<Node>>,
+    headers: HeaderMap,
+    body: RequestBody,
+) -> Result<Json<AuthorityView>, ApiError> {
     let AdoptRequest { key, reserved_slots } = json_body(body, r#"{"key": "PEM"}"#)?;
     let (context, tls) = with_tls(&node)?;
     let ca = rules::authority_of(
@@ -140,6 +147,10 @@ async fn adopt(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<
         Ok(())
     };
     let identities = store::update(context, &change).await.map_err(not_changed)?;
+    // The machine keeps its copy of the key.
+    if let Some(machine) = machine_of(&headers) {
+        node.sightings().note(Held::key(&ca.fingerprint), machine);
+    }
     // The next client must not see the long certificate. The keeper repeats and reports a failure.
     if keeper::is_unfit(&tls) {
         let _ = keeper::renew(context, tls.clone()).await;

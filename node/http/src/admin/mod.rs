@@ -13,6 +13,7 @@ mod internal;
 mod invitations;
 mod layout;
 mod leader;
+mod machines;
 mod membership;
 mod metrics;
 mod mounts;
@@ -81,6 +82,7 @@ fn routes(secret: Option<ClusterSecret>) -> Routes {
         .merge(health::routes())
         .merge(invitations::routes())
         .merge(layout::routes())
+        .merge(machines::routes())
         .merge(membership::routes())
         .merge(metrics::routes())
         .merge(mounts::routes())

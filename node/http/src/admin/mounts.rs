@@ -20,7 +20,7 @@ use quorumfs_metadata::{AbsentMount, Failure, View, level};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
-use quorumfs_proto::{FsError, SessionId, Timestamp};
+use quorumfs_proto::{FsError, MountOrigin, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
 use utoipa_axum::routes;
 
@@ -56,19 +56,24 @@ async fn list(
     query: Result<Query<MountsQuery>, QueryRejection>,
 ) -> Result<Json<Vec<MountView>>, ApiError> {
     let Query(query) = query.map_err(|error| ErrorCode::InvalidParameter.because(error.body_text()))?;
-    let view = confirmed_view(parts(&node)?).await?;
+    listed(&node, query.all).await.map(Json)
+}
+
+/// Returns the mounts that have a session, and with `all` the absent ones too.
+pub(super) async fn listed(node: &Node, all: bool) -> Result<Vec<MountView>, ApiError> {
+    let view = confirmed_view(parts(node)?).await?;
     let mut contacts = HashMap::new();
     if view.feature_level() >= level::MOUNT_TOKENS {
-        let heard = call_leader(&node, AdminRequest::ListMounts).await??.contacts;
+        let heard = call_leader(node, AdminRequest::ListMounts).await??.contacts;
         contacts.extend(heard.into_iter().map(|contact| (contact.session, contact)));
     }
-    let now = parts(&node)?.context.stamps.now();
+    let now = parts(node)?.context.stamps.now();
     let describing = quorumfs_runtime::blocking(move || {
         let mut mounts = Vec::new();
         for session in view.living_sessions() {
             mounts.extend(describe(&view, session, contacts.remove(&session.0))?);
         }
-        if query.all {
+        if all {
             for mount in view.absent_mounts()? {
                 mounts.extend(describe_absent(&view, &mount, now)?);
             }
@@ -76,7 +81,7 @@ async fn list(
         mounts.sort_by(|one: &MountView, other| {
             (&one.location, &one.opened).cmp(&(&other.location, &other.opened))
         });
-        Ok(Json(mounts))
+        Ok(mounts)
     });
     let described = describing
         .await
@@ -119,6 +124,7 @@ fn describe(
         session: session.to_string(),
         state: MountState::Active,
         location: location.to_string(),
+        machine: machine_of(&record.description),
         version: version.map(str::to_string),
         address: contact.address,
         token,
@@ -132,6 +138,10 @@ fn describe(
         certificate_authority: trust.issuer.map(hex::encode),
         warning: warning.map(str::to_string),
     }))
+}
+
+fn machine_of(description: &str) -> Option<String> {
+    Some(MountOrigin::of_description(description)?.machine.to_string())
 }
 
 /// Returns `None` for a mount that needs no more attention, because its token was revoked or it was fenced
@@ -152,6 +162,7 @@ fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<O
         session: mount.session.to_string(),
         state,
         location: location.to_string(),
+        machine: machine_of(&mount.record.description),
         version: version.map(str::to_string),
         address: None,
         token,
@@ -217,7 +228,10 @@ async fn evict(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Resul
         errors::NoLeader,
     )
 )]
-async fn fence(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Result<StatusCode, ApiError> {
+pub(super) async fn fence(
+    State(node): State<Arc<Node>>,
+    Path(text): Path<String>,
+) -> Result<StatusCode, ApiError> {
     let unknown = || {
         ErrorCode::NoSuchMount
             .because(format!("no mount has the session '{text}'"))

@@ -31,6 +31,9 @@ use crate::authorization::derived::{NO_SECRET, NOBODY, share_signature};
 use crate::authorization::{Authorizer, Caller};
 use quorumfs_node_core::token_text::TokenText;
 
+/// The name of the token to which links belong that were made without one.
+pub(super) const COMMON_TOKEN: &str = "share links";
+
 const PREFIX: &str = "/shared/";
 const SECONDS_DEFAULT: u64 = 7 * 86_400;
 const SECONDS_MAX: u64 = tokens::DAYS_MAX as u64 * 86_400;
@@ -127,7 +130,7 @@ async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId,
     let id = TokenText::random().id;
     let token = Token {
         secret: NO_SECRET,
-        name: "share links".to_string(),
+        name: COMMON_TOKEN.to_string(),
         scope: TokenScope::Read,
         directory: Vec::new(),
         created: SystemTime::now().into(),

@@ -124,7 +124,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, Api
         .map_err(refusal)
 }
 
-fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
+pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
     let mut tokens = Vec::new();
     for (id, token) in view.tokens()? {
         tokens.push((token.created, token_view(id, &token, view.token_owner(id)?)));

@@ -31,8 +31,11 @@ use headers::authorization::{Authorization, Basic, Bearer};
 use headers::{Cookie, HeaderMapExt as _};
 use parking_lot::Mutex;
 use quorumfs_metadata::backups::JobSettings;
+use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
-use quorumfs_proto::{Name, Timestamp};
+use quorumfs_node_core::sightings::key_of;
+use quorumfs_proto::{Machine, Name, Timestamp, machine};
+use quorumfs_runtime::this_machine;
 use quorumfs_runtime::tls::{ClientCertificate, REVOKED};
 use tracing::{error, warn};
 
@@ -163,6 +166,10 @@ impl Authorizer {
         is_encrypted: bool,
         request_timeout: Duration,
     ) -> Authorizer {
+        // This tells the record which `admin-token` is the present one.
+        if let (Some(own), Some(this)) = (&own, this_machine::identified()) {
+            node.sightings().note(own.held(&node), this.machine.clone());
+        }
         Authorizer {
             node,
             own,
@@ -256,9 +263,36 @@ impl Authorizer {
         token.has_digest(&settings.secret).then(|| settings.clone())
     }
 
+    /// Notes each valid credential of `request` as used by its machine, even one that it does not need.
+    fn note_machine(&self, request: &Request) {
+        let Some(machine) = machine_of(request.headers()) else {
+            return;
+        };
+        let certificate = request.extensions().get::<Arc<ClientCertificate>>();
+        let key = certificate
+            .filter(|shown| shown.is_accepted())
+            .and_then(|shown| key_of(&shown.certificate));
+        let is_valid = |token: &TokenText| {
+            self.permission(token).is_ok() || self.backup_job(request.headers()).is_some()
+        };
+        let token = request_token(request.headers()).ok().flatten().filter(is_valid);
+        let token = token.map(|token| match &self.own {
+            Some(own) if token.id == OwnToken::ID => own.held(&self.node),
+            _ => Held::Token(token.id),
+        });
+        for held in key.into_iter().chain(token) {
+            self.node.sightings().note(held, machine.clone());
+        }
+    }
+
     fn view(&self) -> Result<View, ApiError> {
         Ok(parts(&self.node)?.context.view())
     }
+}
+
+/// Returns the machine that the client reports.
+pub(crate) fn machine_of(headers: &HeaderMap) -> Option<Machine> {
+    Machine::of_header(headers.get(machine::HEADER)?.as_bytes())
 }
 
 fn unreadable(fault: impl std::fmt::Display) -> ApiError {
@@ -296,6 +330,7 @@ async fn check(
     if depends_on_token(&authorizer, &request) {
         authorizer.catch_up_for(request.headers()).await?;
     }
+    authorizer.note_machine(&request);
     // Even an open node must notice a job's token, because it selects the directory that is backed up.
     if let Some(job) = authorizer.backup_job(request.headers()) {
         if !is_for_job(&job, request.method(), request.uri()) {

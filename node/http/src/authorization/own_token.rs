@@ -7,6 +7,8 @@ use std::path::Path;
 use quorumfs_metadata::TokenId;
 use quorumfs_proto::Sha256;
 
+use quorumfs_metadata::machines::Held;
+use quorumfs_node_core::node::Node;
 use quorumfs_node_core::token_text::TokenText;
 use quorumfs_node_storage::private_files::create_private;
 
@@ -38,6 +40,11 @@ impl OwnToken {
         let token = TokenText::with_id(OwnToken::ID);
         writeln!(create_private(&file)?, "{token}")?;
         Ok(OwnToken(token.digest()))
+    }
+
+    /// Returns the name of this token in the record of machines.
+    pub(super) fn held(&self, node: &Node) -> Held {
+        Held::admin_token(node.own().id.slot, &self.0.0)
     }
 
     pub(super) fn is(&self, shown: &TokenText) -> bool {

@@ -86,7 +86,9 @@ pub(super) fn requirement_of(
             listed_directory(uri.query().unwrap_or_default())?,
         ),
         "snapshots" if reads_backup(method, uri) => Requirement::Cluster(TokenScope::Read),
-        "tokens" | "invitations" | "certificates" | "thefts" => Requirement::Cluster(TokenScope::Admin),
+        "tokens" | "invitations" | "certificates" | "thefts" | "machines" => {
+            Requirement::Cluster(TokenScope::Admin)
+        }
         _ => Requirement::Cluster(scope(TokenScope::Admin)),
     })
 }

@@ -175,6 +175,8 @@ impl RowWriter {
                 credentials,
             } => self.change_credentials(identities, credentials)?,
             LogBody::SetProvenance { id, provenance } => self.set_provenance(*id, provenance)?,
+            LogBody::NoteMachine { held, machine } => self.note_machine(*held, machine)?,
+            LogBody::FenceMachine { machine, is_fenced } => self.fence_machine(machine, *is_fenced)?,
             LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {

@@ -10,6 +10,7 @@ use super::tables::{CredentialsRow, IdentitiesRow, Provenances};
 use super::{Credentials, Identities, Provenance};
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
+use crate::machines::{Held, MachineUses};
 use crate::tables::Tokens;
 use crate::tokens::TokenId;
 
@@ -42,7 +43,19 @@ impl RowWriter {
         self.require_level(level::THEFT)?;
         self.change_identities(identities)?;
         self.put::<CredentialsRow>(&(), credentials);
-        self.identities_mut().credentials = Arc::new(credentials.clone());
+        let before = std::mem::replace(
+            &mut self.identities_mut().credentials,
+            Arc::new(credentials.clone()),
+        );
+        for dropped in &before.certificates {
+            if credentials
+                .certificates
+                .iter()
+                .all(|kept| kept.key != dropped.key)
+            {
+                self.remove_existing::<MachineUses>(&Held::key(&dropped.key))?;
+            }
+        }
         Ok(())
     }
 
@@ -55,16 +68,17 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Removes the provenance of `id` if that names nothing any more. A mount token shares its ID with an
-    /// invitation or a job.
+    /// Removes the provenance and the uses of `id` if that names nothing any more. A mount token shares its
+    /// ID with an invitation or a job.
     pub(crate) fn drop_unused_provenance(&mut self, id: TokenId) -> Result<(), StorageFault> {
         if !self.is_credential(id)? {
             self.remove_existing::<Provenances>(&id)?;
+            self.remove_existing::<MachineUses>(&Held::Token(id))?;
         }
         Ok(())
     }
 
-    fn is_credential(&self, id: TokenId) -> Result<bool, StorageFault> {
+    pub(crate) fn is_credential(&self, id: TokenId) -> Result<bool, StorageFault> {
         Ok(self.summary.identities.current.invitations.contains_key(&id)
             || self.mount_token(id).is_some()
             || self.backup_job(id).is_some()

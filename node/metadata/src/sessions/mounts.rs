@@ -2,15 +2,16 @@
 //! they are fenced.
 //!
 //! A record outlives the mount's sessions, so that a machine can be fenced after any absence. There are none
-//! below [`level::FAILOVER`](crate::level::FAILOVER), and none for mounts that predate [`MountId`].
+//! below [`level::FAILOVER`], and none for mounts that predate [`MountId`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorumfs_proto::{FsError, MountId, SessionId, Timestamp};
+use quorumfs_proto::{FsError, MountId, MountOrigin, SessionId, Timestamp, level};
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Failure, StorageFault};
+use crate::machines::MachineFences;
 use crate::store::overlay::KeyRange;
 use crate::tables::{LockSessions, Rows as _, SessionRecord, Sessions, rows_of_meta};
 use crate::tokens::TokenId;
@@ -106,14 +107,19 @@ impl View {
         Ok(sessions)
     }
 
-    /// Whether a session with this `description` belongs to a fenced mount.
+    /// Whether a session with this `description` belongs to a fenced mount or machine.
     pub(crate) fn is_fenced(&self, description: &str) -> Result<bool, StorageFault> {
-        let Some(id) = MountId::of_description(description) else {
-            return Ok(false);
+        let is_fenced = |id: Option<MountId>| {
+            let mount = id.map(|id| self.get::<AbsentMounts>(&id)).transpose()?.flatten();
+            Ok::<_, StorageFault>(mount.is_some_and(|mount| mount.fenced.is_some()))
         };
-        Ok(self
-            .get::<AbsentMounts>(&id)?
-            .is_some_and(|mount| mount.fenced.is_some()))
+        let origin = MountOrigin::of_description(description)
+            .filter(|_| self.summary.feature_level >= level::MACHINES);
+        Ok(is_fenced(MountId::of_description(description))?
+            || is_fenced(origin.map(|origin| origin.start))?
+            || origin.map_or(Ok(false), |origin| {
+                self.contains::<MachineFences>(&origin.machine)
+            })?)
     }
 
     pub(crate) fn identity_of(&self, session: SessionId) -> Result<Option<MountId>, StorageFault> {

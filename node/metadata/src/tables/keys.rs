@@ -3,7 +3,7 @@
 //! A part of variable length has no terminator, so it must be the last.
 
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{ChunkId, InodeNumber, Lane, MountId, Name, SessionId, XattrName};
+use quorumfs_proto::{ChunkId, InodeNumber, Lane, MachineId, MountId, Name, SessionId, XattrName};
 
 use crate::tokens::TokenId;
 
@@ -64,6 +64,7 @@ macro_rules! struct_keys {
 struct_keys! {
     InodeNumber { 0 },
     Lane { 0 },
+    MachineId { 0 },
     MountId { 0 },
     SessionId { 0 },
     SnapshotId { 0 },

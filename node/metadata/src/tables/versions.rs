@@ -66,6 +66,7 @@ single_layout! {
     crate::identities::Identities, crate::identities::Credentials, crate::identities::Provenance,
     Vec<crate::lineage::TermStart>,
     crate::sessions::mounts::AbsentMount,
+    Vec<crate::machines::Use>, crate::machines::Fence,
     crate::snapshots::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,
     quorumfs_proto::scope::Owner,

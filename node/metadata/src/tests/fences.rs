@@ -11,7 +11,10 @@ const DONE: ApplyResult = ApplyResult::Done;
 const FENCED: ApplyResult = ApplyResult::Outcome(Err(FsError::AccessDenied));
 
 fn open(node: &mut Node, mount: u64, session: u64) -> ApplyResult {
-    let (session, description) = (SessionId(session), MountId(mount).describe("a:/mnt", "1", 7));
+    let (session, description) = (
+        SessionId(session),
+        MountId(mount).describe("a:/mnt", "1", 7, None),
+    );
     let key = key(session);
     node.apply(LogBody::OpenSessionWithKey {
         session,
@@ -138,4 +141,69 @@ fn last_sessions_of_mounts_are_awaited_first() {
     let awaited = |max| Vec::from_iter(node.view().awaited_sessions(max).unwrap());
     assert_eq!(awaited(9), [1, 2, 3].map(SessionId));
     assert_eq!(awaited(2), [1, 3].map(SessionId));
+}
+
+fn machine(id: u64) -> Machine {
+    Machine {
+        id: MachineId(id),
+        host: "a".into(),
+    }
+}
+
+#[test]
+fn machine_fence_outlasts_only_its_starts() {
+    let mut node = Node::at_newest_level(0);
+    let mut sessions = (1..).map(SessionId);
+    let mut open = |node: &mut Node, machine, mount, start| {
+        let origin = MountOrigin {
+            machine: MachineId(machine),
+            start: MountId(start),
+        };
+        let session = sessions.next().unwrap();
+        let body = LogBody::OpenSessionWithKey {
+            session,
+            description: MountId(mount).describe("a:/mnt", "1", 7, Some(origin)),
+            key: key(session),
+        };
+        node.apply(body).result == FENCED
+    };
+    let set_fence = |node: &mut Node, is_fenced| {
+        let machine = machine(1);
+        assert_eq!(
+            node.apply(LogBody::FenceMachine { machine, is_fenced }).result,
+            DONE
+        );
+    };
+    // An absent mount, two starts with one identity file, and a mount on another machine.
+    for (machine, mount, start) in [(1, 7, 7), (1, 8, 81), (1, 8, 82), (2, 9, 9)] {
+        assert!(!open(&mut node, machine, mount, start));
+    }
+    forget(&mut node, 1);
+    set_fence(&mut node, true);
+    assert!(node.view().living_sessions().eq([SessionId(4)]));
+    assert!(open(&mut node, 1, 10, 10) && open(&mut node, 1, 8, 83));
+    set_fence(&mut node, false);
+    for (mount, start) in [(7, 7), (8, 81), (8, 82)] {
+        assert!(open(&mut node, 1, mount, start));
+    }
+    assert!(!open(&mut node, 1, 10, 10) && !open(&mut node, 1, 8, 83));
+}
+
+#[test]
+fn uses_are_bounded_and_never_displaced() {
+    let mut node = Node::at_newest_level(0);
+    let note = |node: &mut Node, held, id| {
+        node.apply(LogBody::NoteMachine {
+            held,
+            machine: machine(id),
+        })
+    };
+    for id in [5, 4, 5, 3, 2, 1] {
+        note(&mut node, machines::Held::Key(1), id);
+    }
+    note(&mut node, machines::Held::Key(2), 1);
+    note(&mut node, machines::Held::Token(TokenId(1)), 1);
+    let recorded = node.view().machine_uses().unwrap().into_iter();
+    let users = recorded.map(|(_, uses)| Vec::from_iter(uses.iter().map(|one| one.machine.id.0)));
+    assert_eq!(Vec::from_iter(users), [vec![5, 4, 3], vec![1]]);
 }

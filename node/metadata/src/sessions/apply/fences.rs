@@ -6,7 +6,7 @@
 //!   [`FORGOTTEN_MAX`] and [`FENCES_MAX`]. Only a new fence displaces an old one, so no client can cause
 //!   that.
 
-use quorumfs_proto::{MountId, SessionId, Timestamp};
+use quorumfs_proto::{MachineId, MountId, MountOrigin, SessionId, Timestamp};
 
 use crate::apply::writer::RowWriter;
 use crate::command::ApplyResult;
@@ -41,14 +41,52 @@ impl RowWriter {
         for ended in mount.sessions() {
             self.end_session(ended, false)?;
         }
+        mount.fenced = Some(self.now);
+        self.put::<AbsentMounts>(&id, &mount);
+        self.limit_fences(Some(id))
+    }
+
+    /// Fences the present and absent mounts of a machine. Each record moves to the identity of its start, so
+    /// that a mount with an identity file works again once the machine's fence has ended.
+    pub(crate) fn fence_starts_on(&mut self, machine: MachineId) -> Result<(), Failure> {
+        for session in self.sessions_on(machine)? {
+            self.end_session(session, false)?;
+            if let Some((id, mount)) = self.unfenced_mount(session)? {
+                self.fence_start(machine, id, mount)?;
+            }
+        }
+        for (id, mount) in self.mount_records()? {
+            self.fence_start(machine, id, mount)?;
+        }
+        self.limit_fences(None)
+    }
+
+    fn fence_start(
+        &mut self,
+        machine: MachineId,
+        id: MountId,
+        mut mount: AbsentMount,
+    ) -> Result<(), Failure> {
+        let origin = MountOrigin::of_description(&mount.record.description);
+        if let Some(origin) = origin.filter(|origin| origin.machine == machine && mount.fenced.is_none()) {
+            for ended in mount.sessions() {
+                self.end_session(ended, false)?;
+            }
+            mount.fenced = Some(self.now);
+            self.remove::<AbsentMounts>(&id);
+            self.put::<AbsentMounts>(&origin.start, &mount);
+        }
+        Ok(())
+    }
+
+    /// Ends the oldest fences beyond the limit, but not that of `newest`.
+    fn limit_fences(&mut self, newest: Option<MountId>) -> Result<(), Failure> {
         let others = self
             .mount_records()?
             .into_iter()
-            .filter(|(other, _)| *other != id);
+            .filter(|(other, _)| Some(*other) != newest);
         let fences = others.filter_map(|(other, mount)| Some((mount.fenced?, other)));
-        self.keep_newest(fences.collect(), FENCES_MAX - 1);
-        mount.fenced = Some(self.now);
-        self.put::<AbsentMounts>(&id, &mount);
+        self.keep_newest(fences.collect(), FENCES_MAX - usize::from(newest.is_some()));
         Ok(())
     }
 

@@ -1,0 +1,122 @@
+//! Brings the uses of credentials that this node sees into the [record](quorumfs_metadata::machines).
+//!
+//! Invariants:
+//! - Noting a use never waits and never fails. It stays pending during an outage, and until all nodes are
+//!   upgraded.
+//! - The memory and the log entries are bounded for each credential.
+//! - An idle cluster sends no messages for this.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use quorumfs_metadata::machines::{Held, USES_MAX};
+use quorumfs_node_cluster::administration::{AdminRequest, ask_leader};
+use quorumfs_node_cluster::replication::Context;
+use quorumfs_proto::{Machine, level};
+use quorumfs_runtime::tls::fingerprint;
+use quorumfs_runtime::tls::issue::Subject;
+use quorumfs_runtime::{Step, StepResult, this_machine};
+use tokio::sync::Notify;
+
+/// A use is recorded again after this time, so that the record shows the last contact.
+const REFRESH: Duration = Duration::from_mins(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The uses that are waiting to be recorded.
+#[derive(Default)]
+pub struct Sightings {
+    /// In the order of their arrival, because the first user of a credential gets its name.
+    pending: Mutex<BTreeMap<Held, Vec<Machine>>>,
+    has_grown: Notify,
+}
+
+type Parts = (Arc<Sightings>, Arc<Context>);
+
+impl Sightings {
+    /// Notes that `machine` has presented `held`, which the caller has verified.
+    pub fn note(&self, held: Held, machine: Machine) {
+        let mut pending = self.pending.lock();
+        let machines = pending.entry(held).or_default();
+        if machines.len() < USES_MAX && !machines.contains(&machine) {
+            machines.push(machine);
+            self.has_grown.notify_one();
+        }
+    }
+
+    /// Starts recording.
+    pub fn start(self: &Arc<Self>, context: &Arc<Context>) {
+        let worker = context.tasks.worker("machines", &(self.clone(), context.clone()));
+        let worker = worker.on_notify(|(sightings, _)| &sightings.has_grown);
+        worker.now_and_every(POLL_INTERVAL).start(record_pending);
+    }
+}
+
+/// Returns the key of a certificate in DER format.
+pub fn key_of(certificate: &[u8]) -> Option<Held> {
+    Some(Held::key(&fingerprint(
+        &Subject::of_der(certificate).ok()?.public_key,
+    )))
+}
+
+async fn record_pending((sightings, context): Parts) -> StepResult {
+    if context.feature_level() < level::MACHINES || context.consensus.why_not_participating().is_some() {
+        return Ok(Step::Idle);
+    }
+    if let Some(this) = this_machine::identified() {
+        let key = context.transport.certificates().and_then(|tls| tls.own());
+        let own = [
+            Some(Held::Node(context.consensus.id())),
+            key.map(|own| Held::key(&own.key)),
+        ];
+        for held in own.into_iter().flatten() {
+            record_unless_within(&context, held, &this.machine, Duration::MAX).await?;
+        }
+    }
+    let pending = sightings.pending.lock().clone();
+    for (held, machines) in pending {
+        for machine in &machines {
+            record(&context, held, machine).await?;
+        }
+        let mut pending = sightings.pending.lock();
+        let later = pending
+            .remove(&held)
+            .unwrap_or_default()
+            .split_off(machines.len());
+        pending.extend((!later.is_empty()).then_some((held, later)));
+    }
+    Ok(Step::Idle)
+}
+
+/// Records that `machine` has presented `held`, unless that is recorded and recent, or cannot be recorded.
+pub async fn record(context: &Context, held: Held, machine: &Machine) -> anyhow::Result<()> {
+    record_unless_within(context, held, machine, REFRESH).await
+}
+
+async fn record_unless_within(
+    context: &Context,
+    held: Held,
+    machine: &Machine,
+    age_max: Duration,
+) -> anyhow::Result<()> {
+    let uses = context.view().uses_of(held)?;
+    let is_due = match uses.iter().find(|known| known.machine == *machine) {
+        Some(known) => context.stamps.now().seconds.abs_diff(known.last.seconds) > age_max.as_secs(),
+        None => uses.len() < USES_MAX,
+    };
+    if is_due && context.feature_level() >= level::MACHINES {
+        let asked = ask_leader(
+            context,
+            AdminRequest::NoteMachine(held, machine.clone()),
+            LEADER_TIMEOUT,
+        )
+        .await;
+        asked.context("cannot record a machine yet")?;
+        // Otherwise the next request of that machine would be recorded again.
+        let _ = context.catch_up().await;
+    }
+    Ok(())
+}

@@ -1,0 +1,184 @@
+//! `/machines`: lists the machines, and begins or ends their fences.
+//!
+//! One log entry fences a machine and all mounts that name it. Mounts that are only listed under its names
+//! are fenced one by one, and reported as gaps, because nothing keeps their programs from mounting again.
+
+mod listing;
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use futures::future::join_all;
+use quorumfs_api::access::{MountState, MountView};
+use quorumfs_api::errors;
+use quorumfs_api::machines::{FenceReport, MachineView, is_same_host, select};
+use quorumfs_node_cluster::administration::AdminRequest;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_proto::{FsError, Machine};
+use utoipa_axum::routes;
+
+use self::listing::Inventory;
+use super::leader::{call_leader, unsupported};
+use super::mounts;
+
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(list))
+        .routes(routes!(fence, unfence))
+}
+
+/// Returns the machines, each with its names, roles and credentials.
+#[utoipa::path(
+    get,
+    path = "/machines",
+    tag = "mounts",
+    responses(
+        (status = 200, description = "The machines, ordered by name", body = Vec<MachineView>),
+        errors::NoLeader,
+    )
+)]
+async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<MachineView>>, ApiError> {
+    Ok(Json(Inventory::read(&node).await?.machines()))
+}
+
+/// Fences all mounts and volumes of a machine, and lets it start no others until the fence is ended.
+///
+/// The machine need not be running. Changes that its mounts do not commit within four seconds are lost.
+#[utoipa::path(
+    post,
+    path = "/machines/{name}/fence",
+    tag = "mounts",
+    params(("name" = String, Path, description = "An ID, or a name, which selects every machine that has it")),
+    responses(
+        (status = 200, description = "The fence holds, apart from the listed gaps", body = FenceReport),
+        (status = 404, description = "No machine has this name"),
+        (status = 409, description = "Too many machines are fenced"),
+        (status = 501, description = "Not all nodes are upgraded"),
+        errors::NoLeader,
+    )
+)]
+async fn fence(
+    State(node): State<Arc<Node>>,
+    Path(name): Path<String>,
+) -> Result<Json<FenceReport>, ApiError> {
+    let machines = set_fence(&node, &name, true).await?;
+    let inventory = Inventory::read(&node).await?;
+    let is_fenced_at =
+        |mount: &MountView| mount.machine.is_some() && machines.iter().any(|own| own.id == mount.machine);
+    let is_here = |mount: &&MountView| {
+        let host = mount.host().unwrap_or_default();
+        // An ID selects one of several machines with the same name.
+        let may_be_here = match mount.machine {
+            Some(_) => is_same_host(host, &name),
+            None => machines.iter().any(|own| own.is_called(host)),
+        };
+        is_fenced_at(mount) || may_be_here
+    };
+    let here = Vec::from_iter(inventory.mounts.iter().filter(is_here));
+    let unfenced = Vec::from_iter(here.iter().filter(|mount| mount.state != MountState::Fenced));
+    let fence_one = |mount: &&&MountView| mounts::fence(State(node.clone()), Path(mount.session.clone()));
+    let mut gaps = Vec::new();
+    for (mount, result) in unfenced
+        .iter()
+        .zip(join_all(unfenced.iter().map(fence_one)).await)
+    {
+        match result {
+            Err(error) if error.status.is_server_error() => return Err(error),
+            Err(error) if error.status != axum::http::StatusCode::NOT_FOUND => {
+                gaps.push(format!(
+                    "the mount {} is too old to be fenced; power its machine off",
+                    mount.location
+                ));
+            }
+            _ => {}
+        }
+    }
+    // A later mount with an ID shows that the program has been upgraded since.
+    let upgraded = here
+        .iter()
+        .filter(|mount| is_fenced_at(mount))
+        .map(|mount| &mount.opened)
+        .max();
+    for mount in here
+        .iter()
+        .filter(|mount| !is_fenced_at(mount) && Some(&mount.opened) > upgraded)
+    {
+        gaps.push(format!(
+            "the program of the mount {} is older or names another machine, and can mount again; upgrade it, or revoke its token or certificate",
+            mount.location
+        ));
+    }
+    for unknown in machines
+        .iter()
+        .filter(|own| own.id.is_none() && (own.is("mount") || own.is("worker")))
+    {
+        gaps.extend(unknown.credentials.iter().map(|held| {
+            format!(
+                "no machine is recorded for the {} {:?} ({}), so an older program can mount with it; upgrade that, or revoke it",
+                held.kind, held.name, held.id
+            )
+        }));
+    }
+    if gaps.is_empty() && machines.iter().all(|own| own.id.is_none()) {
+        gaps.push(format!(
+            "no program on {name} has reported an ID, so it can still mount; upgrade it"
+        ));
+    }
+    Ok(Json(FenceReport { machines, gaps }))
+}
+
+/// Ends the fence of a machine. The mounts that were fenced with it stay so, and must be mounted again.
+#[utoipa::path(
+    delete,
+    path = "/machines/{name}/fence",
+    tag = "mounts",
+    params(("name" = String, Path, description = "An ID, or a name, which selects every machine that has it")),
+    responses(
+        (status = 200, description = "The machines can mount again", body = FenceReport),
+        (status = 404, description = "No machine has this name"),
+        (status = 501, description = "Not all nodes are upgraded"),
+        errors::NoLeader,
+    )
+)]
+async fn unfence(
+    State(node): State<Arc<Node>>,
+    Path(name): Path<String>,
+) -> Result<Json<FenceReport>, ApiError> {
+    Ok(Json(FenceReport {
+        machines: set_fence(&node, &name, false).await?,
+        gaps: Vec::new(),
+    }))
+}
+
+/// Begins or ends the fences of the machines that `name` selects, and returns those.
+async fn set_fence(node: &Node, name: &str, is_fenced: bool) -> Result<Vec<MachineView>, ApiError> {
+    let all = Inventory::read(node).await?.machines();
+    let selected = Vec::from_iter(select(&all, name).into_iter().cloned());
+    if selected.is_empty() {
+        return Err(ErrorCode::NoSuchMachine
+            .because(format!("no machine has the name or ID '{name}'"))
+            .hint("`quorumfs machines` shows them"));
+    }
+    for found in &selected {
+        let Some(Ok(id)) = found.id.as_deref().map(str::parse) else {
+            continue;
+        };
+        let host = found.names.first().cloned().unwrap_or_default();
+        match call_leader(node, AdminRequest::FenceMachine(Machine { id, host }, is_fenced)).await? {
+            Ok(_) => {}
+            Err(FsError::NoSpace) => {
+                return Err(ErrorCode::TooManyKeys
+                    .because("too many machines are fenced")
+                    .hint("end a fence first"));
+            }
+            Err(_) => {
+                return Err(
+                    unsupported("fencing a machine").hint("upgrade them, or use `quorumfs mounts fence`")
+                );
+            }
+        }
+    }
+    Ok(selected)
+}

@@ -1,0 +1,304 @@
+//! Joins the record of machines with the credentials, members and mounts. This is the one place that decides
+//! what belongs to a machine.
+//!
+//! Invariants:
+//! - A machine gets names only from its first report, and from the credentials that it was the first to use.
+//!   Whoever obtains a credential later cannot make it name another machine.
+//! - A credential or a mount without a recorded machine is listed under its name, as unknown.
+
+use std::collections::BTreeMap;
+
+use quorumfs_api::access::{CredentialView, MountView, RESTORE_TOKEN_NAME, TokenView};
+use quorumfs_api::identities::CertificateView;
+use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, named_after};
+use quorumfs_api::time::rfc3339;
+use quorumfs_metadata::machines::{Fence, Held, Use};
+use quorumfs_node_core::node::Node;
+use quorumfs_node_core::token_text::parse_token_id;
+use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_proto::{MachineId, Timestamp};
+
+use crate::admin::provenance::host_of;
+use crate::admin::shares::COMMON_TOKEN;
+use crate::admin::{blocking, certificates, mounts, parts, refusal, tokens};
+
+/// A credential that exists.
+struct Credential {
+    held: Held,
+    view: CredentialView,
+    role: &'static str,
+    /// The name that it gives to its first user.
+    name: Option<String>,
+    /// The name under which it is listed if no machine has used it.
+    guess: Option<String>,
+    /// When its node last responded.
+    contact: Option<Timestamp>,
+}
+
+impl Credential {
+    fn new(held: Held, kind: &str, id: &str, name: &str, role: &'static str) -> Credential {
+        Credential {
+            held,
+            view: CredentialView {
+                kind: kind.into(),
+                id: id.into(),
+                name: name.into(),
+            },
+            role,
+            name: None,
+            guess: None,
+            contact: None,
+        }
+    }
+
+    fn of_token(token: &TokenView) -> Option<Credential> {
+        let is_volume = token.name.starts_with(VOLUME_TOKEN);
+        let role = match token.scope.as_str() {
+            _ if is_volume || token.name.starts_with(WORKER_TOKEN) => "worker",
+            _ if token.mount => "mount",
+            "backup" => "backup",
+            "admin" => "administrator",
+            _ => "client",
+        };
+        let is_unnamed = token.invited
+            || token.name.starts_with(WORKER_INVITATION)
+            || [RESTORE_TOKEN_NAME, COMMON_TOKEN].contains(&token.name.as_str());
+        let guess = (!is_unnamed).then(|| named_after(&token.name).to_string());
+        Some(Credential {
+            // API tokens are named after people and purposes, and a volume's may be made for another worker.
+            name: guess
+                .clone()
+                .filter(|_| !is_volume && !["administrator", "client"].contains(&role)),
+            guess,
+            ..Credential::new(
+                Held::Token(parse_token_id(&token.id)?),
+                "token",
+                &token.id,
+                &token.name,
+                role,
+            )
+        })
+    }
+
+    fn of_certificate(found: &CertificateView) -> Option<Credential> {
+        let role = match found.role.as_deref() {
+            Some("node") if found.slot.is_some() => "node",
+            // Its disk may still have the key of the CA.
+            Some("node") if found.revoked => "former node",
+            _ if found.revoked => return None,
+            Some("node") => "node",
+            Some("admin") => "administrator",
+            _ => "mount",
+        };
+        let held = Held::key(&hex::decode(&found.key).ok()?.try_into().ok()?);
+        // Members may share a certificate, and are named by their addresses.
+        let name = found.slot.is_none().then(|| found.name.clone());
+        Some(Credential {
+            guess: name.clone().filter(|_| !found.revoked),
+            name,
+            ..Credential::new(held, "certificate", &found.key, &found.name, role)
+        })
+    }
+}
+
+/// Everything that says something about machines.
+pub(super) struct Inventory {
+    credentials: Vec<Credential>,
+    uses: BTreeMap<Held, Vec<Use>>,
+    fences: Vec<(MachineId, Fence)>,
+    pub(super) mounts: Vec<MountView>,
+    now: Timestamp,
+}
+
+impl Inventory {
+    /// Includes all acknowledged changes.
+    pub(super) async fn read(node: &Node) -> Result<Inventory, ApiError> {
+        let parts = parts(node)?;
+        let mounts = mounts::listed(node, true).await?;
+        let certificates = certificates::listed(parts).await?;
+        let view = parts.context.view();
+        let authority = view.identities().authority.as_ref().map(|ca| ca.fingerprint);
+        let read = move || {
+            Ok((
+                tokens::all_tokens(&view)?,
+                view.machine_uses()?,
+                view.machine_fences()?,
+            ))
+        };
+        let (tokens, uses, fences) = blocking(read).await?.map_err(refusal)?;
+        let uses = BTreeMap::from_iter(uses);
+        let now = parts.context.stamps.now();
+        let mut credentials = Vec::new();
+        for member in parts.context.consensus.members() {
+            let slot = member.id.slot.to_string();
+            let host = host_of(&member);
+            let silence = parts
+                .context
+                .placement
+                .view
+                .silence_of(member.id)
+                .unwrap_or_default();
+            credentials.push(Credential {
+                name: Some(host.clone()),
+                guess: Some(host.clone()),
+                contact: Some(before(now, silence.as_secs())),
+                ..Credential::new(Held::Node(member.id), "node", &slot, &host, "node")
+            });
+            // A node reports its `admin-token` when it starts, so the newest is the one that works.
+            let own =
+                uses.range(Held::AdminToken(member.id.slot, 0)..=Held::AdminToken(member.id.slot, u64::MAX));
+            let newest = own.max_by_key(|(_, uses)| uses.first().map(|first| first.first));
+            credentials.extend(
+                newest.map(|(held, _)| Credential::new(*held, "admin-token", &slot, &host, "administrator")),
+            );
+        }
+        credentials.extend(certificates.iter().filter_map(Credential::of_certificate));
+        credentials.extend(
+            authority.map(|ca| {
+                Credential::new(Held::key(&ca), "authority", &hex::encode(ca), "", "administrator")
+            }),
+        );
+        credentials.extend(tokens.iter().filter_map(Credential::of_token));
+        Ok(Inventory {
+            credentials,
+            uses,
+            fences,
+            mounts,
+            now,
+        })
+    }
+
+    /// Returns the machines, ordered by name.
+    pub(super) fn machines(&self) -> Vec<MachineView> {
+        let mut list = List::default();
+        let mut all_uses = Vec::new();
+        for credential in &self.credentials {
+            let uses = self.uses_of(credential.held);
+            all_uses.extend(uses.iter().map(|one| (Some(credential), one, uses[0].machine.id)));
+        }
+        all_uses.extend(
+            self.uses_of(Held::Nothing)
+                .iter()
+                .map(|one| (None, one, one.machine.id)),
+        );
+        all_uses.sort_by_key(|(_, one, _)| one.first);
+        for (_, one, first_user) in &all_uses {
+            let machine = list.known(&one.machine.id.to_string());
+            if one.machine.id == *first_user || machine.hosts.is_empty() {
+                add(&mut machine.hosts, &one.machine.host);
+                add(&mut machine.names, &one.machine.host);
+            }
+            heard(machine, one.last);
+        }
+        // A node's own `admin-token` says nothing new, which shows only once all nodes are placed.
+        all_uses.sort_by_key(|(credential, ..)| credential.map(|credential| credential.view.kind != "node"));
+        for (credential, one, first_user) in all_uses {
+            let machine = list.known(&one.machine.id.to_string());
+            match credential {
+                Some(own) if own.view.kind == "admin-token" && machine.holds("node", &own.view.id) => {}
+                Some(credential) => give(machine, credential, one.machine.id == first_user),
+                None => add(&mut machine.roles, "mount"),
+            }
+        }
+        for credential in self
+            .credentials
+            .iter()
+            .filter(|one| self.uses_of(one.held).is_empty())
+        {
+            if let Some(name) = &credential.guess {
+                // No two workers have the same host name.
+                let is_volume = credential.view.name.starts_with(VOLUME_TOKEN);
+                let is_worker = |one: &MachineView| is_volume && one.is("worker") && one.hosts.contains(name);
+                match list.0.iter().position(is_worker) {
+                    Some(worker) => give(&mut list.0[worker], credential, false),
+                    None => give(list.unknown(name), credential, false),
+                }
+            }
+        }
+        for mount in &self.mounts {
+            let host = mount.host().unwrap_or(&mount.location);
+            let machine = match &mount.machine {
+                Some(id) => list.known(id),
+                None => list.unknown(host),
+            };
+            if machine.names.is_empty() {
+                add(&mut machine.names, host);
+            }
+            if !mount
+                .token
+                .as_ref()
+                .is_some_and(|token| token.name.starts_with(VOLUME_TOKEN))
+            {
+                add(&mut machine.roles, "mount");
+            }
+            heard(machine, before(self.now, mount.silent_s));
+        }
+        for (id, fence) in &self.fences {
+            let machine = list.known(&id.to_string());
+            add(&mut machine.names, &fence.host);
+            machine.fenced = Some(rfc3339(fence.since));
+        }
+        list.0
+            .sort_by_key(|machine| (machine.id.is_none(), machine.names.clone()));
+        list.0
+    }
+
+    fn uses_of(&self, held: Held) -> &[Use] {
+        self.uses.get(&held).map_or(&[], Vec::as_slice)
+    }
+}
+
+#[derive(Default)]
+struct List(Vec<MachineView>);
+
+impl List {
+    fn known(&mut self, id: &str) -> &mut MachineView {
+        let machine = self.find_or_add(|machine| machine.id.as_deref() == Some(id));
+        machine.id = Some(id.to_string());
+        machine
+    }
+
+    fn unknown(&mut self, name: &str) -> &mut MachineView {
+        let machine = self.find_or_add(|machine| machine.id.is_none() && machine.names == [name]);
+        add(&mut machine.names, name);
+        machine
+    }
+
+    fn find_or_add(&mut self, is_it: impl Fn(&MachineView) -> bool) -> &mut MachineView {
+        let position = self.0.iter().position(is_it).unwrap_or(self.0.len());
+        self.0
+            .resize_with(self.0.len().max(position + 1), MachineView::default);
+        &mut self.0[position]
+    }
+}
+
+fn give(machine: &mut MachineView, credential: &Credential, is_first_user: bool) {
+    if !machine.holds(&credential.view.kind, &credential.view.id) {
+        machine.credentials.push(credential.view.clone());
+    }
+    add(&mut machine.roles, credential.role);
+    if let Some(name) = credential.name.as_ref().filter(|_| is_first_user) {
+        add(&mut machine.names, name);
+    }
+    if let Some(contact) = credential.contact {
+        heard(machine, contact);
+    }
+}
+
+fn add(list: &mut Vec<String>, text: &str) {
+    if !list.iter().any(|known| known == text) {
+        list.push(text.to_string());
+    }
+}
+
+/// Times in UTC sort as their texts do.
+fn heard(machine: &mut MachineView, time: Timestamp) {
+    machine.last_contact = machine.last_contact.take().max(Some(rfc3339(time)));
+}
+
+fn before(time: Timestamp, seconds: u64) -> Timestamp {
+    Timestamp {
+        seconds: time.seconds.saturating_sub_unsigned(seconds),
+        ..time
+    }
+}

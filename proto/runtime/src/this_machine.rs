@@ -1,0 +1,96 @@
+//! Finds or creates the key by which the cluster recognizes this machine (see [`quorumfs_proto::machine`]).
+//!
+//! Invariants:
+//! - A key is reported only once it is stored durably, because a fence must hold after a reboot.
+//! - Packages create no key, so the clones of a fresh image get different ones.
+
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use quorumfs_proto::machine::{KEY_DIGITS, Machine};
+
+use crate::atomic_file;
+
+/// Unlike `/var`, this directory is there before any filesystem is mounted.
+pub const DIRECTORY: &str = "/etc/quorumfs";
+const FILE: &str = "machine-key";
+/// All users who can reach the file report the same machine.
+const MODE: u32 = 0o644;
+
+static FOUND: OnceLock<Option<ThisMachine>> = OnceLock::new();
+
+/// The machine on which this process runs.
+pub struct ThisMachine {
+    /// What the cluster records.
+    pub machine: Machine,
+    /// The value of [`quorumfs_proto::machine::HEADER`].
+    pub header: String,
+}
+
+/// Returns this machine, unless no key can be stored. Blocking.
+pub fn identify() -> Option<&'static ThisMachine> {
+    let find = || in_directory(Path::new(DIRECTORY)).or_else(|| in_directory(&users_directory()?));
+    FOUND.get_or_init(find).as_ref()
+}
+
+/// Returns the result of an earlier [`identify`]. Libraries use this, so that simulations touch no file.
+pub fn identified() -> Option<&'static ThisMachine> {
+    FOUND.get()?.as_ref()
+}
+
+fn users_directory() -> Option<PathBuf> {
+    let directory_in =
+        |variable| Some(PathBuf::from(std::env::var_os(variable)?)).filter(|path| path.is_absolute());
+    let state =
+        directory_in("XDG_STATE_HOME").or_else(|| Some(directory_in("HOME")?.join(".local/state")))?;
+    Some(state.join("quorumfs"))
+}
+
+fn in_directory(directory: &Path) -> Option<ThisMachine> {
+    let host = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    let host = host
+        .trim()
+        .replace(|letter: char| !letter.is_ascii_graphic(), "?");
+    let path = directory.join(FILE);
+    let read = || {
+        let header = format!("{} {host}", fs::read_to_string(&path).ok()?.trim());
+        let machine = Machine::of_header(header.as_bytes())?;
+        Some(ThisMachine { machine, header })
+    };
+    read().or_else(|| {
+        fs::create_dir_all(directory).ok()?;
+        // Several programs may start at once.
+        let turn = File::open(directory).ok()?;
+        turn.lock().ok()?;
+        // An empty file asks for a new key, as with /etc/machine-id. Any other one may only be unreadable.
+        if path.metadata().ok().is_none_or(|found| found.len() == 0) {
+            atomic_file::install(&path, new_key()?.as_bytes(), MODE, None).ok()?;
+        }
+        read()
+    })
+}
+
+/// Asks the kernel, because the processes that a mount forks would inherit a generator that was seeded here.
+fn new_key() -> Option<String> {
+    let mut bytes = [0; KEY_DIGITS / 2];
+    File::open("/dev/urandom").ok()?.read_exact(&mut bytes).ok()?;
+    Some(format!("{:0KEY_DIGITS$x}\n", u128::from_be_bytes(bytes)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn simultaneous_starts_get_one_id() {
+        let directory = tempfile::tempdir().unwrap();
+        let id = || in_directory(&directory.path().join("new")).unwrap().machine.id;
+        let ids =
+            std::thread::scope(|scope| [(); 8].map(|()| scope.spawn(id)).map(|one| one.join().unwrap()));
+        assert_eq!(ids, [id(); 8]);
+        fs::write(directory.path().join("new").join(FILE), "").unwrap();
+        assert_ne!(id(), ids[0]);
+    }
+}
