@@ -127,3 +127,15 @@ export function Revoke({ kind, item, effect, onDone, onClose }) {
   return html`<${FormDialog} title=${`Revoke ${item.name}?`} verb=${`Revoke ${kind}`} danger action=${revoke} onClose=${onClose}>
     <p>${effect} This cannot be undone.</p></${FormDialog}>`;
 }
+
+/** @param {{ machine: { id: string, names: string[], fenced: string? }, onDone: (note: string) => void, onClose: () => void }} props */
+export function FenceMachine({ machine: { id, names: [name], fenced }, onDone, onClose }) {
+  const change = async () => {
+    const { gaps } = await (await call(fenced ? 'DELETE' : 'POST', `/machines/${id}/fence`)).json();
+    onDone(gaps.length ? `The fence is incomplete: ${gaps.join('; ')}.` : `${name} is ${fenced ? 'no longer ' : ''}fenced.`);
+  };
+  const verb = fenced ? 'Unfence' : 'Fence';
+  return html`<${FormDialog} title=${`${verb} ${name}?`} verb=${`${verb} machine`} danger action=${change} onClose=${onClose}>
+    <p>${fenced ? 'It can then mount again. First make sure that it does not start services that have moved.'
+      : 'Its mounts and volumes lose their locks and uncommitted changes, and it can mount nothing, even after a reboot. You can then start its services on another machine.'}</p></${FormDialog}>`;
+}

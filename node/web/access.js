@@ -1,9 +1,10 @@
 // @ts-check
-// The access page: directories with their quota and usage, tokens and invitations. It requests only what the browser's token permits.
+// The access page: directories with their quota and usage, machines, tokens and invitations. It requests only what the browser's token
+// permits.
 
 import { html, useEffect, useState } from './preact.js';
 import { Link } from './widgets.js';
-import { InviteClient, InviteNode, NewToken, Revoke, SetQuota } from './access-dialogs.js';
+import { FenceMachine, InviteClient, InviteNode, NewToken, Revoke, SetQuota } from './access-dialogs.js';
 import { AdminButton, useReports } from './snapshots.js';
 import { ApiError, bytes, capitalized, counted, encoded, explained, get, number, permitted, time } from './node.js';
 
@@ -13,6 +14,8 @@ import { ApiError, bytes, capitalized, counted, encoded, explained, get, number,
  * @typedef {{ id: string, name: string, scope: string, directory: string, created: string, expires: string?, mount: boolean,
  *   owner: string?, ready: boolean, missing: boolean, invited: boolean }} Token
  * @typedef {{ id: string, name: string, kind: string, state: string, token: Token?, expires: string }} Invitation
+ * @typedef {{ id: string?, names: string[], roles: string[], credentials: { kind: string, name: string }[], last_contact: string?,
+ *   fenced: string? }} Machine
  */
 
 const managesTokens = () => permitted.mayAdminister && !permitted.home;
@@ -20,9 +23,9 @@ const managesTokens = () => permitted.mayAdminister && !permitted.home;
 /** Each list may be an error instead, so that the others still show. */
 async function fetchLists() {
   const list = (/** @type {string} */ url) => get(url).catch(error => error instanceof ApiError ? error : Promise.reject(error));
-  const urls = [`/quotas/${permitted.home.slice(0, -1)}`, ...managesTokens() ? ['/tokens', '/invitations'] : []];
-  const [quotas, tokens, invitations] = await Promise.all(urls.map(list));
-  return { quotas, tokens, invitations };
+  const urls = [`/quotas/${permitted.home.slice(0, -1)}`, ...managesTokens() ? ['/tokens', '/invitations', '/machines'] : []];
+  const [quotas, tokens, invitations, machines] = await Promise.all(urls.map(list));
+  return { quotas, tokens, invitations, machines };
 }
 
 const rights = (/** @type {Token} */ token) => `${token.scope} /${token.directory}${token.owner ? ` as ${token.owner}` : ''}`;
@@ -102,9 +105,26 @@ function Invitations({ invitations, show }) {
     <button onClick=${() => show(InviteClient)}>Invite a client</button><button onClick=${() => show(InviteNode)}>Invite a node</button></${Section}>`;
 }
 
+/** @param {{ machines: Machine[] | ApiError, show: Show }} props */
+function Machines({ machines, show }) {
+  const row = (/** @type {Machine} */ machine) => {
+    const verb = machine.fenced ? 'Unfence' : 'Fence';
+    return html`<tr key=${machine.id ?? machine.names[0]}>
+      <td class="name"><bdi>${machine.names.join(', ')}</bdi> ${machine.fenced && html`<span class="tag">fenced</span>`}<br />
+        <small>${capitalized(machine.roles.join(', '))}</small></td>
+      <td class="name when"><small>${[...new Set(machine.credentials.map(({ kind, name }) => `${kind} ${name}`.trim()))].join(', ')}</small></td>
+      <td class="number when">${machine.id ? html`<code>${machine.id}</code>` : 'unknown'}</td>
+      <td class="number">${machine.last_contact && time(machine.last_contact)}</td>
+      <td>${machine.id && html`<button class="plain" aria-label=${`${verb} ${machine.names[0]}`}
+        onClick=${() => show(FenceMachine, { machine })}>${verb}</button>`}</td></tr>`;
+  };
+  return html`<${Section} title="Machines" list=${machines} row=${row} empty="No machine is known."
+    head=${html`<th>Machine</th><th class="when">Credentials</th><th class="number when">ID</th><th class="number">Last contact</th>`} />`;
+}
+
 export function Access() {
   const [change, setChange] = useState({}), [opened, setOpened] = useState(null);
-  const { quotas, tokens, invitations, problem } = useReports(fetchLists, change);
+  const { quotas, tokens, invitations, machines, problem } = useReports(fetchLists, change);
   useEffect(() => { document.title = 'Access – QuorumFS'; }, []);
   const banner = html`<section class=${problem ? 'banner bad' : 'banner'} role="status">${problem || 'Loading…'}</section>`;
   if (!quotas) return html`<main>${banner}</main>`;
@@ -114,8 +134,9 @@ export function Access() {
     ${problem && banner}
     <p class="note" role="status">${change.note}</p>
     <${Directories} quotas=${quotas} tokens=${Array.isArray(tokens) ? tokens : []} show=${show} />
-    ${managesTokens() ? html`<${Tokens} tokens=${tokens} show=${show} /><${Invitations} invitations=${invitations} show=${show} />`
-      : html`<p class="soft">Only an administrator of the whole cluster can see tokens and invitations.</p>`}
+    ${managesTokens() ? html`<${Tokens} tokens=${tokens} show=${show} /><${Invitations} invitations=${invitations} show=${show} />
+      <${Machines} machines=${machines} show=${show} />`
+      : html`<p class="soft">Only an administrator of the whole cluster can see tokens, invitations and machines.</p>`}
     ${opened && html`<${opened.dialog} ...${opened.props} onDone=${(/** @type {string} */ note) => setChange({ note })} onClose=${() => setOpened(null)} />`}
   </main>`;
 }

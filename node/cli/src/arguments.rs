@@ -26,6 +26,7 @@ use crate::commands::kubernetes::KubernetesAction;
 use crate::commands::layout::LayoutAction;
 use crate::commands::leave::LeaveArgs;
 use crate::commands::ls::LsArgs;
+use crate::commands::machines::MachinesAction;
 use crate::commands::man::ManArgs;
 use crate::commands::members::MembersAction;
 use crate::commands::mounts::{MountSelection, MountsAction};
@@ -109,6 +110,11 @@ pub enum Command {
     Settings(SettingsArgs),
     /// Show or set the default durability mode of mounts and the write-back settings.
     Durability(DurabilityArgs),
+    /// List the machines and their credentials, or fence one.
+    Machines {
+        #[command(subcommand)]
+        action: Option<MachinesAction>,
+    },
     /// List the mounts, or evict or fence one.
     Mounts {
         #[command(flatten)]

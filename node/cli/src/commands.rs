@@ -18,6 +18,7 @@ pub mod kubernetes;
 pub mod layout;
 pub mod leave;
 pub mod ls;
+pub mod machines;
 pub mod man;
 pub mod members;
 pub mod mounts;

@@ -125,25 +125,29 @@ pub fn of_certificate(certificate: &CertificateView) -> Credential {
     }
 }
 
+/// Describes the invitation of a node. That of a mount is its token.
+pub fn of_invitation(invitation: &InvitationView) -> Credential {
+    Credential {
+        text: format!("the invitation of the node {}", invitation.name),
+        remedy: format!("quorumfs invite --revoke {}", invitation.id),
+        created: Some(invitation.created.clone()),
+        created_by: invitation.created_by.clone(),
+        is_member: false,
+    }
+}
+
 /// Returns the tokens, backup jobs, certificates that are not revoked, and open invitations for nodes.
 pub fn all(node: &Node) -> anyhow::Result<Vec<Credential>> {
     let tokens: Vec<TokenView> = node.get("/tokens")?;
     let certificates: Vec<CertificateView> = optional_list(node, "/certificates")?;
     let mut invitations: Vec<InvitationView> = optional_list(node, "/invitations")?;
     invitations.retain(|invitation| invitation.state == "open" && invitation.token.is_none());
-    let invitations = invitations.into_iter().map(|invitation| Credential {
-        text: format!("the invitation of the node {}", invitation.name),
-        remedy: format!("quorumfs invite --revoke {}", invitation.id),
-        created: Some(invitation.created),
-        created_by: invitation.created_by,
-        is_member: false,
-    });
     let certificates = certificates.iter().filter(|certificate| !certificate.revoked);
     Ok(tokens
         .iter()
         .map(of_token)
         .chain(certificates.map(of_certificate))
-        .chain(invitations)
+        .chain(invitations.iter().map(of_invitation))
         .collect())
 }
 

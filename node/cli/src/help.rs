@@ -21,7 +21,15 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Nodes, disks and mounts",
-        &["members", "layout", "disk", "mounts", "settings", "durability"],
+        &[
+            "members",
+            "layout",
+            "disk",
+            "machines",
+            "mounts",
+            "settings",
+            "durability",
+        ],
     ),
     ("Access", &["token", "public", "tls", "stolen"]),
     (

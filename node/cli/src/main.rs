@@ -33,8 +33,8 @@ use commands::debug::{self, DebugAction};
 use commands::webhook::{self, WebhookAction};
 use commands::{
     audit, backup, bench, completions, disk, doctor, du, durability, get, history, init, invite, join,
-    kubernetes, layout, leave, ls, man, members, mounts, public, put, quota, restore, rm, settings, share,
-    snapshot, status, stolen, tls, token, top, verify, volume_plugin,
+    kubernetes, layout, leave, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings,
+    share, snapshot, status, stolen, tls, token, top, verify, volume_plugin,
 };
 
 const VERSION: &str = quorumfs_macros::version!();
@@ -111,6 +111,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Public { action } => public::run(&node()?, action.as_ref(), json)?,
         Command::Settings(wanted) => settings::run(&node()?, &wanted.changes, json)?,
         Command::Durability(change) => durability::run(&node()?, change, json)?,
+        Command::Machines { action } => return machines::run(connection, action.as_ref(), json),
         Command::Mounts { selection, action } => mounts::run(&node()?, selection.all, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,
         Command::Tls(options) => tls::run(connection, options, json)?,

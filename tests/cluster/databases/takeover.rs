@@ -50,7 +50,7 @@ for name in shared then; do install -o postgres /dev/null $logs/$name-$HOSTNAME.
 mkdir /run/sbin /mnt/shared
 for name in mount.quorumfs umount.fuse.quorumfs; do ln -s $(command -v quorumfs-mount) /run/sbin/$name; done
 mount -t overlay -o lowerdir=/run/sbin:/sbin/ none /sbin/
-echo "$members /mnt/shared quorumfs identity-file=/var/lib/shared.identity,log-file=$logs/mount-$HOSTNAME.log 0 0" >fstab
+echo "$members /mnt/shared quorumfs log-file=$logs/mount-$HOSTNAME.log 0 0" >fstab
 mount --bind fstab /etc/fstab
 mount /mnt/shared
 "#;
@@ -203,10 +203,10 @@ impl Site {
         let mut before = self.start_load(old);
         for (round, &outage) in outages.iter().enumerate() {
             eprintln!("round {round}: {outage:?}");
-            let session = self.run(NODES, &format!("await session_of {}", NAMES[old]));
+            self.run(NODES, &format!("await session_of {}", NAMES[old]));
             self.begin(outage, old);
             let killed = (round % 3 == 0).then(|| self.number(NODES, "await kill_leader"));
-            self.run(new, &format!("await fence {session}; start"));
+            self.run(new, &format!("await fence {}; start", NAMES[old]));
             let taken_over = self.start_load(new);
             if let Some(slot) = killed {
                 self.run(NODES, &format!("start_node {slot}"));

@@ -90,9 +90,12 @@ pub fn database_recipe() -> String {
     let steps = [
         ("set_up_postgresql", block(DATABASE, "initdb --data-checksums")),
         ("start_from_snapshot", block(DATABASE, "--to pg-then")),
-        ("fence", block(DATABASE, "mounts fence").replace("SESSION", "$1")),
+        ("fence", block(DATABASE, "machines fence").replace("OLD", "$1")),
         ("start_postgresql", block(DATABASE, "pg/postmaster.pid")),
-        ("mount_again", block(DATABASE, "shared.identity")),
+        (
+            "mount_again",
+            block(DATABASE, "machines unfence").replace("OLD", "$HOSTNAME"),
+        ),
     ];
     shell_functions(steps)
 }

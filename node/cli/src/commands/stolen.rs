@@ -18,6 +18,7 @@ use itertools::Itertools as _;
 use jiff::Timestamp;
 use quorumfs_api::access::TokenView;
 use quorumfs_api::identities::{AuthorityView, TheftRequest};
+use quorumfs_api::machines::is_same_host;
 use quorumfs_api::membership::{MembershipView, RemoveRequest};
 use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
@@ -34,7 +35,7 @@ const PARALLEL_MAX: usize = 64;
 
 #[derive(Debug, Args)]
 pub struct StolenArgs {
-    /// The host name or ID of a node, or the name of a client.
+    /// A name or ID from `quorumfs machines`, or a node's slot. A name selects every machine that has it.
     pub machine: String,
     /// When it was stolen, such as `yesterday 18:00`. Without this, the theft of a node suspends all client
     /// certificates until they are renewed.
@@ -58,18 +59,23 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
     let plan = Inventory::read(&node)?.plan(&wanted.machine)?;
     let thefts = thefts(&node)?;
     let machines = thefts.iter().flat_map(|thefts| &thefts.machines);
-    let is_this = |name: &str| name == wanted.machine || plan::is_same_host(name, &plan.name);
+    let is_this = |name: &str| name == wanted.machine || is_same_host(name, &plan.name);
     let earlier = machines
         .filter(|(name, _)| is_this(name))
         .map(|(_, time)| time.clone())
         .max();
     // A member that has been removed is no longer found by its slot.
-    let must_rotate = plan.is_node || (earlier.is_some() && thefts.is_some_and(|thefts| thefts.exposed));
+    let must_rotate =
+        plan.has_authority || (earlier.is_some() && thefts.is_some_and(|thefts| thefts.exposed));
     let credentials = plan.credentials();
     ensure!(
-        earlier.is_some() || plan.is_node || !credentials.is_empty() || !plan.certificates.is_empty(),
-        "no node, certificate or token belongs to '{}'; `quorumfs members`, `tls list`, `token list` and `mounts --all` show the \
-         names. Give a removed node's host name; if that fails too, run `quorumfs tls rotate --stolen-at TIME`",
+        earlier.is_some()
+            || plan.is_node
+            || !credentials.is_empty()
+            || !plan.certificates.is_empty()
+            || !plan.machines.is_empty(),
+        "no node, certificate or token belongs to '{}'; `quorumfs machines` shows the names, and the command must run on \
+         another machine. Give a removed node's host name; if that fails too, run `quorumfs tls rotate --stolen-at TIME`",
         wanted.machine
     );
     let has_new_key = plan.certificates.iter().any(|found| !found.revoked);
@@ -93,7 +99,7 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
                 .map(|found| found.key.clone())
                 .unique()
                 .collect(),
-            node: plan.is_node,
+            node: plan.has_authority,
             stolen_unix_s,
         };
         if let Err(error) = node.post("/thefts", &request) {
@@ -104,7 +110,13 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
     }
     let is_shut_out = failures.is_empty();
     failures.extend(revoke_tokens(&node, &plan.tokens));
-    failures.extend(plan.doubts.iter().cloned());
+    for invitation in &plan.invitations {
+        failures.extend(
+            node.delete(&format!("/invitations/{}", invitation.id))
+                .err()
+                .map(|error| format!("{error:#}")),
+        );
+    }
     if is_shut_out && plan.is_node {
         complain!(
             "the key of {} is shut out; its removal and the rotation follow",
@@ -125,6 +137,13 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         let rotated = rotated.map(|result| result.unwrap_or_else(|error| vec![format!("{error:#}")]));
         Vec::from_iter(rotated.into_iter().flatten().chain(removal.join().ok().flatten()))
     });
+    let has_failed = !failures.is_empty();
+    failures.extend(plan.doubts.iter().cloned());
+    failures.extend(
+        is_shut_out
+            .then(|| foreign_authority(connection, &plan))
+            .flatten(),
+    );
     let to_check = to_check(&Node::of(connection)?, since).unwrap_or_else(|error| {
         left.push(format!(
             "cannot list the remaining credentials; repeat the command: {error:#}"
@@ -137,11 +156,28 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
     } else {
         report(&plan, &failures, &left, &to_check);
     }
-    Ok(match (&failures[..], &left[..]) {
-        ([], []) => ExitCode::SUCCESS,
-        ([], _) => ATTENTION.into(),
-        _ => FAILED.into(),
+    Ok(match (has_failed, failures.is_empty() && left.is_empty()) {
+        (true, _) => FAILED.into(),
+        (false, true) => ExitCode::SUCCESS,
+        (false, false) => ATTENTION.into(),
     })
+}
+
+/// Returns the remedy if the cluster cannot replace its CA by itself, and the machine may have that CA's key.
+fn foreign_authority(connection: &Connection, plan: &Plan) -> Option<String> {
+    let state = Node::of(connection).and_then(|node| node.get::<AuthorityView>("/authority"));
+    if !state.is_ok_and(|state| state.fingerprint.is_none() && state.rotation.is_none()) {
+        return None;
+    }
+    let text = "the nodes do not hold the key of their CA, and if the machine had a copy, the thief can issue certificates; run \
+                `quorumfs tls rotate --stolen-at TIME`";
+    let administers = plan.machines.iter().any(|own| own.is("administrator"));
+    // Somebody who has only been given a token for a mount, a worker or a backup has no reason to have it.
+    if plan.is_node || administers || !plan.certificates.is_empty() {
+        return Some(text.into());
+    }
+    complain!("{text}");
+    None
 }
 
 /// Whether some of `credentials` are newer than the `earlier` theft of this name, and no later theft is
@@ -160,7 +196,10 @@ fn has_successor(credentials: &[Credential], earlier: &str, since: Option<Timest
 /// Shows the plan, and fails unless the user agrees. `successor` is the time of an earlier theft, if its
 /// replacement has this name.
 fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<String>) -> anyhow::Result<()> {
-    let mut steps = Vec::from_iter(
+    let known = plan.machines.iter().filter(|own| own.id.is_some());
+    let mut steps =
+        Vec::from_iter(known.map(|own| format!("shut out {}, called {}", own.title(), own.names.join(", "))));
+    steps.extend(
         plan.credentials()
             .iter()
             .map(|found| format!("revoke {}", found.text))
@@ -170,7 +209,7 @@ fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<Strin
         plan.slot
             .map(|slot| format!("remove node {slot}, and rebuild its data on the others")),
     );
-    if plan.is_node && is_new {
+    if plan.has_authority && is_new {
         steps.push(
             "replace all S3 keys and end all share links at once, if the nodes are upgraded and use TLS"
                 .into(),
@@ -207,7 +246,7 @@ fn explain(plan: &Plan, error: &anyhow::Error) -> String {
     if has_error_code(error, "no_authority") {
         "this cluster does not use TLS, so any machine that reaches it can mount all files; keep the machine off its network".into()
     } else if is_too_old(error) {
-        let rotation = if plan.is_node {
+        let rotation = if plan.has_authority {
             ", and then `quorumfs tls rotate --stolen-at TIME`"
         } else {
             ""
@@ -277,11 +316,6 @@ fn rotate(connection: &Connection, wanted: &StolenArgs) -> anyhow::Result<Vec<St
         .rotation
         .filter(|begun| begun.stolen_at.is_some() && begun.stage != "withdraw")
     else {
-        if state.fingerprint.is_none() {
-            complain!(
-                "the nodes do not hold the key of their CA; if the machine had a copy, run `quorumfs tls rotate --stolen-at TIME`"
-            );
-        }
         return Ok(Vec::new());
     };
     let mut missed = Vec::new();
@@ -306,16 +340,27 @@ fn rotate(connection: &Connection, wanted: &StolenArgs) -> anyhow::Result<Vec<St
 fn report(plan: &Plan, failures: &[String], left: &[String], to_check: &[String]) {
     let section = |heading: &str, lines: &[String]| {
         if !lines.is_empty() {
-            say!("{heading}\n  {}", lines.join("\n  "));
+            say!(
+                "{heading}\n  {}",
+                lines
+                    .iter()
+                    .flat_map(|text| text.lines())
+                    .map(printable)
+                    .join("\n  ")
+            );
         }
     };
     if failures.is_empty() {
         say!("{} is shut out.", printable(&plan.name));
-        if plan.is_node {
-            say!(
-                "Its disk has a copy of the files. `quorumfs token s3 ID` prints new S3 keys, and HTTP and S3 clients need the current ca.pem."
-            );
-        }
+    }
+    if plan.is_node {
+        say!("Its disk has a copy of the files.");
+    }
+    if plan.has_authority {
+        say!(
+            "`quorumfs token s3 ID` prints new S3 keys, and HTTP and S3 clients need the current ca.pem. {}",
+            rotation::DISTRUST
+        );
     }
     section("The machine may still have access:", failures);
     section("Left to do:", left);

@@ -1,22 +1,33 @@
 //! Finds what a stolen machine has: its membership, its certificates and its tokens.
 //!
+//! The cluster's list of machines decides. The name that the user gives also matches directly, which is all
+//! that a cluster with older nodes permits.
+//!
 //! Invariant: a credential that is known to be on the machine is in the plan, even if other machines use it
 //! too.
 
+use itertools::Itertools as _;
 use quorumfs_api::access::{CredentialView, MountView, TokenView};
-use quorumfs_api::identities::CertificateView;
+use quorumfs_api::identities::{CertificateView, InvitationView};
+use quorumfs_api::machines::{
+    MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, is_same_host, named_after, select,
+};
 use quorumfs_api::membership::{MemberView, MembershipView};
 use quorumfs_api_client::Node;
+use quorumfs_runtime::this_machine;
 
 use crate::commands::members::slot_among;
 use crate::credentials::{self, optional_list};
-use crate::setup::worker;
 
 /// What the cluster knows about its machines.
+#[derive(Default)]
 pub struct Inventory {
+    /// All but the one on which this command runs, which has not been stolen.
+    machines: Vec<MachineView>,
     members: Vec<MemberView>,
     certificates: Vec<CertificateView>,
     tokens: Vec<TokenView>,
+    invitations: Vec<InvitationView>,
     mounts: Vec<MountView>,
 }
 
@@ -24,14 +35,20 @@ pub struct Inventory {
 pub struct Plan {
     /// The name under which the theft is recorded.
     pub name: String,
+    /// The recorded machines that have this name.
+    pub machines: Vec<MachineView>,
     /// The machine's slot, if it is a member or is awaited after a recovery.
     pub slot: Option<u16>,
     /// Whether it is or was a node.
     pub is_node: bool,
+    /// Whether it has the key of the CA, as a node or because it has given that to the cluster.
+    pub has_authority: bool,
     /// Its certificates, including those that are revoked already.
     pub certificates: Vec<CertificateView>,
     /// Its tokens and backup jobs.
     pub tokens: Vec<TokenView>,
+    /// Its unused invitations as a node.
+    pub invitations: Vec<InvitationView>,
     /// The sessions of its mounts that no token confines.
     pub sessions: Vec<String>,
     /// The other effects that the user should know of.
@@ -42,106 +59,240 @@ pub struct Plan {
 
 impl Inventory {
     pub fn read(node: &Node) -> anyhow::Result<Inventory> {
+        let own = this_machine::identify().map(|this| this.machine.id.to_string());
+        let mut machines: Vec<MachineView> = optional_list(node, "/machines")?;
+        machines.retain(|machine| own.is_none() || machine.id != own);
         Ok(Inventory {
+            machines,
             members: node.get::<MembershipView>("/membership")?.members,
             certificates: optional_list(node, "/certificates")?,
             tokens: node.get("/tokens")?,
+            invitations: optional_list(node, "/invitations")?,
             mounts: node.get("/mounts?all=true")?,
         })
     }
 
-    /// Returns the plan for the machine with this name, host name or slot.
+    /// Returns the plan for the machines with this name, ID or slot.
     pub fn plan(&self, machine: &str) -> anyhow::Result<Plan> {
-        let slot = self.slot_of(machine)?;
-        let member = self.members.iter().find(|member| Some(member.slot) == slot);
+        let named_slot = self.slot_of(machine)?;
+        let member = self.members.iter().find(|member| Some(member.slot) == named_slot);
         let host = member.map_or(machine, |member| host_of(&member.grpc_address));
         // A member that has an IP address in place of a name shows its host name in its mounts.
         let aliases = self
             .mounts
             .iter()
             .filter(|mount| member.is_some() && mount.address.as_deref() == Some(host));
-        let names = Vec::from_iter(aliases.filter_map(machine_of_mount).chain([host]));
+        let names = Vec::from_iter(aliases.filter_map(MountView::host).chain([host]));
         let is_here = |name: &str| names.iter().any(|own| is_same_host(name, own));
+
+        let chosen = self.chosen(machine, named_slot);
+        let holds = |kind: &str, id: &str| chosen.iter().any(|own| own.holds(kind, id));
+        let is_called = |name: &str| is_here(name) || chosen.iter().any(|own| own.is_called(name));
+        let held_slots = self
+            .members
+            .iter()
+            .map(|member| member.slot)
+            .filter(|slot| holds("node", &slot.to_string()));
+        let held_keys = self
+            .certificates
+            .iter()
+            .filter(|found| holds("certificate", &found.key));
+        let slots = Vec::from_iter(
+            named_slot
+                .into_iter()
+                .chain(held_slots)
+                .chain(held_keys.filter_map(|found| found.slot))
+                .unique(),
+        );
+        let slot = slots.first().copied();
 
         let is_own = |found: &&CertificateView| match found.slot {
             Some(_) => found.slot == slot,
-            None => is_here(&found.name),
+            None => is_here(&found.name) || holds("certificate", &found.key),
         };
         let own = Vec::from_iter(self.certificates.iter().filter(is_own));
-        let is_mounted_here = |mount: &&MountView| machine_of_mount(mount).is_some_and(is_here);
+        let is_mounted_here = |mount: &&MountView| match &mount.machine {
+            Some(_) => mount.host().is_some_and(is_here) || chosen.iter().any(|own| own.id == mount.machine),
+            None => mount.host().is_some_and(is_called),
+        };
         let mounts = Vec::from_iter(self.mounts.iter().filter(is_mounted_here));
-        let tokens = self
-            .tokens
-            .iter()
-            .filter(|token| is_here(machine_of(token)) || mounts.iter().any(|mount| uses(mount, token)));
-        let tokens = Vec::from_iter(tokens.cloned());
+        let is_own_token = |token: &&TokenView| {
+            let is_unused = token.invited || token.name.starts_with(WORKER_INVITATION);
+            holds("token", &token.id)
+                || is_here(named_after(&token.name))
+                || (is_unused && is_called(named_after(&token.name)))
+                || mounts.iter().any(|mount| uses(mount, token))
+        };
+        let tokens = Vec::from_iter(self.tokens.iter().filter(is_own_token).cloned());
+        let is_open =
+            |found: &&InvitationView| found.slot.is_some() && found.state == "open" && is_called(&found.name);
 
         // `quorumfs tls` writes the private key on the machine that runs it.
         let is_made_here = |found: &&CertificateView| {
             let is_local = |CredentialView { kind, id, name }: &CredentialView| match kind.as_str() {
-                "node" => is_here(name),
+                "node" => is_called(name) || holds("admin-token", id),
                 _ => own.iter().any(|own| own.key == *id) || tokens.iter().any(|token| token.id == *id),
             };
             let creator = found.created_by.last();
             found.slot.is_none() && !is_own(found) && creator.is_some_and(is_local)
         };
         let made = Vec::from_iter(self.certificates.iter().filter(is_made_here));
-        let mut warnings = Vec::from_iter(made.iter().filter(|found| !found.revoked).map(|found| {
-            format!(
-                "the key of {:?} was created on this machine; its holder needs a new one",
-                found.name
-            )
-        }));
-        for mount in self.mounts.iter().filter(|mount| !is_mounted_here(mount)) {
-            let shared = tokens.iter().find(|token| uses(mount, token));
-            warnings.extend(shared.map(|token| {
+        let is_node = slot.is_some() || own.iter().any(|own| own.role.as_deref() == Some("node"));
+        let unconfined = mounts.iter().filter(|mount| mount.token.is_none());
+        let mut plan =
+            Plan {
+                name: host.to_ascii_lowercase(),
+                slot,
+                is_node,
+                has_authority: is_node
+                    || chosen
+                        .iter()
+                        .flat_map(|own| &own.credentials)
+                        .any(|held| held.kind == "authority"),
+                certificates: own.iter().chain(&made).map(|found| (*found).clone()).collect(),
+                invitations: self.invitations.iter().filter(is_open).cloned().collect(),
+                sessions: unconfined.map(|mount| mount.session.clone()).collect(),
+                tokens,
+                warnings: Vec::from_iter(made.iter().filter(|found| !found.revoked).map(|found| {
+                    format!(
+                        "the key of {:?} was created on this machine; its holder needs a new one",
+                        found.name
+                    )
+                })),
+                doubts: Vec::from_iter(slots.iter().skip(1).map(|other| {
+                    format!("it also has the key of node {other}; run `quorumfs stolen {other}`")
+                })),
+                machines: chosen.into_iter().cloned().collect(),
+            };
+        self.warn_of_others(&mut plan, &mounts);
+        self.add_doubts(&mut plan, &mounts);
+        Ok(plan)
+    }
+
+    /// Returns the machines that `machine` names, or else that of the member in `slot`.
+    fn chosen(&self, machine: &str, slot: Option<u16>) -> Vec<&MachineView> {
+        let is_member =
+            |found: &&MachineView| slot.is_some_and(|slot| found.holds("node", &slot.to_string()));
+        let members = self
+            .machines
+            .iter()
+            .filter(is_member)
+            .filter_map(|found| found.id.as_ref().or(found.names.first()));
+        let texts = members.map(String::as_str).chain([machine]);
+        Vec::from_iter(
+            texts
+                .flat_map(|text| select(&self.machines, text))
+                .unique_by(|found| found.title()),
+        )
+    }
+
+    /// Names the other machines and mounts that lose a credential, and the keys whose origin is not known.
+    fn warn_of_others(&self, plan: &mut Plan, mounts: &[&MountView]) {
+        let is_planned = |held: &&CredentialView| {
+            plan.tokens.iter().any(|token| token.id == held.id)
+                || plan.certificates.iter().any(|found| found.key == held.id)
+        };
+        let others = self
+            .machines
+            .iter()
+            .filter(|other| other.id.is_some() && plan.machines.iter().all(|own| own.id != other.id));
+        for other in others {
+            plan.warnings
+                .extend(other.credentials.iter().filter(is_planned).map(|held| {
+                    format!(
+                        "{} has used the {} {:?}, and needs a new one",
+                        other.title(),
+                        held.kind,
+                        held.name
+                    )
+                }));
+        }
+        for mount in self
+            .mounts
+            .iter()
+            .filter(|mount| mounts.iter().all(|own| own.session != mount.session))
+        {
+            let shared = plan.tokens.iter().find(|token| uses(mount, token));
+            plan.warnings.extend(shared.map(|token| {
                 format!(
                     "the mount {} uses the token {:?}, and ends with it",
                     mount.location, token.name
                 )
             }));
         }
-        let unconfined = mounts.iter().filter(|mount| mount.token.is_none());
-        let is_node = slot.is_some() || own.iter().any(|own| own.role.as_deref() == Some("node"));
-        let mut doubts = Vec::new();
-        if is_node {
-            let is_unknown = |key: &str| {
-                self.certificates
-                    .iter()
-                    .all(|other| other.key != key || other.created_by.is_empty())
+        let is_unknown = |key: &str| {
+            self.certificates
+                .iter()
+                .all(|other| other.key != key || other.created_by.is_empty())
+        };
+        let foreign = self.certificates.iter().filter(|found| {
+            plan.has_authority
+                && found.role.as_deref() == Some("mount")
+                && !found.revoked
+                && plan.certificates.iter().all(|own| own.key != found.key)
+                && is_unknown(&found.key)
+        });
+        plan.warnings.extend(foreign.map(|found| {
+            format!(
+                "if `quorumfs tls mount` created {:?} on this machine, the thief has its key; revoke it too",
+                found.name
+            )
+        }));
+    }
+
+    fn add_doubts(&self, plan: &mut Plan, mounts: &[&MountView]) {
+        let held = plan.machines.iter().flat_map(|own| &own.credentials);
+        plan.doubts.extend(held.filter(|held| held.kind == "admin-token").map(|CredentialView { id, .. }| {
+            format!("it has used the admin-token of node {id}; delete that file in the node's data directory, and restart the node")
+        }));
+        if plan.machines.iter().all(|own| own.id.is_none()) {
+            // The user may know the machine only by the name of a token.
+            let is_user = |other: &&MachineView| {
+                other.id.is_some() && plan.tokens.iter().any(|token| other.holds("token", &token.id))
             };
-            let foreign = self.certificates.iter().filter(|found| {
-                found.role.as_deref() == Some("mount")
-                    && !found.revoked
-                    && !is_own(found)
-                    && is_unknown(&found.key)
-            });
-            warnings.extend(foreign.map(|found| {
-                format!("if `quorumfs tls mount` created {:?} on this machine, the thief has its key; revoke it too", found.name)
-            }));
-        } else {
-            let is_at = |member: &&MemberView| {
-                mounts
+            let has_more = |other: &&MachineView| {
+                other
+                    .credentials
                     .iter()
-                    .any(|mount| mount.address.as_deref() == Some(host_of(&member.grpc_address)))
+                    .any(|held| plan.tokens.iter().all(|token| token.id != held.id))
             };
-            doubts.extend(self.members.iter().filter(is_at).map(|MemberView { slot, .. }| {
-                format!("it mounts from the address of node {slot}; if it is that node, run `quorumfs stolen {slot}`")
+            plan.doubts.extend(self.machines.iter().filter(is_user).filter(has_more).map(|other| {
+                format!("{} has used its token and has other credentials; if that is the stolen machine, give its ID", other.title())
             }));
-            if own.is_empty() && unconfined.clone().next().is_some() {
-                doubts.push("it also mounts without a token; find its certificate with `quorumfs tls list`, and revoke it".into());
-            }
         }
-        Ok(Plan {
-            name: host.to_ascii_lowercase(),
-            slot,
-            is_node,
-            certificates: own.iter().chain(&made).map(|found| (*found).clone()).collect(),
-            sessions: unconfined.map(|mount| mount.session.clone()).collect(),
-            tokens,
-            warnings,
-            doubts,
-        })
+        let has_token = |prefix: &str| plan.tokens.iter().any(|token| token.name.starts_with(prefix));
+        if has_token(VOLUME_TOKEN) && !has_token(WORKER_TOKEN) {
+            let unknown = self.tokens.iter().filter(|token| {
+                token.name.starts_with(WORKER_TOKEN)
+                    && !self
+                        .machines
+                        .iter()
+                        .any(|other| other.id.is_some() && other.holds("token", &token.id))
+            });
+            plan.doubts.extend(unknown.map(|token| {
+                format!("it has volumes, and may be the older worker with the token {:?}: `quorumfs token revoke {}`", token.name, token.id)
+            }));
+        }
+        if plan.is_node {
+            return;
+        }
+        let is_unknown = |member: &&MemberView| {
+            !self
+                .machines
+                .iter()
+                .any(|other| other.id.is_some() && other.holds("node", &member.slot.to_string()))
+        };
+        let is_at = |member: &&MemberView| {
+            mounts
+                .iter()
+                .any(|mount| mount.address.as_deref() == Some(host_of(&member.grpc_address)))
+        };
+        plan.doubts.extend(self.members.iter().filter(is_at).filter(is_unknown).map(|MemberView { slot, .. }| {
+            format!("it mounts from the address of node {slot}; if it is that node, run `quorumfs stolen {slot}`")
+        }));
+        if plan.certificates.is_empty() && !plan.sessions.is_empty() {
+            plan.doubts.push("it also mounts without a token; find its certificate with `quorumfs tls list`, and revoke it".into());
+        }
     }
 
     fn slot_of(&self, machine: &str) -> anyhow::Result<Option<u16>> {
@@ -170,6 +321,7 @@ impl Plan {
         let certificates = certificates.map(credentials::of_certificate);
         certificates
             .chain(self.tokens.iter().map(credentials::of_token))
+            .chain(self.invitations.iter().map(credentials::of_invitation))
             .collect()
     }
 }
@@ -178,35 +330,11 @@ fn uses(mount: &MountView, token: &TokenView) -> bool {
     mount.token.as_ref().is_some_and(|used| used.id == token.id)
 }
 
-fn machine_of_mount(mount: &MountView) -> Option<&str> {
-    mount.location.split_once(':').map(|(machine, _)| machine)
-}
-
 fn host_of(address: &str) -> &str {
     address
         .rsplit_once(':')
         .map_or(address, |(host, _)| host)
         .trim_matches(['[', ']'])
-}
-
-/// Whether the names are equal, or one is the other without its domain.
-pub fn is_same_host(one: &str, other: &str) -> bool {
-    let is_short_form = |short: &str, long: &str| {
-        long.parse::<std::net::IpAddr>().is_err()
-            && long
-                .split_once('.')
-                .is_some_and(|(first, _)| first.eq_ignore_ascii_case(short))
-    };
-    one.eq_ignore_ascii_case(other) || is_short_form(one, other) || is_short_form(other, one)
-}
-
-/// Returns the machine after which a token is named.
-fn machine_of(token: &TokenView) -> &str {
-    let prefixes = [worker::JOINED, worker::INVITED, quorumfs_volumes::TOKEN_PREFIX];
-    let rest = prefixes.iter().find_map(|prefix| token.name.strip_prefix(prefix));
-    rest.map_or(&token.name, |rest| {
-        rest.split_once(" for ").map_or(rest, |(machine, _)| machine)
-    })
 }
 
 #[cfg(test)]
@@ -244,6 +372,7 @@ mod tests {
                 mount("desk:/p", token("4", "photos"))
             ]))
             .unwrap(),
+            ..Inventory::default()
         };
         for name in ["b", "2", "B.x.org"] {
             let plan = inventory.plan(name).unwrap();

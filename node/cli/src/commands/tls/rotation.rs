@@ -25,6 +25,8 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// An idle mount calls every five seconds. It gets the CA with one call, and confirms it with the next.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(20);
+/// The old CA can vouch for any website.
+pub const DISTRUST: &str = "Remove the old CA from every browser and system that trusts it.";
 const RESUME: &str = "repeat the command to continue";
 
 pub fn run(connection: &Connection, wanted: &RotateArgs, json: bool) -> anyhow::Result<()> {
@@ -88,7 +90,7 @@ pub fn run(connection: &Connection, wanted: &RotateArgs, json: bool) -> anyhow::
         );
         return Ok(());
     }
-    say!("The CA is replaced. Browsers, scripts and S3 clients need the new ca.pem of any node.");
+    say!("The CA is replaced. Browsers, scripts and S3 clients need the new ca.pem of any node. {DISTRUST}");
     match suspects {
         Some(suspects) => say!(
             "Check these. If one is not yours, remove it and repeat the command.\n  {}",
