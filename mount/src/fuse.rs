@@ -590,8 +590,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         self.serve(
             (Verb::Flush, request, inode, reply),
             move |fs| async move {
-                let flushed = fs.flush(handle.0).await;
-                let unlocked = fs.locks().unlock(handle.0, owner, LockRange::WHOLE).await;
+                // The unlock must not wait for the flush. A killed process does not wait either, after which
+                // its handle is released and a new process may get its owner id.
+                let unlock = fs.locks().unlock(handle.0, owner, LockRange::WHOLE);
+                let (flushed, unlocked) = futures::future::join(fs.flush(handle.0), unlock).await;
                 flushed.and(unlocked)
             },
             reply_ok,

@@ -1,8 +1,13 @@
 //! Signals to processes that are waiting for a reply.
 
 use std::os::unix::process::ExitStatusExt;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
+
+use quorumfs_tests::environment::wait_for;
+use quorumfs_tests::posix::{lock_range, open_to_lock};
+use quorumfs_tests::process::spawn;
 
 use super::*;
 
@@ -71,6 +76,47 @@ fn a_killed_program_ends_and_its_writes_are_kept() {
         mount.runtime.block_on(mount.filesystem.flush_all()).unwrap();
     }
     mount.unmount();
+}
+
+/// The program exits before its close has committed the data, and the kernel then releases its handle.
+#[test]
+fn a_killed_program_loses_its_locks_although_its_close_waits() {
+    const HOLDER: &str = "
+import fcntl, os, sys
+file = os.open(sys.argv[1], os.O_RDWR)
+fcntl.lockf(file, fcntl.LOCK_EX, 1)
+os.write(file, bytes(256 << 10))
+print(flush=True)
+sys.stdin.read()
+";
+    let cluster = MemoryCluster::new();
+    let [here, there] = [cluster.mount(), cluster.mount()];
+    let lock = |file: &File, kind, byte| lock_range(file, libc::F_SETLK, kind, byte, 1);
+    for (name, is_delegated) in [("delegated", true), ("shared", false)] {
+        let [local, remote] = [&here, &there].map(|mount| open_to_lock(&mount.path(name)));
+        if !is_delegated {
+            lock(&remote, libc::F_WRLCK, 1).unwrap();
+        }
+        let gate = here.runtime.block_on(cluster.put_gate.write());
+        let mut command = Command::new("python3");
+        command.args(["-c", HOLDER]).arg(here.path(name));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut holder = spawn(command).unwrap();
+        holder.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        holder.kill().unwrap();
+        holder.wait().unwrap();
+        // An unlock that came after the commit could hit a later process with the same owner id.
+        if is_delegated {
+            lock(&local, libc::F_WRLCK, 0).expect("the lock ended with its process");
+            lock(&local, libc::F_UNLCK, 0).unwrap();
+        }
+        drop(gate);
+        wait_for("the other mount gets the lock", HANG, || {
+            lock(&remote, libc::F_WRLCK, 0).is_ok()
+        });
+        assert_eq!(remote.metadata().unwrap().len(), 256 << 10, "{name}");
+    }
+    [here, there].into_iter().for_each(TestMount::unmount);
 }
 
 /// Timers, children and profilers send signals all the time, and programs expect no EINTR from files.
