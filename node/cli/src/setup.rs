@@ -12,6 +12,7 @@ pub mod data_directory;
 pub mod hosts;
 pub mod local_node;
 pub mod mount;
+pub mod probe;
 pub mod redeem;
 pub mod service;
 pub mod settings_file;

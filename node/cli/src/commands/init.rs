@@ -1,7 +1,8 @@
 //! `quorumfs init`: creates the CA and a cluster of one node, and invites the other nodes.
 //!
 //! Invariants: a machine that has belonged to a cluster never bootstraps another, even if its settings and
-//! its data are gone. The cluster gets the key of a CA only if this command has created that CA for it.
+//! its data are gone, and neither does one that is given the host of a running node. The cluster gets the key
+//! of a CA only if this command has created that CA for it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,6 +26,7 @@ use super::invite::{self, Form, Guest};
 use super::{doctor, tls};
 use crate::setup::hosts::{self, host};
 use crate::setup::local_node::{self, LocalNode, NodeOptions, POLL_INTERVAL, TLS_DIRECTORY, query};
+use crate::setup::probe;
 
 /// Marks a CA that this command has created, until the cluster has its key.
 const HAND_OVER_FILE: &str = "hand-over";
@@ -53,6 +55,7 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
     let (named, mut guests) = sort_hosts(wanted)?;
     let had_settings = local.address().is_some();
     let exists = local.data.identity()?.cluster.is_some() || local.file.generated.contains_key("join");
+    let is_new = !(exists && had_settings) && !has_had_cluster(&local)?;
     if exists && let Some(address) = local.address() {
         ensure!(
             Path::new(CA_DIRECTORY).exists(),
@@ -66,7 +69,7 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
             );
         }
         local.start()?;
-    } else if has_had_cluster(&local)? {
+    } else if !is_new {
         reinstall(&mut local, named, &guests, wanted)?;
     } else {
         let peer = guests.first().map(|guest| guest.host.as_str());
@@ -74,6 +77,7 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
         for guest in &guests {
             hosts::check_peer(&own, &guest.host)?;
         }
+        refuse_other_clusters(&guests, wanted, |_| false)?;
         bootstrap(&mut local, &own, peer, wanted)?;
     }
     let status: StatusReport = query(&local_node::client()?, "/status")?;
@@ -84,6 +88,14 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
         invite::record_peers(&status, Vec::new())?;
     }
     guests.retain(|guest| guest.slot_in(&status).is_none());
+    if !is_new {
+        // A guest that is still joining is no member yet, but already has a certificate of this cluster.
+        let node = local_node::client()?;
+        refuse_other_clusters(&guests, wanted, |address| {
+            query::<StatusReport>(&node.at(address), "/status")
+                .is_ok_and(|other| other.cluster_id.is_none() || other.cluster_id == status.cluster_id)
+        })?;
+    }
     let invitations = invite::nodes(CA_DIRECTORY.as_ref(), &guests, Form::Short)?;
     local.service.warn_if_unmanaged();
     let invitations = guests.iter().map(|guest| &guest.host).zip(invitations);
@@ -136,6 +148,24 @@ fn sort_hosts(wanted: &InitArgs) -> anyhow::Result<(Option<String>, Vec<Guest>)>
         }
     }
     Ok((own, guests))
+}
+
+/// Fails if a guest runs a node, unless `is_ours` recognizes that by its HTTP address.
+fn refuse_other_clusters(
+    guests: &[Guest],
+    wanted: &InitArgs,
+    is_ours: impl Fn(&str) -> bool,
+) -> anyhow::Result<()> {
+    let names = Vec::from_iter(guests.iter().map(|guest| guest.host.as_str()));
+    let ports = [wanted.options.http_port, DEFAULT_HTTP_PORT];
+    for host in probe::with_node(&names, wanted.grpc_port, ports) {
+        ensure!(
+            ports.iter().any(|port| is_ours(&hosts::address(host, *port))),
+            "{host} already runs a node of another cluster. To add this machine to that cluster, run `quorumfs invite` on \
+             {host}, and `quorumfs join` here. Otherwise omit {host}, or first run `quorumfs leave --cluster` there"
+        );
+    }
+    Ok(())
 }
 
 fn bootstrap(local: &mut LocalNode, own: &str, peer: Option<&str>, wanted: &InitArgs) -> anyhow::Result<()> {
@@ -229,8 +259,8 @@ fn record_cluster() -> anyhow::Result<()> {
 /// Explains how to give up the old cluster.
 fn how_to_start_over(local: &LocalNode) -> String {
     format!(
-        "For a new cluster instead, stop the node, empty {}, delete any generated settings in {DEFAULT_FILE}, and move \
-         {CA_DIRECTORY} and {TLS_DIRECTORY} away.",
+        "For a new cluster instead, stop the node, delete any generated settings in {DEFAULT_FILE}, and move \
+         {CA_DIRECTORY}, {TLS_DIRECTORY} and the contents of {} away. Keep them, because the old cluster may need them.",
         local.data.0.display()
     )
 }

@@ -1,0 +1,54 @@
+//! Finds out whether other machines run a node, of any cluster.
+//!
+//! Invariants: it sends no credential, because it cannot verify who responds. Silence and other services do
+//! not count as a node.
+
+use std::time::Duration;
+
+use quorumfs_api_client::{Identity, Node, has_error_code};
+use quorumfs_runtime::tls::unverified;
+
+use super::hosts;
+
+/// All ports of all hosts are probed at once, so silent ones cost this time only once.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// The subject alternative name of a node's certificate.
+const ROLE: &[u8] = b"quorumfs:node";
+
+/// Returns those of `hosts` on which a node responds at one of these ports.
+pub fn with_node<'a>(hosts: &[&'a str], grpc_port: u16, http_ports: [u16; 2]) -> Vec<&'a str> {
+    std::thread::scope(|scope| {
+        let probes = Vec::from_iter(hosts.iter().map(|&host| {
+            let [first, second] = http_ports.map(|port| scope.spawn(move || serves_http(host, port)));
+            let grpc = scope.spawn(move || serves_grpc(host, grpc_port).unwrap_or(false));
+            (host, [first, second, grpc])
+        }));
+        let found = probes.into_iter().filter_map(|(host, probes)| {
+            let mut results = probes.into_iter().flat_map(|probe| probe.join());
+            results.any(|is_node| is_node).then_some(host)
+        });
+        found.collect()
+    })
+}
+
+/// Asks without TLS, which a node with TLS rejects with an error code of its own.
+fn serves_http(host: &str, port: u16) -> bool {
+    Node::new(&[hosts::address(host, port)], &Identity::default(), true)
+        .and_then(|node| node.with_timeout(Some(TIMEOUT)).json("/healthz"))
+        .map_or_else(
+            |error| has_error_code(&error, "https_required"),
+            |response| response == serde_json::json!({"alive": true}),
+        )
+}
+
+/// Finds a node with TLS whatever its HTTP port is, which each node chooses for itself.
+fn serves_grpc(host: &str, port: u16) -> anyhow::Result<bool> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let connect =
+        async { unverified::connect(host, tokio::net::TcpStream::connect((host, port)).await?).await };
+    let stream = runtime.block_on(async { tokio::time::timeout(TIMEOUT, connect).await })??;
+    let mut chain = stream.get_ref().1.peer_certificates().into_iter().flatten();
+    Ok(chain.any(|certificate| certificate.windows(ROLE.len()).any(|bytes| bytes == ROLE)))
+}
