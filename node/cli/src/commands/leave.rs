@@ -2,7 +2,8 @@
 //!
 //! Invariants: a mount's token is deleted only after an ordinary unmount, which commits its changes. A node
 //! stops only after the cluster has confirmed its removal; the leader decides when its vote and its replicas
-//! can be spared. Silence is no such confirmation. What a repetition needs is removed last.
+//! can be spared. Silence is no such confirmation. An only node leaves if its cluster has no files and no
+//! mounts. No data is deleted, and what a repetition needs is removed last.
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
@@ -10,9 +11,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use quorumfs_api::access::MountView;
+use quorumfs_api::files::FileEntry;
 use quorumfs_api::membership::{MembershipView, RemoveRequest};
+use quorumfs_api::snapshots::SnapshotsView;
 use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::{Connection, Node, decode, has_error_code};
+use quorumfs_api_client::files::entries;
+use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, FSTAB, JoinedMount, resolved};
 use quorumfs_local::output::{complain, say};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE, Settings};
@@ -30,6 +35,8 @@ use crate::setup::worker;
 /// Holds the incarnation of a removed node while its setup is being undone, because it cannot ask the cluster
 /// again.
 const REMOVED_FILE: &str = "/etc/quorumfs/removed";
+/// Follows the incarnation in [`REMOVED_FILE`] if the cluster ends with this node.
+const WAS_ALONE: &str = " alone";
 /// How long to retry without a response from the cluster. A node learns of its own removal within this time.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -236,7 +243,7 @@ fn leave_cluster(wanted: &LeaveArgs) -> anyhow::Result<String> {
     let mut kept = vec![local.data.0.display().to_string()];
     kept.extend(Path::new(CA_DIRECTORY).exists().then(|| CA_DIRECTORY.into()));
     let kept = kept.join(", ");
-    if system::read(REMOVED_FILE)? != incarnation {
+    if system::read(REMOVED_FILE)?.trim_end_matches(WAS_ALONE) != incarnation {
         if local.address().is_none() {
             return Ok(format!(
                 "No node is set up on this machine; nothing was changed. The files of an earlier one are in {kept}. To remove a \
@@ -245,27 +252,65 @@ fn leave_cluster(wanted: &LeaveArgs) -> anyhow::Result<String> {
         }
         // The others may need its vote and its replicas.
         local.service.start()?;
-        remove_member(wanted)?;
-        system::write(REMOVED_FILE.as_ref(), &incarnation, 0o600, 0)?;
+        let suffix = if remove_member(wanted)? { WAS_ALONE } else { "" };
+        system::write(REMOVED_FILE.as_ref(), &format!("{incarnation}{suffix}"), 0o600, 0)?;
     }
     local.service.stop()?;
     local.remove_setup()?;
+    if system::read(REMOVED_FILE)?.ends_with(WAS_ALONE) {
+        // A client may have stored a file since the check.
+        let aside = local.data.set_aside(&incarnation, CA_DIRECTORY.as_ref())?;
+        system::remove(REMOVED_FILE.as_ref())?;
+        return Ok(format!(
+            "This was the only node of a cluster without files. It is stopped, and its data directory's contents and its CA are \
+             now in {}. The machine can run `quorumfs join` or `quorumfs init` again.",
+            aside.display()
+        ));
+    }
     system::remove(REMOVED_FILE.as_ref())?;
     Ok(format!(
         "This node has left the cluster, and is stopped. Its files remain in {kept} and on any further disks. Keep them until \
-         the other nodes have completed a scrub pass and report no lost data. They include the cluster's secrets, so erase them before \
-         the machine joins again or is given away."
+         the other nodes have completed a scrub pass and report no lost data. They include the cluster's secrets, so do not \
+         give them away. Move them elsewhere before the machine joins again."
     ))
 }
 
-/// Returns once the cluster has removed this machine's node.
-fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<()> {
+/// Fails unless the cluster can end without loss. Directories alone do not count, because an invitation
+/// creates one.
+fn require_no_files(node: &Node) -> anyhow::Result<()> {
+    let SnapshotsView { snapshots, .. } = query(node, "/snapshots")?;
+    let past = snapshots
+        .iter()
+        .map(|past| format!(".snapshots/{}/", past.snapshot.name));
+    let node = &node.with_timeout(Some(SILENCE_TIMEOUT));
+    for prefix in std::iter::once(String::new()).chain(past) {
+        for entry in entries(node, format!("prefix={}", encoded(prefix))) {
+            let FileEntry { kind, path, .. } = entry?;
+            ensure!(
+                kind == "directory",
+                "files such as {path:?} would be lost; let another node join first"
+            );
+        }
+    }
+    ensure!(
+        query::<Vec<MountView>>(node, "/mounts")?.is_empty(),
+        "the mounts that `quorumfs mounts` lists may have uncommitted files; unmount or evict them first"
+    );
+    Ok(())
+}
+
+/// Returns once the cluster has removed this machine's node, or true if the cluster can end with it.
+fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
     let node = local_node::client()?;
     let patience = || Retry::every(POLL_INTERVAL).within(SILENCE_TIMEOUT);
     let (mut retry, mut is_confirmed) = (patience(), wanted.yes);
     loop {
         let error = match standing(&node) {
-            Ok(Standing::Removed) => return Ok(()),
+            Ok(Standing::Removed) => return Ok(false),
+            Ok(Standing::Alone) => {
+                require_no_files(&node).context("this is the only node, so it stays")?;
+                return Ok(true);
+            }
             Ok(Standing::Needed(reason)) => bail!("{reason}"),
             Ok(Standing::Member { slot, peer }) => {
                 if !std::mem::replace(&mut is_confirmed, true) {
@@ -286,7 +331,7 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<()> {
                             complain!("{text}");
                         }
                         if removal.is_none() {
-                            return Ok(());
+                            return Ok(false);
                         }
                         retry = patience();
                         continue;
@@ -308,6 +353,8 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<()> {
 
 enum Standing {
     Removed,
+    /// It is the only member, and serves requests.
+    Alone,
     /// It cannot ask for its removal, for this reason.
     Needed(&'static str),
     /// `peer` is another member, which can still reach the leader when this node's key is revoked.
@@ -324,9 +371,7 @@ fn standing(node: &Node) -> anyhow::Result<Standing> {
     }
     let (slot, incarnation) = (own.node.slot, own.node.incarnation);
     if matches!(&own.members[..], [only] if only.incarnation == incarnation) {
-        return Ok(Standing::Needed(
-            "this is the only node, so the files would be lost; let another node join first",
-        ));
+        return local_node::confirm_quorum(node).map(|()| Standing::Alone);
     }
     let mut problems = Vec::from_iter(own.reason);
     for member in own.members.iter().filter(|member| member.slot != slot) {

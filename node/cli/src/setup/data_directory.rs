@@ -1,7 +1,8 @@
 //! Tells whether the local data directory has ever belonged to a cluster. Anything that is not known to be
 //! worthless counts as data.
 
-use std::path::PathBuf;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
@@ -74,11 +75,33 @@ impl DataDirectory {
             let name = entry?.file_name();
             ensure!(
                 name == "lost+found" || first_files().any(|first| name == first.as_str()),
-                "the data directory {path} contains {}, but a new node needs an empty one",
+                "the data directory {path} contains {}, so a new node cannot use it; move that away, or set another `data` in {DEFAULT_FILE}",
                 name.display()
             );
         }
         Ok(())
+    }
+
+    /// Moves `other` and the contents of this directory, which may be a mount point, into a private directory
+    /// beside it, and returns that. The node must be stopped. The identity moves last, for a repetition.
+    pub fn set_aside(&self, incarnation: &str, other: &Path) -> anyhow::Result<PathBuf> {
+        let aside = self.0.with_added_extension(format!("left-{incarnation}"));
+        let created = std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&aside);
+        created.or_cannot("create", &aside)?;
+        let mut paths = Vec::from_iter(other.exists().then(|| other.to_path_buf()));
+        for entry in std::fs::read_dir(&self.0).or_cannot("list", &self.0)? {
+            paths.push(entry?.path());
+        }
+        paths.sort_by_key(|path| path.ends_with("identity.toml"));
+        for path in paths.iter().filter(|path| !path.ends_with("lost+found")) {
+            // Unlike rename(2), mv crosses filesystems. An interrupted one may have left a partial copy.
+            let (from, to) = (path.to_string_lossy(), aside.to_string_lossy());
+            system::run("mv", &["--backup=numbered", "--", &from, &to])?;
+        }
+        Ok(aside)
     }
 
     /// Empties an unused directory, so that it can get another slot. The node must be stopped.
