@@ -106,8 +106,8 @@ impl Owner {
                 return Ok(Some(marker));
             }
             return Err(DiskError::Refused(format!(
-                "{shown} belongs to node {} of cluster {}, but this is node {} of cluster {}; if its data is no longer needed, \
-                 delete {MARKER_FILE} and {STORE_DIRECTORY} in it, and add it again",
+                "{shown} belongs to node {} of cluster {}, but this is node {} of cluster {}; it may have the only replica of \
+                 some data, so use another disk, or first move {MARKER_FILE} and {STORE_DIRECTORY} away",
                 marker.slot, marker.cluster, self.slot, self.cluster
             )));
         }
@@ -120,7 +120,7 @@ impl Owner {
         match std::fs::read_dir(path.join(STORE_DIRECTORY)).map(|mut entries| entries.next().is_some()) {
             Ok(true) => {
                 return Err(DiskError::Refused(format!(
-                    "{shown} has files in {STORE_DIRECTORY} but no {MARKER_FILE}, so their owner is unknown; use an empty directory"
+                    "{shown} has files in {STORE_DIRECTORY} but no {MARKER_FILE}, so their owner is unknown; use another directory"
                 )));
             }
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),

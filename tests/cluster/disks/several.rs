@@ -228,7 +228,7 @@ fn disks_are_added_drained_and_forgotten_without_another_replica() {
     cluster.kill(1);
     run(&cluster, &sandbox, "rm -r ssd/data");
     cluster.start_node(1);
-    cluster.wait_log(1, "to create a new one, empty it", HANG);
+    cluster.wait_log(1, "to create a new one, remove it from", HANG);
 }
 
 #[test]

@@ -142,7 +142,10 @@ fn join_as_node(invitation: Pasted, options: &NodeOptions) -> anyhow::Result<u16
 
 fn how_to_clear(local: &LocalNode) -> String {
     let path = local.data.0.display();
-    format!("if its data is no longer needed, stop the node, empty {path}, and repeat the command")
+    format!(
+        "run `quorumfs leave --cluster`, and repeat the command. If data remains in {path}, stop the node and move the data \
+         away; keep it, because it may be the only replica of some files"
+    )
 }
 
 fn become_node(

@@ -93,7 +93,7 @@ pub async fn find_membership(
         if let Some(disk) = directory.marked_disk() {
             let disk = disk.display();
             reason = format!(
-                "{reason} (the disk {disk} belongs to a cluster; to create a new one, empty it and restart)"
+                "{reason} (the disk {disk} belongs to a cluster; to create a new one, remove it from the settings and restart)"
             );
         }
         if recent.is_new(&reason) {
@@ -228,8 +228,8 @@ fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId)
     Some(format!(
         "this node's data directory belongs to cluster {cluster}, but {} belongs to cluster {other}. If one of the two was made \
          by `quorumfs-node recover`, keep every data directory, which may have the only replica of some data: leave the \
-         recovered node running, stop the others, and run `quorumfs-node recover --rejoin` on them. Otherwise, give this node \
-         the directory it had in that cluster, or an empty one",
+         recovered node running, stop the others, and run `quorumfs-node recover --rejoin` on them. Otherwise, keep this \
+         directory too, and give this node the one that it had in that cluster, or a new one",
         first.node.addresses.grpc
     ))
 }

@@ -221,7 +221,7 @@ impl MembershipChanges {
         if found == Ok(known.id) {
             return Err(ChangeError::Refused(format!(
                 "slot {slot} is in use by the node at {address}, which is running; give the new node a slot of its own and \
-                 an empty data directory"
+                 a new data directory"
             )));
         }
         // A new node at the member's own address is the same machine, with a new disk or with its old state
@@ -234,7 +234,7 @@ impl MembershipChanges {
         }
         Err(ChangeError::Refused(format!(
             "slot {slot} belongs to the node at {address}, which has not been unreachable for long and may be restarting; \
-             give the new node another slot and an empty data directory, or start it with --replace if that node is \
+             give the new node another slot and a new data directory, or start it with --replace if that node is \
              permanently lost"
         )))
     }

@@ -186,7 +186,7 @@ fn twin(recorded: &[Member], found: &[Member]) -> Option<String> {
         })?;
     Some(format!(
         "node {} responds at {} and at {}: one of them was started with a copy of the other's data directory; stop it, and \
-         start it with an empty one",
+         start it with a new one",
         here.id.slot, here.addresses.grpc, there.addresses.grpc
     ))
 }

@@ -102,7 +102,7 @@ impl MembershipChanges {
         let _turn = self.turn().await;
         if let Some(slot) = slots.difference(&self.member_slots()).next() {
             return Err(ChangeError::Refused(format!(
-                "there is no member in slot {slot}; a node that has been removed can join again with an empty data directory"
+                "there is no member in slot {slot}; a node that has been removed can join again with a new data directory"
             )));
         }
         for slot in slots {
