@@ -139,7 +139,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Webhook {
             action: WebhookAction::Test,
         } => webhook::test(&node()?, json)?,
-        Command::Doctor => return doctor::run(&connection.config, json),
+        Command::Doctor => return doctor::run(connection, json),
         Command::Bench(wanted) => bench::run(
             &wanted.directory,
             Duration::from_secs_f64(wanted.time),

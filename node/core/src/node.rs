@@ -222,11 +222,18 @@ impl Node {
         &self.profile
     }
 
-    /// Describes how the node's settings differ from the cluster, and how to fix them; empty if they do not.
+    /// Describes the settings that differ from the cluster or hinder it, and how to fix them; empty if none do.
     pub fn outdated_settings(&self, parts: &Components) -> String {
         let table = parts.context.placement.enabled_table();
         let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());
-        Vec::from_iter(parts.relocations.outdated_settings().into_iter().chain(ignored)).join("; ")
+        let tls = parts.context.transport.certificates();
+        let stuck = tls.and_then(|tls| crate::identities::own_files::why_irreplaceable(&tls));
+        Vec::from_iter(
+            [parts.relocations.outdated_settings(), ignored, stuck]
+                .into_iter()
+                .flatten(),
+        )
+        .join("; ")
     }
 
     /// Installs the components, which lets the services handle requests. Only the first call has an effect.

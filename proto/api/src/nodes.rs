@@ -82,8 +82,8 @@ pub struct NodeSummary {
     #[serde(default)]
     #[schema(required)]
     pub version: String,
-    /// How the node's settings differ from the cluster's membership, and how to fix them; null if they match.
-    /// Informational only.
+    /// How the node's settings differ from the cluster's membership or keep it from replacing its TLS files,
+    /// and how to fix them; null if they do neither. Informational only.
     pub outdated_settings: Option<String>,
     /// Why the node is not participating in consensus although it is reachable; null if it is participating.
     pub not_participating: Option<String>,

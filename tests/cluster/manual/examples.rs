@@ -437,7 +437,7 @@ fn the_installation_steps_produce_a_valid_configuration() {
     machine.run_checked(&block(INSTALL, "quorumfs tls node a.example.org"));
     let config = blocks(INSTALL, "toml")
         .concat()
-        .replace("/etc/quorumfs", "quorumfs-tls");
+        .replace("/etc/quorumfs/node-tls", "quorumfs-tls");
     fs::write(machine.home().join("node.toml"), config).expect("write the configuration");
     machine.run_checked("quorumfs-node --config node.toml --check");
 }

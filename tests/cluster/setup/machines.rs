@@ -265,6 +265,47 @@ fn nodes_leave_except_the_last() {
 }
 
 #[test]
+fn a_second_cluster_is_refused_or_undone() {
+    let sandbox = Sandbox::heavy("setup-second");
+    let [a, b] = &installed(&sandbox, ["a", "b"]);
+    // No machine has the last address.
+    run(a, "quorumfs init a b 10.99.0.77 --http-port 8082");
+    run(b, "fails 'a already runs a node' quorumfs init a b");
+    // Only the HTTP port gives the node away here.
+    run(
+        b,
+        "fails 'a already runs a node' quorumfs init a b --grpc-port 4040 --http-port 8082",
+    );
+    run(b, IS_UNTOUCHED);
+
+    run(
+        b,
+        "quorumfs init b; quorumfs snapshot schedule --off; quorumfs snapshot create bare",
+    );
+    run(a, "fails 'b already runs a node' quorumfs init a b");
+    invite(a, "b", b);
+    run(
+        b,
+        "fails 'leave --cluster' quorumfs join <invitation
+        quorumfs put hosts deep/file; fails 'deep/file. would be lost' quorumfs leave
+        quorumfs snapshot create full; quorumfs rm deep/file; fails 'full/deep/file. would be lost' quorumfs leave
+        quorumfs snapshot delete full
+        quorumfs invite b --mount | quorumfs join /mnt/shared; fails 'uncommitted' quorumfs leave --cluster
+        quorumfs leave /mnt/shared",
+    );
+    eventually(b, "quorumfs --json mounts | grep -Fx '[]'");
+    // The first attempt fails after it has moved the CA.
+    run(
+        b,
+        "mkdir /var/lib/quorumfs/busy; mount -t tmpfs none /var/lib/quorumfs/busy
+        fails busy quorumfs leave; umount /var/lib/quorumfs/busy; quorumfs leave
+        test -e /var/lib/quorumfs.left-*/identity.toml -a -e /var/lib/quorumfs.left-*/ca/ca-key.pem
+        quorumfs join <invitation",
+    );
+    run(a, "quorumfs init a b");
+}
+
+#[test]
 fn init_restores_a_purged_node() {
     let sandbox = Sandbox::light("setup-purge");
     let [a] = &machines(&sandbox, &programs(), ["a"]);
@@ -375,6 +416,21 @@ fn a_supplied_ca_stays_on_its_machine() {
     run(a, "rm /etc/quorumfs/ca/desk*");
     assert!(invite(a, "desk", desk).starts_with("qfsnode1."));
     run(desk, "quorumfs join <invitation");
+
+    // Each node is asked whether it could follow a rotation.
+    run(
+        desk,
+        "chmod 555 /etc/quorumfs/node-tls; quorumfs doctor | grep 'TLS: quorumfs cannot replace'",
+    );
+    eventually(
+        a,
+        "quorumfs tls adopt 2>&1 | grep 'node 2: it cannot replace' && quorumfs doctor | grep 'node 2: it cannot replace'",
+    );
+    run(desk, "chmod 755 /etc/quorumfs/node-tls");
+    eventually(
+        desk,
+        "quorumfs doctor >said && ! grep -E 'cannot replace|not checked' said",
+    );
 }
 
 #[test]

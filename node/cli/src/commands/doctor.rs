@@ -1,7 +1,7 @@
 //! Checks whether this machine can run a node or a mount, and suggests a fix for each problem.
 //!
-//! The checks use the node's config file and the local system. Only those of joined mounts need a running
-//! cluster.
+//! The checks use the node's config file and the local system. Only those of joined mounts and of the
+//! other nodes' settings need a running cluster.
 
 mod certificate;
 mod disks;
@@ -18,6 +18,8 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, FsType, NFS_SUPER_MAGIC, SMB_SUPER_MAGIC, TMPFS_MAGIC, statfs};
+use quorumfs_api::nodes::NodeView;
+use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::exit_codes::ATTENTION;
 use quorumfs_local::joined_mounts::{self, JoinedMount};
 use quorumfs_local::output::Column::Left;
@@ -29,6 +31,8 @@ use self::CheckResult::{Good, Notice, Problem};
 
 /// Timeout for connecting to another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the nodes' reports, which includes their own wait for a silent member.
+const REPORTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Free space below this threshold produces a notice, because such a node is of little use.
 const FREE_BYTES_MIN: u64 = 10 << 30;
 
@@ -155,10 +159,12 @@ fn examine(file: &Path) -> Examination {
             let files = [&settings.tls_ca, &settings.tls_cert, &settings.tls_key]
                 .into_iter()
                 .flatten();
-            for text in
-                service_user::unreadable(settings.data.as_deref(), files.map(AsRef::as_ref).chain([file]))
-            {
+            let (data, files) = (settings.data.as_deref(), files.map(AsRef::as_ref));
+            for text in service_user::unreadable(data, files.clone().chain([file])) {
                 found.note(Problem, "permissions", text);
+            }
+            if let Some(text) = service_user::irreplaceable(data, files) {
+                found.note(Notice, "TLS", text);
             }
         }
         Err(error) => found.note(Problem, "settings", format!("{error:#}")),
@@ -175,9 +181,29 @@ fn examine(file: &Path) -> Examination {
     found
 }
 
-/// Checks this machine, and the settings of a node in `file`. The exit code says whether there is a problem.
-pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
-    let mut found = Examination::default();
+/// Returns what each node of the cluster finds wrong with its own settings, such as TLS files that it cannot
+/// replace, or that it was not checked.
+pub fn settings_of_nodes(connection: &Connection) -> Vec<String> {
+    let ask = |node: Node| {
+        node.with_timeout(Some(REPORTS_TIMEOUT))
+            .get::<Vec<NodeView>>("/nodes")
+    };
+    let Ok(nodes) = Node::of(connection).and_then(ask) else {
+        return vec!["the other nodes were not checked, because this one does not report on them".into()];
+    };
+    let describe = |node: NodeView| match node.report {
+        Some(report) => Some(format!("node {}: {}", node.slot, report.outdated_settings?)),
+        None => Some(format!(
+            "node {} was not checked, because it does not respond",
+            node.slot
+        )),
+    };
+    nodes.into_iter().filter_map(describe).collect()
+}
+
+/// Checks this machine, and the settings of its node. The exit code says whether there is a problem.
+pub fn run(connection: &Connection, json: bool) -> anyhow::Result<ExitCode> {
+    let (file, mut found) = (connection.config.as_path(), Examination::default());
     if joined_mounts::is_client(file) {
         if let Err(error) = Settings::read(file) {
             found.note(
@@ -189,6 +215,11 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
         clock(&mut found);
     } else {
         found = examine(file);
+        if matches!(Settings::read(file), Ok(Some(own)) if own.http.is_some() && own.tls_ca.is_some()) {
+            for text in settings_of_nodes(connection) {
+                found.note(Notice, "cluster", text);
+            }
+        }
     }
     for mount in JoinedMount::all() {
         let subject = mount.directory.to_string_lossy();

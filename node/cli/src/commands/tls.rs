@@ -27,6 +27,8 @@ use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use quorumfs_runtime::tls::certificates_in;
 use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject, new_authority, new_key};
 
+use super::doctor;
+
 const DEFAULT_DIRECTORY: &str = "quorumfs-tls";
 /// The mode of a certificate, which the daemon must read too.
 const PUBLIC: u32 = 0o644;
@@ -147,7 +149,11 @@ pub fn run(connection: &Connection, options: &TlsArgs, json: bool) -> anyhow::Re
                 "name the CA's directory with --dir; if its key is lost, run `quorumfs tls rotate`",
             )?;
             let reserved_slots = reserved_slots(dir)?.into_values().collect();
-            json_of(node.put("/authority", &AdoptRequest { key, reserved_slots })?)?
+            let state = json_of(node.put("/authority", &AdoptRequest { key, reserved_slots })?)?;
+            for text in doctor::settings_of_nodes(connection) {
+                complain!("{text}");
+            }
+            state
         }
         TlsAction::Revoke { file, undo } => revocation::revoke(&Node::of(connection)?, file, *undo)?,
     };
@@ -366,7 +372,10 @@ fn issue(connection: &Connection, options: &TlsArgs, dir: &Path, mut subject: Su
     );
     let flags = format!("--tls-ca {CA_CERT} --tls-cert {name}.pem --tls-key {name}-key.pem");
     match options.action {
-        TlsAction::Node { .. } => say!("{copy} the node, and start it with\n  {flags}"),
+        TlsAction::Node { .. } => say!(
+            "{copy} a directory that the node owns, so that it can replace them (with the packages, /etc/quorumfs/node-tls). \
+             Start it with\n  {flags}"
+        ),
         TlsAction::Mount { .. } => say!(
             "{copy} the machine, and mount with\n  -o tls-ca={CA_CERT},tls-cert={name}.pem,tls-key={name}-key.pem"
         ),

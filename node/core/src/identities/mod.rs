@@ -8,7 +8,7 @@
 
 pub mod certificates;
 pub mod keeper;
-mod own_files;
+pub(crate) mod own_files;
 pub mod rules;
 pub mod store;
 #[cfg(test)]

@@ -5,13 +5,14 @@
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use quorumfs_metadata::identities::{Authority, Stage};
 use quorumfs_runtime::atomic_file;
 use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject, new_key};
 use quorumfs_runtime::tls::{Certificates, IdentityFiles, certificates_in};
+use rustix::fs::Access;
 
 /// Does this node's part in a `stage` of the rotation to `next`.
 pub(super) fn follow(tls: &Certificates, stage: Stage, next: &Authority) -> anyhow::Result<()> {
@@ -92,6 +93,31 @@ pub(super) fn renew(tls: &Certificates, ca: &Authority) -> anyhow::Result<()> {
             &subject.certify_short(&ca.certificate, &ca.key)?,
         )
     })
+}
+
+/// Says why a renewal or a rotation would fail, and how to fix that. It reads only attributes that the
+/// kernel has cached, because the files are reloaded every few seconds.
+pub(crate) fn why_irreplaceable(tls: &Certificates) -> Option<String> {
+    let files = tls.files()?;
+    let own = files.identity.as_ref()?;
+    let is_stuck = |file: &&PathBuf| {
+        // Unlike the mode, access(2) also reflects a read-only mount, as in the service's sandbox.
+        let is_denied = |directory: &Path| rustix::fs::access(directory, Access::WRITE_OK).is_err();
+        file.canonicalize()
+            .is_ok_and(|file| file.parent().is_some_and(is_denied))
+    };
+    let all = [&files.authority, &own.certificate, &own.key];
+    let remedy = if all[1..].contains(&all[0]) {
+        "give tls-ca a file of its own".to_string()
+    } else {
+        let file = all.into_iter().find(is_stuck)?.display();
+        format!(
+            "put {file} and the others into a directory that it can write to (with the packages, /etc/quorumfs/node-tls)"
+        )
+    };
+    Some(format!(
+        "it cannot replace its TLS files, which `quorumfs stolen` and `tls rotate` need; {remedy}, and restart it"
+    ))
 }
 
 /// Calls `change` with the CA's file and the node's own, and then loads them.
