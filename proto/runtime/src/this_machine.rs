@@ -1,17 +1,16 @@
 //! Finds or creates the key by which the cluster recognizes this machine (see [`quorumfs_proto::machine`]).
 //!
 //! Invariants:
-//! - A key is reported only once it is stored durably, because a fence must hold after a reboot.
+//! - A key is stored durably before its creator reports it, because a fence must hold after a reboot.
 //! - Packages create no key, so the clones of a fresh image get different ones.
 
-use std::fs::{self, File};
-use std::io::Read as _;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use quorumfs_proto::machine::{KEY_DIGITS, Machine};
-
-use crate::atomic_file;
 
 /// Unlike `/var`, this directory is there before any filesystem is mounted.
 pub const DIRECTORY: &str = "/etc/quorumfs";
@@ -60,23 +59,30 @@ fn in_directory(directory: &Path) -> Option<ThisMachine> {
         Some(ThisMachine { machine, header })
     };
     read().or_else(|| {
-        fs::create_dir_all(directory).ok()?;
-        // Several programs may start at once.
-        let turn = File::open(directory).ok()?;
-        turn.lock().ok()?;
-        // An empty file asks for a new key, as with /etc/machine-id. Any other one may only be unreadable.
-        if path.metadata().ok().is_none_or(|found| found.len() == 0) {
-            atomic_file::install(&path, new_key()?.as_bytes(), MODE, None).ok()?;
-        }
+        create(directory, &path).ok()?;
         read()
     })
 }
 
+/// Stores a new key, unless there is one. An empty file asks for a new key, as with /etc/machine-id.
+fn create(directory: &Path, path: &Path) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    let mut file = File::options().append(true).create(true).open(path)?;
+    // Several programs may start at once.
+    file.lock()?;
+    if file.metadata()?.len() == 0 {
+        file.set_permissions(Permissions::from_mode(MODE))?;
+        file.write_all(new_key()?.as_bytes())?;
+    }
+    file.sync_all()?;
+    File::open(directory)?.sync_all()
+}
+
 /// Asks the kernel, because the processes that a mount forks would inherit a generator that was seeded here.
-fn new_key() -> Option<String> {
+fn new_key() -> io::Result<String> {
     let mut bytes = [0; KEY_DIGITS / 2];
-    File::open("/dev/urandom").ok()?.read_exact(&mut bytes).ok()?;
-    Some(format!("{:0KEY_DIGITS$x}\n", u128::from_be_bytes(bytes)))
+    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    Ok(format!("{:0KEY_DIGITS$x}\n", u128::from_be_bytes(bytes)))
 }
 
 #[cfg(test)]
