@@ -129,6 +129,8 @@ pub const SETTINGS: u32 = 32;
 pub const CONFLICTS: u32 = 33;
 /// Machines are recorded and can be fenced (`LogBody::NoteMachine`, `LogBody::FenceMachine`, and the rows
 /// `machine_uses` and `machine_fence` of `meta`).
+/// Workers have invitations like mounts, and contact keys (`LogBody::SetContactKey` and the `contact_key`
+/// rows of `meta`).
 pub const MACHINES: u32 = 34;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = MACHINES;

@@ -48,6 +48,7 @@ mod compatibility {
 mod containers {
     mod csi;
     mod volumes;
+    mod workers;
 }
 
 /// Real databases on mounts.

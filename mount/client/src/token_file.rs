@@ -201,6 +201,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let invitation = Invitation {
             host: None,
+            is_worker: false,
             addresses: vec!["[malformed".into()],
             fingerprint: [1; 32],
             secret: [2; 16],

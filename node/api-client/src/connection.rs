@@ -72,6 +72,9 @@ pub struct Identity {
     /// The cluster's CA certificate (PEM); enables HTTPS.
     #[arg(long, global = true, env = "QUORUMFS_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
+    /// The CA certificates themselves, which take precedence over the file.
+    #[arg(skip)]
+    pub authority: Option<String>,
     /// Client certificate (PEM) to authenticate with instead of a token.
     #[arg(long, global = true, env = "QUORUMFS_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,

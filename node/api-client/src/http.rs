@@ -23,7 +23,7 @@ use crate::connection::{Connection, Identity};
 
 /// By default, only connecting has a timeout. A request, such as a file transfer or a node removal, can take
 /// arbitrarily long.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const UNPARSABLE: &str =
     "cannot parse the node's response; check that the node and this command have compatible versions";
@@ -80,15 +80,27 @@ pub fn has_error_code(error: &anyhow::Error, code: &str) -> bool {
 #[derive(Debug, derive_more::Display)]
 pub struct NoResponse(String);
 
+/// A request could not be sent to any node.
+#[derive(Debug, derive_more::Display)]
+#[display(
+    "no node can be reached: {problems}\n(specify the nodes' HTTP addresses with --node HOST:PORT or QUORUMFS_NODE)"
+)]
+pub(crate) struct Unreachable {
+    pub(crate) problems: String,
+    /// Whether a node has shown a certificate from an unknown CA.
+    pub(crate) has_unknown_authority: bool,
+}
+
 /// A client for a list of nodes, which are tried in order.
 #[derive(Clone)]
 pub struct Node {
     client: Client,
     addresses: Vec<String>,
-    token: Option<String>,
+    pub(crate) token: Option<String>,
+    is_encrypted: bool,
     /// Maximum duration of each request.
     timeout: Option<Duration>,
-    /// The file with the CA certificate, if the client uses TLS.
+    /// The file with the CA certificate, if the client has one.
     pub ca_file: Option<PathBuf>,
     /// The local node's certificate, which replaces its admin token at other nodes.
     for_peers: Option<Box<Identity>>,
@@ -179,7 +191,9 @@ impl Node {
         if is_local {
             client = client.no_proxy();
         }
-        if let Some(file) = &identity.tls_ca {
+        if let Some(pem) = &identity.authority {
+            client = client.tls_certs_only([Certificate::from_pem(pem.as_bytes())?]);
+        } else if let Some(file) = &identity.tls_ca {
             let ca = Certificate::from_pem(&read(file)?)
                 .with_context(|| format!("{} is not a certificate", file.display()))?;
             client = client.tls_certs_only([ca]);
@@ -209,6 +223,7 @@ impl Node {
             client: client.build().context("cannot create the HTTP client")?,
             addresses: addresses.to_vec(),
             ca_file: identity.tls_ca.clone(),
+            is_encrypted: identity.authority.is_some() || identity.tls_ca.is_some(),
             for_peers: None,
             timeout: None,
             token: token.map(|token| token.trim().to_string()),
@@ -267,25 +282,9 @@ impl Node {
         }
     }
 
-    /// Returns a client for the first node that confirms a quorum, passing over nodes that are paused or
-    /// partitioned.
-    pub fn first_ready(&self) -> anyhow::Result<Node> {
-        let mut problems = Vec::new();
-        for node in self.addresses.iter().map(|address| self.at(address)) {
-            match node.with_timeout(Some(2 * CONNECT_TIMEOUT)).confirm_quorum() {
-                Ok(()) => return Ok(node),
-                Err(error) => problems.extend(error.to_string().lines().next().map(String::from)),
-            }
-        }
-        bail!(
-            "the cluster is unavailable; check QUORUMFS_NODE and `quorumfs status`: {}",
-            problems.join("; ")
-        )
-    }
-
     fn request(&self, method: &Method, address: &str, path: &str) -> RequestBuilder {
         Names::prepare(address);
-        let scheme = if self.ca_file.is_some() { "https" } else { "http" };
+        let scheme = if self.is_encrypted { "https" } else { "http" };
         let mut request = self
             .client
             .request(method.clone(), format!("{scheme}://{address}{path}"));
@@ -330,22 +329,26 @@ impl Node {
     ) -> anyhow::Result<Response> {
         reject_dots(path)?;
         let mut problems = Vec::new();
+        let mut has_unknown_authority = false;
         for address in &self.addresses {
             match complete(self.request(method, address, path)).send() {
                 Ok(response) => return accepted(response),
                 // Fail over only after a connection error, because a request that reached a node may have
                 // taken effect.
-                Err(error) if error.is_connect() => problems.push(format!("{address}: {}", innermost(error))),
+                Err(error) if error.is_connect() => {
+                    has_unknown_authority |= is_unknown_authority(&error);
+                    problems.push(format!("{address}: {}", innermost(error)));
+                }
                 Err(error) => bail!(NoResponse(format!(
                     "no response from {address} (check that this is the HTTP port of a node): {}",
                     innermost(error)
                 ))),
             }
         }
-        bail!(
-            "no node can be reached: {}\n(specify the nodes' HTTP addresses with --node HOST:PORT or QUORUMFS_NODE)",
-            problems.join("; ")
-        )
+        bail!(Unreachable {
+            problems: problems.join("; "),
+            has_unknown_authority
+        })
     }
 
     /// Uploads `body`. It cannot be replayed, so a reachable node is chosen first.
@@ -445,6 +448,13 @@ fn accepted(response: Response) -> anyhow::Result<Response> {
 
 fn read(file: &Path) -> anyhow::Result<Vec<u8>> {
     std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+}
+
+fn is_unknown_authority(error: &reqwest::Error) -> bool {
+    // The library wraps the error of the handshake in another, whose `source` skips it.
+    anyhow::Chain::new(error)
+        .filter_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
+        .any(quorumfs_runtime::tls::unverified::is_unknown_authority)
 }
 
 /// Describes the root cause of `error`, without the errno number.

@@ -13,6 +13,7 @@
 )]
 
 mod connection;
+pub mod contact;
 pub mod files;
 mod http;
 pub mod older_nodes;

@@ -31,7 +31,7 @@ pub enum Pasted {
     Node(NodeString),
     /// The long invitation of a mount.
     Mount(MountString),
-    /// The invitation of a machine that provides volumes.
+    /// The long invitation of a machine that provides volumes.
     Worker(WorkerString),
 }
 
@@ -65,7 +65,7 @@ impl Pasted {
     }
 }
 
-/// The invitation of a machine that provides volumes.
+/// The long invitation of a machine that provides volumes.
 #[derive(Serialize, Deserialize)]
 pub struct WorkerString {
     /// The label of the invited machine.

@@ -75,6 +75,7 @@ impl LogCommand {
             | LogBody::SetProvenance { .. }
             | LogBody::NoteMachine { .. }
             | LogBody::FenceMachine { .. }
+            | LogBody::SetContactKey { .. }
             | LogBody::ChangeBackupJob { .. }
             | LogBody::SetTokenWithOwner { .. }
             | LogBody::SetToken { .. } => false,
@@ -409,6 +410,15 @@ pub enum LogBody {
         machine: Machine,
         /// Whether its mounts may open no session.
         is_fenced: bool,
+    },
+    /// Replaces the contact key of an API token, unless that is gone. From
+    /// [`level::MACHINES`](crate::level::MACHINES) on.
+    #[display("set the contact key of {:016x}", id.0)]
+    SetContactKey {
+        /// ID of the token.
+        id: TokenId,
+        /// The key with which the nodes prove their CAs to the token's holder.
+        key: quorumfs_proto::Sha256,
     },
 }
 

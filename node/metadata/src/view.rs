@@ -25,7 +25,7 @@ use super::tables::{
 use super::tokens::{Token, TokenId};
 use crate::store::overlay::{KeyRange, Layers};
 use crate::store::summary::{NamedChange, Summary};
-use crate::tokens::tables::TokenOwners;
+use crate::tokens::tables::{ContactKeys, TokenOwners};
 
 /// Entries of a directory in the order of their cookies, without attributes.
 type Entries<'a> = Box<dyn Iterator<Item = Result<DirectoryEntry, StorageFault>> + 'a>;
@@ -411,6 +411,14 @@ impl View {
     /// Returns the owner of the entries that are created with a token of the REST interface, if it has one.
     pub fn token_owner(&self, id: TokenId) -> Result<Option<Owner>, Failure> {
         Ok(self.get::<TokenOwners>(&id)?)
+    }
+
+    /// Returns the key with which the nodes prove their CAs to the holder of an API token or a backup job.
+    pub fn contact_key(&self, id: TokenId) -> Result<Option<quorumfs_proto::Sha256>, Failure> {
+        match self.backup_job(id) {
+            Some(job) => Ok(Some(job.contact_key)),
+            None => Ok(self.get::<ContactKeys>(&id)?),
+        }
     }
 
     /// Whether the REST API needs no token, because the cluster predates tokens and none has been created

@@ -143,6 +143,9 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
             )
             .await?;
         }
+        AdminRequest::SetContactKey(id, key) => {
+            commit(parts, level::MACHINES, LogBody::SetContactKey { id, key }).await?;
+        }
     }
     Ok(reply)
 }

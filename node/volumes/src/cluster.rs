@@ -15,6 +15,7 @@ use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::{Node, decode, encoded, files, has_error_code, tokens};
 use quorumfs_local::output::complain;
 use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::tls::certificates_in;
 use reqwest::Method;
 
 /// Time to wait for a quorum. It covers an election, and ends well before an engine gives up without showing
@@ -51,15 +52,20 @@ impl Directions {
             token: string.token.clone(),
         }
     }
+
+    /// Whether `string` lacks the cluster's newest CA.
+    pub fn has_newer_authority(&self, string: &MountString) -> bool {
+        let [present, known] = [&self.authority, &string.authority]
+            .map(|pem| certificates_in(pem.as_deref().unwrap_or_default()));
+        present.last().is_some_and(|newest| !known.contains(newest))
+    }
 }
 
 impl Cluster {
-    /// Chooses one of `nodes` that has a quorum. Tries again until `timeout` has passed.
-    pub fn connect(nodes: &Node, timeout: Duration) -> anyhow::Result<Cluster> {
-        let node = retry(timeout, || nodes.first_ready())?;
-        Ok(Cluster {
+    pub fn new(node: &Node) -> Cluster {
+        Cluster {
             node: node.with_timeout(Some(REQUEST_TIMEOUT)),
-        })
+        }
     }
 
     pub fn directions(&self) -> anyhow::Result<Directions> {

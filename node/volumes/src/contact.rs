@@ -3,55 +3,57 @@
 //! Invariants:
 //! - What was learned is stored under a digest of the setting that it updates, so an administrator's change
 //!   always takes effect.
-//! - A new CA comes only from an authenticated node, directly or through the token file of a volume. It
-//!   replaces the old one.
+//! - A new CA comes only from an authenticated node. It replaces the old one.
+//! - The secret of a contact key is stored before the cluster learns it. Each start and each change of the
+//!   CAs renews the key, so that the one on a stolen node ends with the rotation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use itertools::Itertools as _;
 use parking_lot::Mutex;
-use quorumfs_api::identities::AuthorityView;
+use quorumfs_api::identities::{AuthorityView, ContactKeyRequest};
 use quorumfs_api::membership::MembershipView;
+use quorumfs_api_client::contact::{first_ready, next_addresses, random_text};
 use quorumfs_api_client::{Connection, Node, is_loopback};
-use quorumfs_local::file_errors::FileContext as _;
+use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
 use quorumfs_proto::Sha256;
-use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
-use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use quorumfs_runtime::tls::certificates_in;
 
-use super::cluster::Cluster;
-use super::host::Host;
+use super::cluster::{Cluster, retry};
 
 pub struct Contact {
     connection: &'static Connection,
     /// The local directory for what was learned.
     location: PathBuf,
-    /// Their mounts may learn of a new CA first.
-    hosts: Vec<Arc<Host>>,
-    /// The node that was last ready. It is tried first, because each dead one costs a timeout.
-    last: Mutex<Option<String>>,
+    /// The CAs for which this process has last renewed the contact key.
+    renewed_for: Mutex<String>,
     /// Whether the last write failed. Writers take turns on this lock.
     has_failed: Mutex<bool>,
 }
 
 impl Contact {
-    pub fn new(connection: &'static Connection, location: PathBuf, hosts: Vec<Arc<Host>>) -> Contact {
+    pub fn new(connection: &'static Connection, location: PathBuf) -> Contact {
         Contact {
             connection,
             location,
-            hosts,
-            last: Mutex::default(),
+            renewed_for: Mutex::default(),
             has_failed: Mutex::default(),
         }
     }
 
     /// Finds a node that has a quorum. Tries again until `timeout` has passed.
     pub fn connect(&self, timeout: Duration) -> anyhow::Result<Cluster> {
-        Cluster::connect(&self.nodes()?, timeout)
+        let nodes = self.nodes()?;
+        let file = self.authority()?.map(|(_, file)| secrets_file(&file));
+        let secrets = file
+            .and_then(|file| fs::read_to_string(file).ok())
+            .unwrap_or_default();
+        let secrets = Vec::from_iter(secrets.split_whitespace());
+        retry(timeout, || first_ready(&nodes, &secrets)).map(|node| Cluster::new(&node))
     }
 
     /// Returns a client for all known nodes. It reads the credentials again, because they may have been
@@ -63,20 +65,8 @@ impl Contact {
         }
         let configured = nodes.addresses().to_vec();
         if let Some((_, file)) = self.authority()?
-            && let Ok(learned_at) = file.metadata().and_then(|found| found.modified())
+            && file.exists()
         {
-            // A rotation waits for the mounts, but may be over between two queries of the plugin.
-            let strings = self.hosts.iter().filter_map(|host| host.newest_mount_string());
-            if let Some((
-                written,
-                MountString {
-                    authority: Some(pem), ..
-                },
-            )) = strings.max_by_key(|(written, _)| *written)
-                && written > learned_at
-            {
-                self.save(&file, &pem);
-            }
             let mut identity = self.connection.identity.clone();
             identity.tls_ca = Some(file);
             nodes = Node::new(
@@ -86,15 +76,8 @@ impl Contact {
             )?;
         }
         let members = fs::read_to_string(self.members_file()).unwrap_or_default();
-        let mut addresses = Vec::from_iter(
-            configured
-                .into_iter()
-                .chain(members.lines().map(String::from))
-                .unique(),
-        );
-        let last = self.last.lock().clone();
-        addresses.sort_by_key(|address| Some(address) != last.as_ref());
-        Ok(nodes.among(addresses))
+        let addresses = members.lines().map(String::from).chain(configured);
+        Ok(nodes.among(addresses.unique().collect()))
     }
 
     /// Learns the members and the CAs from a node that is ready.
@@ -103,12 +86,7 @@ impl Contact {
             return Ok(());
         }
         let MembershipView { members, .. } = node.get("/membership")?;
-        *self.last.lock() = node.addresses().first().cloned();
-        // On this machine, any user could listen on a member's loopback address and receive the token.
-        let mut addresses = members
-            .iter()
-            .map(|member| &member.http_address)
-            .filter(|address| !is_loopback(address));
+        let addresses = next_addresses(node, members.into_iter().map(|member| member.http_address));
         self.save(&self.members_file(), &addresses.join("\n"));
         if let Some((configured, file)) = self.authority()? {
             let AuthorityView { certificates, .. } = node.get("/authority")?;
@@ -116,6 +94,31 @@ impl Contact {
             let is_configured = |one| certificates_in(&configured).contains(&one);
             if file.exists() || certificates_in(&certificates).into_iter().any(is_configured) {
                 self.save(&file, &certificates);
+                self.renew_key(node, &secrets_file(&file), certificates)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the contact key, unless that has happened since the cluster got these `certificates`.
+    fn renew_key(&self, node: &Node, file: &Path, certificates: String) -> anyhow::Result<()> {
+        let Some(mut renewed_for) = self.renewed_for.try_lock().filter(|last| **last != certificates) else {
+            return Ok(());
+        };
+        let stored = if_exists(fs::read_to_string(file))?.unwrap_or_default();
+        let (confirmed, next) = stored.split_once('\n').unwrap_or((&stored, ""));
+        // The cluster may already have the next secret, if a response was lost.
+        let contact_secret = if next.is_empty() {
+            random_text()
+        } else {
+            next.into()
+        };
+        if self.save(file, &format!("{confirmed}\n{contact_secret}")) {
+            let request = ContactKeyRequest { contact_secret };
+            node.put("/contact-key", &request)?;
+            // A key that an earlier attempt has sent may be on a stolen node, so another renewal follows.
+            if self.save(file, &request.contact_secret) && next.is_empty() {
+                *renewed_for = certificates;
             }
         }
         Ok(())
@@ -150,13 +153,14 @@ impl Contact {
             .join(format!(".{kind}-{:02x}", digest[..8].iter().format("")))
     }
 
-    fn save(&self, file: &Path, text: &str) {
+    /// Returns whether `file` has the `text` now.
+    fn save(&self, file: &Path, text: &str) -> bool {
         let mut has_failed = self.has_failed.lock();
         if fs::read_to_string(file).is_ok_and(|stored| stored == text) {
-            return;
+            return true;
         }
         let saved = fs::create_dir_all(&self.location)
-            .and_then(|()| atomic_file::replace(file, text.as_bytes(), ORDINARY, Flush::ContentsAndName));
+            .and_then(|()| atomic_file::replace(file, text.as_bytes(), PRIVATE, Flush::ContentsAndName));
         if let Err(error) = &saved
             && !*has_failed
         {
@@ -166,5 +170,12 @@ impl Contact {
             );
         }
         *has_failed = saved.is_err();
+        saved.is_ok()
     }
+}
+
+/// Returns the file with the secret of the contact key, followed by a line with its successor while that is
+/// unconfirmed. It belongs to a file of CAs, so that a new invitation ends an old key.
+fn secrets_file(authority: &Path) -> PathBuf {
+    authority.with_extension("key")
 }

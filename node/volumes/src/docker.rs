@@ -83,17 +83,18 @@ impl Plugin {
         axum::Router::new().fallback(respond).with_state(self)
     }
 
-    /// Brings up to date what this machine needs during an outage. Returns whether the cluster has responded
-    /// in time.
-    pub fn refresh(self: &Arc<Self>) -> bool {
+    /// Brings up to date what this machine needs during an outage, also for the volumes of `csi_host`.
+    /// Returns whether the cluster has responded in time.
+    pub fn refresh(self: &Arc<Self>, csi_host: Arc<Host>) -> bool {
         // `query` logs the start of an outage.
-        let refreshed = self.query(Duration::ZERO, |plugin, catalog| {
-            // An older node does not report its CA, and the next query meets any other error too.
+        let refreshed = self.query(Duration::ZERO, move |plugin, catalog| {
+            // An older node reports no CA and takes no key. The next query meets any other error too.
             let _ = plugin.contact.learn(&catalog.cluster.node);
             plugin.fetch_names(catalog)?;
             plugin.check_directories(catalog)?;
             plugin.adopt_volumes(catalog)?;
-            plugin.update_mount_strings(catalog)
+            plugin.host.update_mount_strings(&catalog.cluster)?;
+            csi_host.update_mount_strings(&catalog.cluster)
         });
         refreshed.is_ok()
     }
@@ -134,24 +135,6 @@ impl Plugin {
             }
         }
         self.has_adopted.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    /// Gives the mount strings of idle volumes the present nodes and CA. A mount does that for its own.
-    fn update_mount_strings(&self, catalog: &Catalog) -> anyhow::Result<()> {
-        let names = self.host.with_mount_string();
-        if names.is_empty() {
-            return Ok(());
-        }
-        let directions = catalog.cluster.directions()?;
-        for name in names {
-            if let Some(_turn) = self.host.turns.of(&name).try_lock()
-                && self.host.mounted(&name)?.is_none()
-                && let Some(string) = self.host.mount_string(&name)
-            {
-                self.host.store(&name, &directions.apply(&string))?;
-            }
-        }
         Ok(())
     }
 
@@ -354,11 +337,13 @@ impl Plugin {
         // A mount follows its directory, and another volume may have taken the name.
         let standing = match stored.clone() {
             Some(string) => self.query(Duration::ZERO, move |_, catalog| {
-                catalog.standing(&wanted, &string)
+                // The nodes or the CA may have been replaced since the last refresh.
+                let present = catalog.cluster.directions()?.apply(&string);
+                Ok((catalog.standing(&wanted, &string)?, Some(present)))
             }),
-            None => Ok(Standing::Rejected),
+            None => Ok((Standing::Rejected, None)),
         };
-        if let Ok(Standing::Moved(path)) = &standing {
+        if let Ok((Standing::Moved(path), _)) = &standing {
             self.host.unmount_if_unused(name)?;
             ensure!(
                 self.host
@@ -374,8 +359,7 @@ impl Plugin {
             self.host.mount(name, "defaults")
         };
         let start = || match (stored, standing) {
-            // The nodes or the CA may have been replaced since the last refresh.
-            (Some(string), Ok(Standing::Valid)) => {
+            (_, Ok((Standing::Valid, Some(string)))) => {
                 self.host.store(name, &string)?;
                 self.host.mount(name, "defaults").or_else(|_| renew_and_mount())
             }

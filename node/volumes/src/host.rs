@@ -19,7 +19,7 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use nix::mount::{MntFlags, umount2};
@@ -31,6 +31,7 @@ use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table::{self, Mount};
 
 use super::binds;
+use super::cluster::Cluster;
 use super::probes::{Condition, Probes};
 use super::request::VolumeName;
 use super::turns::Turns;
@@ -147,11 +148,6 @@ impl Host {
         Ok(outdated)
     }
 
-    /// Returns the volumes that have a mount string.
-    pub fn with_mount_string(&self) -> Vec<VolumeName> {
-        names_in(&durable_location(&self.state).join(TOKENS))
-    }
-
     pub fn mount_string(&self, name: &VolumeName) -> Option<MountString> {
         let files = [self.path(name, OLD_TOKEN), self.durable_file(TOKENS, name)];
         files.iter().find_map(|file| MountString::read(file).ok())
@@ -170,16 +166,23 @@ impl Host {
             .or_cannot("write", &file)
     }
 
-    /// Returns the mount string of a mounted volume that was written last, and its time. Mounts keep the CA
-    /// in theirs up to date.
-    pub fn newest_mount_string(&self) -> Option<(SystemTime, MountString)> {
-        let names = names_in(&self.state);
-        let files = names
-            .iter()
-            .flat_map(|name| [self.durable_file(TOKENS, name), self.path(name, OLD_TOKEN)]);
-        let dated = files.filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file)));
-        let (written, newest) = dated.max()?;
-        Some((written, MountString::read(&newest).ok()?))
+    /// Gives the mount strings the present nodes and CAs. A mount does that for its own, unless it has missed
+    /// a rotation: then it waits for this.
+    pub fn update_mount_strings(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        let names = names_in(&durable_location(&self.state).join(TOKENS));
+        if names.is_empty() {
+            return Ok(());
+        }
+        let directions = cluster.directions()?;
+        for name in names {
+            if let Some(_turn) = self.turns.of(&name).try_lock()
+                && let Some(string) = self.mount_string(&name)
+                && (directions.has_newer_authority(&string) || self.mounted(&name)?.is_none())
+            {
+                self.store(&name, &directions.apply(&string))?;
+            }
+        }
+        Ok(())
     }
 
     /// Adds `user`, if any, and returns the mount. Unless the volume has a live one, it calls `start`, which

@@ -112,18 +112,15 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
         listen(&host.state.join(CSI_SOCKET)).inspect_err(|error| complain!("CSI is off: {error:#}"));
     let location = durable_location(&options.state);
     let mut restarts = options.restart_containers.then(|| Restarts::load(&location));
-    let contact = Arc::new(Contact::new(
-        connection,
-        location,
-        vec![host.clone(), csi_host.clone()],
-    ));
+    let contact = Arc::new(Contact::new(connection, location));
     let plugin = Plugin::new(contact.clone(), host.clone(), directory);
     let driver = csi::Driver::new(contact, csi_host.clone())?;
 
     // Neither a slow cluster nor a slow engine may delay the other thread's work.
     let (refreshed, repaired, swept) = (plugin.clone(), plugin.clone(), driver.clone());
+    let refreshed_host = csi_host.clone();
     repeat(move || {
-        if refreshed.refresh() {
+        if refreshed.refresh(refreshed_host.clone()) {
             swept.start_sweep();
         }
     })?;

@@ -49,6 +49,21 @@ pub struct TokenRequest {
     pub s3: bool,
 }
 
+impl TokenRequest {
+    /// Requests an administrator's token that never expires.
+    pub fn admin(name: String) -> TokenRequest {
+        TokenRequest {
+            name,
+            scope: Scope::Admin,
+            directory: None,
+            days: None,
+            mount: false,
+            owner: None,
+            s3: false,
+        }
+    }
+}
+
 /// A token, without its secret.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TokenView {
@@ -80,10 +95,14 @@ pub struct TokenView {
     #[serde(default)]
     #[schema(required)]
     pub missing: bool,
-    /// Whether this mount token belongs to an invitation that nobody has redeemed.
+    /// Whether this token belongs to an invitation that nobody has redeemed.
     #[serde(default)]
     #[schema(required)]
     pub invited: bool,
+    /// Whether its holder has a contact key, with which it fetches a new CA after missing a rotation.
+    #[serde(default)]
+    #[schema(required)]
+    pub has_contact_key: bool,
     /// The credential that has created it, preceded by that one's creators. Empty if they are not known.
     #[serde(default)]
     #[schema(required)]

@@ -5,14 +5,17 @@ use utoipa::ToSchema;
 
 use crate::access::{CredentialView, TokenRequest, TokenView};
 
-/// A request to invite a machine. It has either `node` or `mount`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+/// A request to invite a machine. It has one of `node`, `mount` and `volumes`.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InvitationRequest {
     /// Invite a node. This replaces an unused invitation for the same address.
     pub node: Option<InvitedNode>,
     /// Invite a client, which gets this mount token.
     pub mount: Option<TokenRequest>,
+    /// Invite a worker with this name, which gets the administrator's token `volumes of NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volumes: Option<String>,
     /// Number of seconds until the invitation expires: at most a year, and a day by default.
     #[schema(minimum = 1)]
     pub seconds: Option<u64>,
@@ -37,15 +40,15 @@ pub struct InvitedNode {
 pub struct InvitationView {
     /// The invitation's ID, in hexadecimal.
     pub id: String,
-    /// The host of a node, or the name of a mount token.
+    /// The host of a node, or the name of a mount token or a worker.
     pub name: String,
-    /// `node`, `witness` or `mount`.
+    /// `node`, `witness`, `mount` or `volumes`.
     pub kind: String,
     /// `open`, `used` or `expired`.
     pub state: String,
     /// The slot of a node.
     pub slot: Option<u16>,
-    /// The token of a mount.
+    /// The token of a mount or a worker.
     pub token: Option<TokenView>,
     /// The creation time (RFC 3339).
     pub created: String,
@@ -67,6 +70,14 @@ pub struct NewInvitation {
     /// The invitation's stored attributes.
     #[serde(flatten)]
     pub view: InvitationView,
+}
+
+/// A request that replaces the contact key of the caller's token.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ContactKeyRequest {
+    /// A random text. From now on, its SHA-256 is the key of `/backup-authority`.
+    pub contact_secret: String,
 }
 
 /// A request that copies the key of the nodes' present CA to every node.

@@ -1,8 +1,8 @@
 //! The short text that invites a machine: where the cluster is, how to recognize it, and a secret that works
 //! once.
 //!
-//! After [`Invitation::PREFIX`] comes a [`pasted`] word of the secret, the fingerprint, the host, a line
-//! break, and the comma-separated addresses.
+//! After [`Invitation::PREFIX`] or [`Invitation::WORKER_PREFIX`] comes a [`pasted`] word of the secret, the
+//! fingerprint, the host, a line break, and the comma-separated addresses.
 //!
 //! Invariant: no error message and no `Debug` output contains any part of the secret.
 
@@ -15,11 +15,18 @@ const CHARACTERS_MAX: usize = 216;
 /// This many addresses stay however long they are, so that an invitation survives the failure of a node.
 const ADDRESSES_MIN: usize = 2;
 
+/// Begins the name of a worker's own token.
+pub const WORKER_TOKEN: &str = "volumes of ";
+/// Begins the name of the administrator's token in the long invitation of a worker.
+pub const INVITED_WORKER_TOKEN: &str = "invitation for volumes of ";
+
 /// The contents of an invitation.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Invitation {
-    /// The host of the invited node; `None` for a mount.
+    /// The host of the invited node; `None` for a mount or a worker.
     pub host: Option<String>,
+    /// Whether it is for a worker: a machine that provides volumes.
+    pub is_worker: bool,
     /// `host:port` of the gRPC ports of some members, the most useful first.
     pub addresses: Vec<String>,
     /// The SHA-256 of the CA's certificate.
@@ -38,8 +45,18 @@ impl std::fmt::Debug for Invitation {
 }
 
 impl Invitation {
-    /// The start of every invitation, which includes the version of the format.
+    /// The start of the invitation of a node or a mount, which includes the version of the format.
     pub const PREFIX: &str = "qfsjoin1.";
+    /// The start of the invitation of a worker. Older programs must not take it for that of a mount.
+    pub const WORKER_PREFIX: &str = "qfsvolumes2.";
+
+    fn prefix(is_worker: bool) -> &'static str {
+        if is_worker {
+            Self::WORKER_PREFIX
+        } else {
+            Self::PREFIX
+        }
+    }
 
     /// Returns the text, which is a secret. It has as many of the addresses as fit.
     pub fn encode(&self) -> String {
@@ -47,7 +64,7 @@ impl Invitation {
         loop {
             let names = format!("{host}\n{}", self.addresses[..count].join(","));
             let bytes = [&self.secret[..], &self.fingerprint, names.as_bytes()].concat();
-            let text = pasted::encode(Invitation::PREFIX, &bytes);
+            let text = pasted::encode(Invitation::prefix(self.is_worker), &bytes);
             if text.len() <= CHARACTERS_MAX || count <= ADDRESSES_MIN {
                 return text;
             }
@@ -61,13 +78,15 @@ impl Invitation {
     /// Why `text` is not an invitation.
     pub fn decode(text: &str) -> anyhow::Result<Invitation> {
         let text = pasted::unwrapped(text);
-        let encoded = text.strip_prefix(Invitation::PREFIX).context(
+        let is_worker = text.starts_with(Invitation::WORKER_PREFIX);
+        let encoded = text.strip_prefix(Invitation::prefix(is_worker)).context(
             "this is not an invitation, or one of a newer version; give only the text that `quorumfs invite` printed, which begins with qfs",
         )?;
-        Invitation::parse(encoded).context("the invitation is incomplete or corrupt; copy all of it again")
+        Invitation::parse(encoded, is_worker)
+            .context("the invitation is incomplete or corrupt; copy all of it again")
     }
 
-    fn parse(encoded: &str) -> Option<Invitation> {
+    fn parse(encoded: &str, is_worker: bool) -> Option<Invitation> {
         let bytes = pasted::decode(encoded)?;
         let (secret, rest) = bytes.split_first_chunk()?;
         let (fingerprint, names) = rest.split_first_chunk()?;
@@ -79,6 +98,7 @@ impl Invitation {
             .all(|byte| byte.is_ascii_graphic());
         (is_printable && !addresses.split(',').any(str::is_empty)).then(|| Invitation {
             host: (!host.is_empty()).then(|| host.to_owned()),
+            is_worker,
             addresses: addresses.split(',').map(str::to_owned).collect(),
             fingerprint: *fingerprint,
             secret: *secret,
@@ -93,6 +113,7 @@ mod tests {
     fn sample(nodes: usize) -> Invitation {
         Invitation {
             host: Some("new.example.org".to_owned()),
+            is_worker: false,
             addresses: (0..nodes)
                 .map(|node| format!("node{node}.example.org:3030"))
                 .collect(),

@@ -54,6 +54,7 @@ fn drill(sandbox: &Sandbox, nodes: &[Machine], names: &[&str]) {
         cp /etc/quorumfs/node-tls/* /etc/quorumfs/ca/ca-key.pem /etc/quorumfs/mounts/* loot; cp loot/ca.pem both.pem
         quorumfs token create photos --s3 >loot/s3; quorumfs share kept | sed s,//a:,//b:, >loot/link",
     );
+    run(b, "quorumfs invite nuc --volumes --long");
     // The time has whole seconds.
     let theft = run(
         b,
@@ -87,6 +88,7 @@ fn drill(sandbox: &Sandbox, nodes: &[Machine], names: &[&str]) {
 
     // The switch waits for the mount with a certificate, which still works.
     eventually(b, "grep ^status said");
+    assert!(!run(b, "quorumfs token list").contains("invitation for"));
     let said = run(b, "cat said");
     for expected in [
         "status 1",

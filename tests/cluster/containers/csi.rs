@@ -237,7 +237,7 @@ fn volume_life_cycle() {
     run(
         a,
         &format!(
-            "fails 'was used' quorumfs join <{}/invitation",
+            "fails 'was already used' quorumfs join <{}/invitation",
             b.home().display()
         ),
     );

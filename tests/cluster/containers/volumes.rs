@@ -24,7 +24,7 @@ printf '[storage]\ndriver="vfs"\nrunroot="/run/containers"\ngraphroot="/var/lib/
 const ENVIRONMENT: &str = "QUORUMFS_NODE=10.99.0.1:8081 QUORUMFS_TOKEN_FILE=../../a/home/node/admin-token";
 
 /// Defines `call METHOD VOLUME [USER [OPTIONS]]`.
-const CALL: &str = r#"call() {
+pub(super) const CALL: &str = r#"call() {
     curl -sS --fail-with-body --noproxy '*' --unix-socket /run/docker/plugins/quorumfs.sock "http://plugin/VolumeDriver.$1" \
         -d "{\"Name\": \"$2\", \"ID\": \"$3\", \"Opts\": {$4}}"
 }"#;

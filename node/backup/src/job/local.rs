@@ -157,8 +157,3 @@ impl Store {
         fs::remove_dir_all(&path).or_cannot("remove", &path)
     }
 }
-
-/// Returns 128 random bits, in hexadecimal.
-pub fn random_text() -> String {
-    format!("{:032x}", rand::random::<u128>())
-}

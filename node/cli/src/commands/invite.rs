@@ -54,13 +54,13 @@ pub struct InviteArgs {
     #[arg(long = "expires", value_name = "DURATION", value_parser = link_seconds, conflicts_with = "long")]
     pub seconds: Option<u64>,
     /// Print the credentials themselves, which do not expire and work repeatedly. Older versions of `join`
-    /// need this.
+    /// need this. With --volumes, they last a day or until the first use.
     #[arg(long)]
     pub long: bool,
     /// List the invitations.
     #[arg(long, conflicts_with_all = ["name", "mount", "witness", "seconds", "long", "revoke"])]
     pub list: bool,
-    /// Revoke an invitation. For a mount, this also revokes its token.
+    /// Revoke an invitation. For a mount or a worker, this also revokes its token.
     #[arg(long, value_name = "ID|NAME", conflicts_with_all = ["name", "mount", "witness", "seconds", "long"])]
     pub revoke: Option<String>,
     /// Invite a node that votes but normally stores no file data.
@@ -71,7 +71,7 @@ pub struct InviteArgs {
     pub ca_dir: PathBuf,
     /// Invite a machine that runs containers. It gets an administrator's token, with which it manages their
     /// volumes.
-    #[arg(long, conflicts_with_all = ["mount", "witness", "ca_dir", "long", "seconds", "list", "revoke"])]
+    #[arg(long, conflicts_with_all = ["mount", "witness", "ca_dir", "list", "revoke"])]
     pub volumes: bool,
     /// Invite a machine that mounts the filesystem.
     #[arg(long)]
@@ -142,7 +142,7 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
             "quorumfs join DIRECTORY",
         )
     } else if wanted.volumes {
-        (worker::invite(&Node::of(connection)?, name)?, "quorumfs join")
+        (volumes(&Node::of(connection)?, name, form)?, "quorumfs join")
     } else {
         let guest = Guest {
             host: host(name).map_err(|reason| anyhow!("{name:?}: {reason}"))?,
@@ -169,7 +169,10 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
 pub fn caution(invitation: &str, form: Form) -> &'static str {
     match form {
         Form::Expiring(_) => "It works once. Keep it secret.",
-        _ if invitation.starts_with(Invitation::PREFIX) || invitation.starts_with(WORKER_PREFIX) => {
+        _ if [Invitation::PREFIX, Invitation::WORKER_PREFIX, WORKER_PREFIX]
+            .iter()
+            .any(|prefix| invitation.starts_with(prefix)) =>
+        {
             "It works once, within a day. Keep it secret."
         }
         _ => "Keep it secret, also after it was used.",
@@ -220,10 +223,8 @@ fn list(invitations: Vec<InvitationView>, workers: Vec<(TokenView, String)>) {
 fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
     let mut workers = worker::invitations(node)?;
     workers.retain(|(token, name)| token.id == which || name == which);
-    if !workers.is_empty() {
-        return workers
-            .iter()
-            .try_for_each(|(token, _)| node.delete(&format!("/tokens/{}", token.id)));
+    for (token, _) in &workers {
+        node.delete(&format!("/tokens/{}", token.id))?;
     }
     let all: Vec<InvitationView> = node.get("/invitations")?;
     let named = Vec::from_iter(all.iter().filter(|view| view.id == which || view.name == which));
@@ -236,6 +237,7 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
     };
     match (&best("open")[..], &best("expired")[..], &named[..]) {
         ([view], ..) | ([], [view], _) => node.delete(&format!("/invitations/{}", view.id)),
+        ([], ..) if !workers.is_empty() => Ok(()),
         (.., []) => bail!("no invitation has this ID or name; `quorumfs invite --list` shows them"),
         ([], [], _) => bail!(
             "the invitation of {which} was already used; to end its access, use `quorumfs token revoke` or `quorumfs members remove`"
@@ -266,13 +268,19 @@ fn create(node: &Node, mut request: InvitationRequest, form: Form) -> anyhow::Re
     let remedy = match node.post("/invitations", &request) {
         Ok(made) => return decode(&made).map(Some),
         Err(error) if is_too_old(&error) => "upgrade all nodes",
+        // The body is well-formed, so the node does not know the field.
+        Err(error) if request.volumes.is_some() && has_error_code(&error, "invalid_json") => {
+            "upgrade all nodes"
+        }
         Err(error) if !has_error_code(&error, "no_authority") => return Err(error),
-        Err(_) if request.mount.is_some() => {
+        Err(_) if request.node.is_none() => {
             "give the nodes TLS certificates that a CA in their tls-ca has signed directly"
         }
         Err(_) => "give the cluster the key of its CA with `quorumfs tls adopt`",
     };
     match form {
+        // The long invitation of a worker also expires after a day.
+        Form::Short if request.volumes.is_some() => {}
         Form::Short => complain!(
             "this cluster has only long invitations, which stay valid; for ones that expire, {remedy}"
         ),
@@ -282,6 +290,19 @@ fn create(node: &Node, mut request: InvitationRequest, form: Form) -> anyhow::Re
         Form::Long => {}
     }
     Ok(None)
+}
+
+fn volumes(node: &Node, name: &str, form: Form) -> anyhow::Result<String> {
+    let request = InvitationRequest {
+        volumes: Some(name.to_string()),
+        ..InvitationRequest::default()
+    };
+    if form != Form::Long
+        && let Some(made) = create(node, request, form)?
+    {
+        return Ok(made.invitation);
+    }
+    worker::invite(node, name)
 }
 
 fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow::Result<String> {
@@ -310,9 +331,8 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
     };
     let mut invite = || {
         let short = InvitationRequest {
-            node: None,
             mount: Some(request()),
-            seconds: None,
+            ..InvitationRequest::default()
         };
         if form != Form::Long
             && let Some(made) = create(node, short, form)?
@@ -394,8 +414,7 @@ pub fn nodes(ca: &Path, guests: &[Guest], mut form: Form) -> anyhow::Result<Vec<
                 witness: guest.witness,
                 reserved_slots: others.map(|(_, slot)| *slot).collect(),
             }),
-            mount: None,
-            seconds: None,
+            ..InvitationRequest::default()
         };
         let mut string = if let Some(made) = create(&node, request, form)? {
             slots.extend(made.view.slot.map(|slot| (guest.host.clone(), slot)));

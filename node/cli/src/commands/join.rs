@@ -49,9 +49,13 @@ pub struct JoinArgs {
 
 pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Result<()> {
     let is_secret = |word: &String| {
-        [invitation::PREFIX, invitation::WORKER_PREFIX]
-            .iter()
-            .any(|prefix| word.starts_with(prefix))
+        [
+            invitation::PREFIX,
+            invitation::WORKER_PREFIX,
+            Invitation::WORKER_PREFIX,
+        ]
+        .iter()
+        .any(|prefix| word.starts_with(prefix))
             || MountString::is_secret(word)
     };
     ensure!(
@@ -61,12 +65,21 @@ pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Re
     system::require_local_root(&connection.config)?;
     let invitation =
         Pasted::decode(&paste::read().context("cannot read the invitation from standard input")?)?;
-    if let Pasted::Worker(string) = &invitation {
+    let require_no_directory = || {
         ensure!(
             wanted.directory.is_none(),
             "this invitation is for container volumes; omit the directory"
         );
-        let message = worker::join(string)?;
+        Ok(())
+    };
+    let as_worker = match &invitation {
+        Pasted::Worker(long) => Some(require_no_directory().and_then(|()| worker::join_long(long))?),
+        Pasted::Short(short) if short.is_worker => {
+            Some(require_no_directory().and_then(|()| worker::join(short))?)
+        }
+        _ => None,
+    };
+    if let Some(message) = as_worker {
         if json {
             say!("{}", json!({"message": message}));
         } else {

@@ -98,6 +98,7 @@ fn label(token: &TokenView) -> String {
     if !token.mount {
         return match &token.owner {
             Some(owner) => format!("{} (as {owner})", token.name),
+            None if token.invited => format!("{} (not joined yet)", token.name),
             None => token.name.clone(),
         };
     }

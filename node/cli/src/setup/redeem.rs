@@ -1,15 +1,18 @@
-//! Turns a short invitation into the node string or mount string with which `join` continues.
+//! Turns a short invitation into the credentials with which `join` continues.
 //!
 //! Invariant: an invitation works with only one key, so that key is in the invitation's [`Record`] before it
 //! is used, and stays there until it is installed.
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use quorumfs_api_client::Identity;
+use quorumfs_api_client::contact::random_text;
 use quorumfs_client::TokenFile;
 use quorumfs_client::enrollment::{self, Key, label_of};
 use quorumfs_local::invitation::{Credentials, NodeString, Pasted};
 use quorumfs_local::system;
+use quorumfs_proto::Sha256;
 use quorumfs_runtime::invitation::Invitation;
 use quorumfs_runtime::mount_string::MountString;
 use rcgen::{KeyPair, PublicKeyData as _};
@@ -19,8 +22,9 @@ const RECORDS: &str = "/etc/quorumfs/invitations";
 /// The private file in which this machine keeps its progress with one invitation. Its users must hold the
 /// lock.
 ///
-/// For a mount, it is a token file. For a node, it has the key, then the node string, and in the end that
-/// string without credentials, with which `join` can restore the settings of a member.
+/// For a mount, it is a token file. For a worker, it has the token's secret. For a node, it has the key, then
+/// the node string, and in the end that string without credentials, with which `join` can restore the
+/// settings of a member.
 pub struct Record<'a> {
     invitation: &'a Invitation,
     path: PathBuf,
@@ -41,7 +45,31 @@ impl Record<'_> {
         block_on(TokenFile::read(&self.path)?.complete(&[]))
     }
 
-    /// Removes the record of a mount whose token is installed.
+    /// Returns the HTTP addresses of the members, and the worker's own token with the CAs.
+    pub fn redeem_worker(&self) -> anyhow::Result<(Vec<String>, Identity)> {
+        if !self.path.exists() {
+            self.write(&random_text())?;
+        }
+        let secret = system::read(&self.path)?;
+        ensure!(
+            !secret.is_empty(),
+            "{} is corrupt; get a new invitation",
+            self.path.display()
+        );
+        let digest = Sha256::of(secret.as_bytes()).0.to_vec();
+        let reply = block_on(enrollment::redeem(
+            self.invitation,
+            Key::TokenDigest(digest.into()),
+        ))?;
+        let identity = Identity {
+            token: Some(format!("qfs_{:016x}_{secret}", reply.token_id)),
+            authority: Some(reply.authority),
+            ..Identity::default()
+        };
+        Ok((reply.http_addresses, identity))
+    }
+
+    /// Removes the record of a mount or worker whose token is installed.
     pub fn remove(&self) -> anyhow::Result<()> {
         system::remove(&self.path)
     }

@@ -1,36 +1,35 @@
 //! Sets up a worker: a machine whose volume plugin serves containers.
 //!
-//! Invariants: the invitation works until the worker's own token is stored, and not afterwards. Other
-//! settings of the plugin are kept.
+//! Invariants: an interrupted `join` can be repeated. A short invitation works for one machine, and a long
+//! one until a worker's own token is stored. Other settings of the plugin are kept.
 
-use std::io::Write as _;
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
-use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
+use anyhow::{Context as _, bail, ensure};
+use quorumfs_api::access::{NewToken, TokenRequest, TokenView};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::{Identity, Node, decode, has_error_code, is_loopback, tokens};
+use quorumfs_client::enrollment::label_of;
 use quorumfs_local::invitation::WorkerString;
 use quorumfs_local::programs::mount_program;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
+use quorumfs_runtime::invitation::Invitation;
+pub use quorumfs_runtime::invitation::{INVITED_WORKER_TOKEN as INVITED, WORKER_TOKEN as JOINED};
 
+use super::redeem::Record;
 use crate::commands::doctor;
 
 const SETTINGS: &str = "/etc/quorumfs/volumes.env";
 const TOKEN: &str = "/etc/quorumfs/volumes.token";
 const AUTHORITY: &str = "/etc/quorumfs/volumes-ca.pem";
-/// Begins the name of an invitation's token.
-pub const INVITED: &str = "invitation for volumes of ";
-/// Begins the name of a worker's own token.
-pub const JOINED: &str = "volumes of ";
 const UNIT: &str = "quorumfs-volumes";
 /// The lines of the settings that say how to reach the cluster.
 const REPLACED: [&str; 4] = ["QUORUMFS_NODE=", "QUORUMFS_TOKEN", "QUORUMFS_TLS_", MARK];
-/// Begins the line that names the invitation's token, by which a repeated command is recognized.
+/// Begins the line that names the invitation, by which a repeated command is recognized.
 const MARK: &str = "# Joined with the invitation ";
 
-/// Returns an invitation that is valid for a day.
+/// Returns a long invitation, which is valid for a day.
 pub fn invite(node: &Node, name: &str) -> anyhow::Result<String> {
     let MembershipView { members, .. } = node.get("/membership")?;
     let string = WorkerString {
@@ -42,7 +41,7 @@ pub fn invite(node: &Node, name: &str) -> anyhow::Result<String> {
     string.encode()
 }
 
-/// Returns the unused invitations of workers, each as its token and the worker's name.
+/// Returns the unused long invitations of workers, each as its token and the worker's name.
 pub fn invitations(node: &Node) -> anyhow::Result<Vec<(TokenView, String)>> {
     let named = |token: TokenView| {
         let name = token.name.strip_prefix(INVITED)?.to_string();
@@ -62,65 +61,101 @@ pub fn has_joined() -> bool {
 
 fn create_token(node: &Node, name: String, days: Option<u32>) -> anyhow::Result<String> {
     let request = TokenRequest {
-        name,
-        scope: Scope::Admin,
-        directory: None,
         days,
-        mount: false,
-        owner: None,
-        s3: false,
+        ..TokenRequest::admin(name)
     };
     Ok(decode::<NewToken>(&tokens::create(node, &request)?)?.token)
 }
 
-/// Stores the settings, and starts the plugin. Returns what the user must know.
-pub fn join(invitation: &WorkerString) -> anyhow::Result<String> {
-    // The text of a token is `qfs_ID_SECRET`.
-    let id = invitation.token.split('_').nth(1).unwrap_or_default();
+/// Joins with a short invitation. Returns what the user must know.
+pub fn join(invitation: &Invitation) -> anyhow::Result<String> {
+    let record = Record::of(invitation);
+    let redeem = || record.redeem_worker();
+    set_up(&label_of(invitation), &invitation.addresses, redeem, || {
+        record.remove()
+    })
+}
+
+/// Like [`join`], for a long invitation.
+pub fn join_long(invitation: &WorkerString) -> anyhow::Result<String> {
+    let addresses = &invitation.addresses;
+    let identity = |token: String| Identity {
+        token: Some(token),
+        authority: invitation.certificates.clone(),
+        ..Identity::default()
+    };
+    let redeem = || {
+        let node = connect(addresses, &identity(invitation.token.clone()))?;
+        match create_token(&node, format!("{JOINED}{}", invitation.name), None) {
+            Err(error) if has_error_code(&error, "token_refused") => bail!(
+                "the invitation was used, was revoked or has expired; get a new one with `quorumfs invite NAME --volumes`"
+            ),
+            token => Ok((addresses.clone(), identity(token?))),
+        }
+    };
+    let finish = || {
+        revoke(
+            &connect(addresses, &identity(system::read(TOKEN)?))?,
+            &invitation.token,
+        )
+    };
+    set_up(id_of(&invitation.token), addresses, redeem, finish)
+}
+
+fn connect(addresses: &[String], identity: &Identity) -> anyhow::Result<Node> {
+    let is_local = addresses.iter().any(|address| is_loopback(address));
+    Node::new(addresses, identity, is_local)?.first_ready()
+}
+
+/// The text of a token is `qfs_ID_SECRET`.
+fn id_of(token: &str) -> &str {
+    token.split('_').nth(1).unwrap_or_default()
+}
+
+fn revoke(node: &Node, token: &str) -> anyhow::Result<()> {
+    let id = id_of(token);
+    match node.delete(&format!("/tokens/{id}")) {
+        Err(error) if has_error_code(&error, "no_such_token") => Ok(()),
+        revoked => revoked.with_context(|| {
+            format!("cannot revoke the token {id}; run `quorumfs token revoke {id}` on a node")
+        }),
+    }
+}
+
+/// Stores the addresses and credentials that `redeem` returns, unless the settings are from the invitation
+/// `id` already. Then calls `finish`, and starts the plugin.
+fn set_up(
+    id: &str,
+    addresses: &[String],
+    redeem: impl FnOnce() -> anyhow::Result<(Vec<String>, Identity)>,
+    finish: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<String> {
     let is_plain = |text: &str| {
         text.bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b".:-_[]".contains(&byte))
     };
     ensure!(
-        is_plain(id) && invitation.addresses.iter().all(|address| is_plain(address)),
+        is_plain(id) && addresses.iter().all(|address| is_plain(address)),
         "the invitation is corrupt; get a new one"
     );
     mount_program()?;
-    doctor::before_mount(&invitation.addresses)?;
+    doctor::before_mount(addresses)?;
     let _lock = system::lock()?;
-    let mut authority = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
-    authority.write_all(invitation.certificates.as_deref().unwrap_or_default().as_bytes())?;
-    let connect = |token: &str| {
-        let identity = Identity {
-            token: Some(token.to_string()),
-            tls_ca: invitation.certificates.as_ref().map(|_| authority.path().into()),
-            ..Identity::default()
-        };
-        let is_local = invitation.addresses.iter().any(|address| is_loopback(address));
-        Node::new(&invitation.addresses, &identity, is_local)?.first_ready()
-    };
-    let (old, mark) = (system::read(SETTINGS)?, format!("{MARK}{id}"));
-    let mut replaced = None;
+    let old = system::read(SETTINGS)?;
+    let mark = format!("{MARK}{id}");
     if !old.lines().any(|line| line == mark) {
-        let created = connect(&invitation.token)
-            .and_then(|node| create_token(&node, format!("{JOINED}{}", invitation.name), None));
-        let token = match created {
-            Err(error) if has_error_code(&error, "token_refused") => {
-                anyhow::bail!(
-                    "the invitation was used, was revoked or has expired; get a new one with `quorumfs invite NAME --volumes`"
-                )
-            }
-            created => created?,
-        };
+        let (addresses, identity) = redeem()?;
+        // The settings change only once the new token is known to reach the cluster.
+        let node = connect(&addresses, &identity)?;
+        let token = identity.token.unwrap_or_default();
+        let replaced = system::read(TOKEN)?;
         let mut lines = vec![
             mark,
-            format!("QUORUMFS_NODE={}", invitation.addresses.join(",")),
+            format!("QUORUMFS_NODE={}", addresses.join(",")),
             format!("QUORUMFS_TOKEN_FILE={TOKEN}"),
         ];
-        // A token that an administrator has put here may be shared with other machines.
-        replaced = old.contains(MARK).then_some(system::read(TOKEN)?);
         system::write(Path::new(TOKEN), &token, 0o600, 0)?;
-        if let Some(certificates) = &invitation.certificates {
+        if let Some(certificates) = &identity.authority {
             system::write(Path::new(AUTHORITY), certificates, 0o644, 0)?;
             lines.push(format!("QUORUMFS_TLS_CA={AUTHORITY}"));
         }
@@ -129,21 +164,13 @@ pub fn join(invitation: &WorkerString) -> anyhow::Result<String> {
             .filter(|line| !REPLACED.iter().any(|start| line.trim_start().starts_with(start)));
         lines.extend(kept.map(String::from));
         system::rewrite(SETTINGS, &(lines.join("\n") + "\n"))?;
-    }
-    let node = connect(&system::read(TOKEN)?)?;
-    for id in replaced
-        .as_ref()
-        .and_then(|token| token.split('_').nth(1))
-        .into_iter()
-        .chain([id])
-    {
-        match node.delete(&format!("/tokens/{id}")) {
-            Err(error) if has_error_code(&error, "no_such_token") => {}
-            revoked => revoked.with_context(|| {
-                format!("cannot revoke the token {id}; run `quorumfs token revoke {id}` on a node")
-            })?,
+        // A token that an administrator has put here may be shared with other machines. An interrupted
+        // attempt may have stored the new one.
+        if old.contains(MARK) && replaced != token && !id_of(&replaced).is_empty() {
+            revoke(&node, &replaced)?;
         }
     }
+    finish()?;
     updatedb::exclude_mounts();
     if !system::has_systemd() {
         return Ok(format!(

@@ -12,7 +12,7 @@ use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::{MountToken, Token, TokenId};
 use quorumfs_proto::layout::Slot;
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{FsError, Machine, Refusal, SessionId};
+use quorumfs_proto::{FsError, Machine, Refusal, SessionId, Sha256};
 use quorumfs_wire::AdminReply;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
@@ -100,6 +100,8 @@ pub enum AdminRequest {
     NoteMachine(Held, Machine),
     /// Begins the fence of a machine, or with `false` ends it.
     FenceMachine(Machine, bool),
+    /// Replaces the contact key of an API token.
+    SetContactKey(TokenId, Sha256),
 }
 
 impl AdminRequest {

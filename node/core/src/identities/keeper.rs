@@ -14,11 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-use quorumfs_metadata::identities::{Credentials, Identities, Provenance};
+use quorumfs_metadata::identities::{Credentials, Identities, Provenance, Stage};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_leader::calls::LeaderCalls;
 use quorumfs_node_leader::mounts;
 use quorumfs_proto::{NodeId, Timestamp, level};
+use quorumfs_runtime::invitation::INVITED_WORKER_TOKEN;
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_runtime::tls::issue::SERVER_DAYS_MAX;
 use quorumfs_runtime::{Step, StepResult, blocking};
@@ -149,6 +150,7 @@ async fn replace_stolen_secrets(context: &Context, tls: &Certificates) -> anyhow
     if !theft::has_exposed_secrets(&context.view().credentials()) {
         return Ok(());
     }
+    revoke_long_invitations(context).await?;
     let next = rules::next_authority()?;
     update_if_due(context, &|identities, credentials| {
         let consensus = &context.consensus;
@@ -162,6 +164,17 @@ async fn replace_stolen_secrets(context: &Context, tls: &Certificates) -> anyhow
         }
     })
     .await
+}
+
+/// Cancels the long invitations of workers, which are tokens. This precedes the step that ends the need for
+/// it, so that another leader repeats it after a failure.
+async fn revoke_long_invitations(context: &Context) -> anyhow::Result<()> {
+    for (id, token) in context.view().tokens()? {
+        if token.name.starts_with(INVITED_WORKER_TOKEN) {
+            store::revoke_token(context, id).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Follows a rotation, and reports the result, this node's key and the certificates of its clients.
@@ -232,7 +245,14 @@ async fn tidy(calls: &LeaderCalls, earlier: &BTreeSet<NodeId>) -> anyhow::Result
         .find(|(_, old)| old.node.is_none() && old.expires == old.created && rules::is_obsolete(old, now));
     if let Some((id, _)) = unused {
         // A later step repeats this after a failure.
-        let _ = mounts::revoke_token(calls, *id).await;
+        if context.view().mount_token(*id).is_some() {
+            let _ = mounts::revoke_token(calls, *id).await;
+        } else {
+            let _ = store::revoke_token(context, *id).await;
+        }
+    }
+    if (known.rotation).is_some_and(|rotation| matches!(rotation.stage, Stage::Issue | Stage::Retire)) {
+        revoke_long_invitations(context).await?;
     }
     update_if_due(context, &|identities, credentials| {
         rules::note_members(identities, &context.consensus.members());

@@ -114,7 +114,7 @@ pub(super) fn is_obsolete(invitation: &InvitationRecord, now: Timestamp) -> bool
     invitation.expires.plus(KEPT_AFTER_EXPIRY) < now
 }
 
-/// Drops obsolete invitations. An unused one of a mount is only voided, and disappears with its token.
+/// Drops obsolete invitations. An unused one that has a token is only voided, and disappears with that.
 pub(super) fn drop_obsolete(identities: &mut Identities, now: Timestamp) {
     identities.invitations.retain(|_, invitation| {
         if !is_obsolete(invitation, now) {

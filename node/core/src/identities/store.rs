@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorumfs_metadata::View;
 use quorumfs_metadata::identities::{Credentials, Identities, Stage};
+use quorumfs_metadata::{TokenId, View};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::{NodeId, level};
@@ -27,9 +27,10 @@ pub fn read(context: &Context, view: &View) -> Identities {
     if identities.cluster.replace(cluster) != Some(cluster) {
         rules::after_recovery(&mut identities, &context.placement.quorum().awaited());
     }
+    let has_token = |id| view.mount_token(id).is_some() || !matches!(view.token(id), Ok(None));
     identities
         .invitations
-        .retain(|id, invitation| invitation.node.is_some() || view.mount_token(*id).is_some());
+        .retain(|id, invitation| invitation.node.is_some() || has_token(*id));
     identities
 }
 
@@ -88,6 +89,13 @@ pub async fn update(context: &Context, change: &Change<'_>) -> Result<Identities
             return Err(error);
         }
     }
+}
+
+/// Revokes an API token.
+pub(super) async fn revoke_token(context: &Context, id: TokenId) -> Result<(), AdminError> {
+    ask_leader(context, AdminRequest::SetToken(id, None), TIMEOUT)
+        .await
+        .map(drop)
 }
 
 /// Like [`update`], but sends no message if `change` has no effect on this node's own state.

@@ -26,7 +26,7 @@ use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view, key_and_view, unsupported};
 use super::provenance::Creator;
-use super::{RequestBody, parts, tokens};
+use super::{RequestBody, parts, refusal, tokens};
 use quorumfs_node_core::filesystem_id::filesystem_id;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::token_text::{TokenText, parse_token_id};
@@ -370,21 +370,22 @@ async fn record(node: &Node, name: &str, report: JobChange) -> Result<StatusCode
     }
 }
 
-/// Returns the cluster's CAs to a backup machine that cannot verify the node, and so must not send its token.
+/// Returns the cluster's CAs to a backup machine or worker that cannot verify the node, and so must not send
+/// its token.
 ///
 /// The key of the MAC is the SHA-256 of the last run's `contact_secret` or, before the first run, of the
-/// token's last part.
+/// token's last part. A worker sets its key with `/contact-key`.
 #[utoipa::path(
     get,
     path = "/backup-authority/{id}/{nonce}",
     tag = "snapshots",
     params(
-        ("id" = String, Path, description = "The ID of the job's token, in hexadecimal"),
+        ("id" = String, Path, description = "The ID of the machine's token, in hexadecimal"),
         ("nonce" = String, Path, description = "Random letters and digits, which prevent a replay"),
     ),
     responses(
         (status = 200, description = "The certificates", body = BackupAuthority),
-        (status = 404, description = "There is no such job, the nonce is invalid, or the cluster does not use TLS"),
+        (status = 404, description = "The token has no contact key, the nonce is invalid, or the cluster does not use TLS"),
         errors::Starting,
     )
 )]
@@ -395,15 +396,17 @@ async fn authority(
     let context = &parts(&node)?.context;
     let view = context.view();
     // With a line break in the nonce, a caller could have its own certificate signed.
-    let job = match parse_token_id(&id) {
-        Some(id) if nonce.bytes().all(|byte| byte.is_ascii_alphanumeric()) => view.backup_job(id),
+    let key = match parse_token_id(&id) {
+        Some(id) if nonce.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
+            view.contact_key(id).map_err(refusal)?
+        }
         _ => None,
     };
-    let (job, tls) = job
+    let (key, tls) = key
         .zip(context.transport.certificates())
         .ok_or_else(|| no_job(&id))?;
     let certificates = tls.authority_pem();
-    let key = hmac::Key::new(hmac::HMAC_SHA256, &job.contact_key.0);
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &key.0);
     let mac = hex::encode(hmac::sign(&key, format!("{nonce}\n{certificates}").as_bytes()));
     Ok(Json(BackupAuthority { certificates, mac }))
 }

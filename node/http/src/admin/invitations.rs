@@ -1,7 +1,7 @@
 //! `/invitations`: creates, lists and revokes invitations. Machines redeem them on the gRPC port.
 //!
-//! The invitation of a mount creates its token at once, so that the administrator sees any error. Nobody
-//! learns that token's first secret, which the redemption replaces.
+//! The invitation of a mount or a worker creates its token at once, so that the administrator sees any error.
+//! Nobody learns that token's first secret, which the redemption replaces.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use quorumfs_metadata::identities::{Credentials, Identities, InvitationRecord, S
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
-use quorumfs_proto::Sha256;
-use quorumfs_runtime::invitation::Invitation;
+use quorumfs_proto::{Sha256, level};
+use quorumfs_runtime::invitation::{Invitation, WORKER_TOKEN};
 use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};
-use super::leader::confirmed_view;
+use super::leader::{confirmed_view, unsupported};
 use super::provenance::{Creator, creators};
 use super::{RequestBody, Urls, parts, refusal, tokens};
 use quorumfs_node_core::identities::{rules, store};
@@ -33,14 +33,23 @@ use quorumfs_node_core::token_text::{TokenText, parse_token_id};
 const DEFAULT_SECONDS: u64 = 86_400;
 const SECONDS_MAX: u64 = 366 * 86_400;
 const HOST_BYTES_MAX: usize = 253;
+const ONE_KIND: &str = "the request must have exactly one of node, mount and volumes";
 const ALONE: &str = "invite the second node with `quorumfs invite` instead, which also adds it to the first node's settings; without \
     that, the first node would found a new cluster after losing its disk";
 
 fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<InvitationView, ApiError> {
-    let token = tokens::mount_token_view(&context.view(), id).map_err(refusal)?;
-    let (kind, name) = match &record.node {
-        Some(seat) => (if seat.is_witness { "witness" } else { "node" }, seat.host()),
-        None => ("mount", token.as_ref().map_or("", |token| &token.name)),
+    let view = context.view();
+    let token = match view.token(id).map_err(refusal)? {
+        Some(token) => Some(tokens::api_token_view(&view, id, &token).map_err(refusal)?),
+        None => tokens::mount_token_view(&view, id).map_err(refusal)?,
+    };
+    let (kind, name) = match (&record.node, &token) {
+        (Some(seat), _) => (if seat.is_witness { "witness" } else { "node" }, seat.host()),
+        (_, Some(token)) if !token.mount => (
+            "volumes",
+            token.name.strip_prefix(WORKER_TOKEN).unwrap_or_default(),
+        ),
+        _ => ("mount", token.as_ref().map_or("", |token| &token.name)),
     };
     let state = match record.redeemed_by {
         Some(_) => "used",
@@ -56,7 +65,7 @@ fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<
         token,
         created: rfc3339(record.created),
         expires: rfc3339(record.expires),
-        created_by: creators(&context.view().provenance(id).map_err(refusal)?),
+        created_by: creators(&view.provenance(id).map_err(refusal)?),
     })
 }
 
@@ -87,7 +96,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<InvitationView>>
     ))
 }
 
-/// Invites a node or a client.
+/// Invites a node, a client or a worker.
 #[utoipa::path(
     post,
     path = "/invitations",
@@ -118,7 +127,7 @@ async fn create(
         .await
         .map_err(not_changed)?;
     let issuer = rules::issuer(&identities, tls.own()).map(|ca| ca.fingerprint);
-    // A mount needs no certificate, so the cluster need not hold the key.
+    // Only a node needs a certificate, and so the key of the CA.
     let fingerprint = match issuer {
         Err(error) if request.node.is_none() => tls.issuer().ok_or_else(|| not_changed(error))?,
         issuer => issuer.map_err(not_changed)?,
@@ -126,7 +135,14 @@ async fn create(
     let members = context.consensus.members();
     let mut taken = context.placement.quorum().awaited();
     taken.extend(members.iter().map(|member| member.id.slot));
-    let (id, seat, warning) = match (request.node, request.mount) {
+    let is_worker = request.volumes.is_some();
+    let token = match (request.mount, request.volumes) {
+        (mount, None) => mount.map(|token| TokenRequest { mount: true, ..token }),
+        (Some(_), Some(_)) => return Err(invalid(ONE_KIND)),
+        _ if context.feature_level() < level::MACHINES => return Err(unsupported("invitations of workers")),
+        (None, Some(name)) => Some(TokenRequest::admin(format!("{WORKER_TOKEN}{name}"))),
+    };
+    let (id, seat, warning) = match (request.node, token) {
         (Some(guest), None) => {
             taken.extend(&guest.reserved_slots);
             (
@@ -138,11 +154,10 @@ async fn create(
         (None, Some(token)) => {
             let text = TokenText::random();
             let id = text.id;
-            let created =
-                tokens::create_token(&node, urls, text, TokenRequest { mount: true, ..token }).await?;
+            let created = tokens::create_token(&node, urls, text, token).await?;
             (id, None, created.warning)
         }
-        _ => return Err(invalid("the request must have either node or mount")),
+        _ => return Err(invalid(ONE_KIND)),
     };
     // Only the first addresses fit, and this node is known to be up.
     let mut addresses = Vec::from_iter(members.into_iter().map(|member| member.addresses.grpc));
@@ -150,6 +165,7 @@ async fn create(
     addresses.dedup();
     let text = Invitation {
         host: seat.as_ref().map(|seat| seat.host().to_string()),
+        is_worker,
         addresses,
         fingerprint,
         secret: rand::random(),

@@ -11,10 +11,11 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
 use quorumfs_api::errors;
+use quorumfs_api::identities::ContactKeyRequest;
 use quorumfs_metadata::{ClusterKey, Failure, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
-use quorumfs_proto::{FsError, InodeNumber, Name, Timestamp, level};
+use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp, level};
 use quorumfs_runtime::mount_string::MountString;
 use utoipa_axum::routes;
 
@@ -22,7 +23,7 @@ use super::leader::{call_leader, confirmed_view, key_and_view, require_support, 
 use super::provenance::{Creator, creators};
 use super::{RequestBody, Urls, blocking, existing_directory, parts, refusal};
 use crate::authorization::derived::{NO_SECRET, s3_secret};
-use crate::authorization::{Authorizer, scope_name};
+use crate::authorization::{Authorizer, Caller, scope_name};
 use quorumfs_api::time::rfc3339;
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::{Components, Node};
@@ -50,8 +51,22 @@ fn token_view(id: TokenId, token: &Token, owner: Option<Owner>) -> TokenView {
         ready: true,
         missing: false,
         invited: false,
+        has_contact_key: false,
         created_by: Vec::new(),
     }
+}
+
+/// Describes an API token.
+pub(super) fn api_token_view(view: &View, id: TokenId, token: &Token) -> Result<TokenView, Failure> {
+    Ok(TokenView {
+        invited: is_invited(view, id),
+        has_contact_key: view.contact_key(id)?.is_some(),
+        ..token_view(id, token, view.token_owner(id)?)
+    })
+}
+
+fn is_invited(view: &View, id: TokenId) -> bool {
+    (view.identities().invitations.get(&id)).is_some_and(|invitation| invitation.redeemed_by.is_none())
 }
 
 /// Describes a mount token, if it exists. This may scan directories, so it blocks.
@@ -60,11 +75,7 @@ pub(super) fn mount_token_view(view: &View, id: TokenId) -> Result<Option<TokenV
         return Ok(None);
     };
     let mut described = as_created(id, token, view.is_mount_token_ready(id));
-    described.invited = view
-        .identities()
-        .invitations
-        .get(&id)
-        .is_some_and(|invitation| invitation.redeemed_by.is_none());
+    described.invited = is_invited(view, id);
     match view.directory_path(token.scope.root, &token.directory)? {
         Some(path) => described.directory = display(&joined(&path)),
         None => described.missing = true,
@@ -90,6 +101,7 @@ fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
         ready,
         missing: false,
         invited: false,
+        has_contact_key: false,
         created_by: Vec::new(),
     }
 }
@@ -100,6 +112,7 @@ pub(super) fn routes() -> super::Routes {
         .routes(routes!(s3_keys_of_token))
         .routes(routes!(list, create))
         .routes(routes!(revoke))
+        .routes(routes!(set_contact_key))
         .routes(routes!(unused_scopes))
 }
 
@@ -127,7 +140,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, Api
 pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
     let mut tokens = Vec::new();
     for (id, token) in view.tokens()? {
-        tokens.push((token.created, token_view(id, &token, view.token_owner(id)?)));
+        tokens.push((token.created, api_token_view(view, id, &token)?));
     }
     for (id, job) in view.backup_jobs() {
         let token = Token {
@@ -143,6 +156,7 @@ pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
             job.created,
             TokenView {
                 scope,
+                has_contact_key: true,
                 ..token_view(id, &token, None)
             },
         ));
@@ -346,6 +360,38 @@ pub(super) async fn revoke(
     } else {
         return Err(unknown());
     }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Replaces the contact key of the token in the `Authorization` header.
+///
+/// With that key, a worker that has missed a rotation verifies the response of `/backup-authority`.
+#[utoipa::path(
+    put,
+    path = "/contact-key",
+    tag = "tokens",
+    request_body = ContactKeyRequest,
+    responses(
+        (status = 204, description = "The key was replaced"),
+        (status = 404, description = "The request was not permitted by a token that all nodes know"),
+        (status = 501, description = "Not all nodes support contact keys"),
+        errors::NoLeader,
+    )
+)]
+async fn set_contact_key(
+    State(node): State<Arc<Node>>,
+    caller: Option<Extension<Caller>>,
+    body: RequestBody,
+) -> Result<StatusCode, ApiError> {
+    let request: ContactKeyRequest = json_body(body, r#"{"contact_secret": "a random text"}"#)?;
+    let Some(Extension(Caller::Token(id))) = caller else {
+        return Err(ErrorCode::NoSuchToken.because("only a token that all nodes know can have a contact key"));
+    };
+    if parts(&node)?.context.feature_level() < level::MACHINES {
+        return Err(unsupported("contact keys"));
+    }
+    let key = Sha256::of(request.contact_secret.as_bytes());
+    call_leader(&node, AdminRequest::SetContactKey(id, key)).await??;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -177,6 +177,7 @@ impl RowWriter {
             LogBody::SetProvenance { id, provenance } => self.set_provenance(*id, provenance)?,
             LogBody::NoteMachine { held, machine } => self.note_machine(*held, machine)?,
             LogBody::FenceMachine { machine, is_fenced } => self.fence_machine(machine, *is_fenced)?,
+            LogBody::SetContactKey { id, key } => self.set_contact_key(*id, key)?,
             LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {

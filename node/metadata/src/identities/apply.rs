@@ -1,6 +1,6 @@
 //! Replaces the identities and the credentials, and records who has created a token.
 //!
-//! Invariant: the token of a redeemed invitation has the secret of the mount that redeemed it.
+//! Invariant: the token of a redeemed invitation has the secret of the mount or worker that redeemed it.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::machines::{Held, MachineUses};
 use crate::tables::Tokens;
-use crate::tokens::TokenId;
+use crate::tokens::{Token, TokenId};
 
 impl RowWriter {
     /// Applies [`crate::LogBody::ChangeIdentities`].
@@ -24,6 +24,11 @@ impl RowWriter {
         for (id, invitation) in &next.invitations {
             if let (None, Some(secret)) = (&invitation.node, invitation.redeemed_by.map(Sha256)) {
                 self.set_mount_token_secret(*id, secret);
+                if self.summary.feature_level >= level::MACHINES
+                    && let Some(token) = self.get::<Tokens>(id)?.filter(|token| token.secret != secret)
+                {
+                    self.put::<Tokens>(id, &Token { secret, ..token });
+                }
             }
         }
         self.put::<IdentitiesRow>(&(), next);

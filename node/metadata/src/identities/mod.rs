@@ -37,7 +37,7 @@ pub struct Identities {
     pub nodes: BTreeMap<NodeId, NodeKeys>,
     /// The revoked keys, each with its holder.
     pub revoked: BTreeMap<Fingerprint, String>,
-    /// The invitations. That of a mount has the ID of its token.
+    /// The invitations. That of a mount or a worker has the ID of its token.
     pub invitations: BTreeMap<TokenId, InvitationRecord>,
     /// The slots that the CA promised in long invitations before the cluster held its key.
     pub reserved_slots: BTreeSet<u16>,
@@ -121,13 +121,13 @@ pub struct NodeKeys {
 pub struct InvitationRecord {
     /// The digest of the secret.
     pub secret: Sha256,
-    /// The invited node; `None` for a mount.
+    /// The invited node; `None` for a mount or a worker.
     pub node: Option<Seat>,
     /// When it was created.
     pub created: Timestamp,
     /// When it expires, unless it is redeemed.
     pub expires: Timestamp,
-    /// The key of the node that has redeemed it, or the digest of the mount's secret.
+    /// The key of the node that has redeemed it, or the digest of the token's secret.
     pub redeemed_by: Option<Fingerprint>,
 }
 

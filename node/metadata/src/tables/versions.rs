@@ -69,7 +69,7 @@ single_layout! {
     Vec<crate::machines::Use>, crate::machines::Fence,
     crate::snapshots::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable,
-    quorumfs_proto::scope::Owner,
+    quorumfs_proto::scope::Owner, quorumfs_proto::Sha256,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
     InodeNumber, crate::tokens::tables::ScopeOrigin,
     OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>, Vec<quorumfs_proto::Name>,

@@ -68,6 +68,22 @@ fn below_its_level_no_token_is_kept() {
 }
 
 #[test]
+fn contact_key_needs_its_level_and_ends_with_its_token() {
+    let id = TokenId(1);
+    let key = quorumfs_proto::Sha256::of(b"secret");
+    let mut node = Node::new();
+    for (level, expected) in [(level::MACHINES - 1, None), (level::MACHINES, Some(key))] {
+        node.apply(LogBody::RaiseFeatureLevel { level });
+        set(&mut node, id.0, Some(token("worker")));
+        node.apply(LogBody::SetContactKey { id, key });
+        assert_eq!(node.view().contact_key(id).unwrap(), expected);
+    }
+    set(&mut node, id.0, None);
+    node.apply(LogBody::SetContactKey { id, key });
+    assert_eq!(node.view().contact_key(id).unwrap(), None);
+}
+
+#[test]
 fn owner_needs_its_level_and_ends_with_its_token() {
     let (id, owner) = (TokenId(1), scope::Owner { uid: 7, gid: 8 });
     let set_owned = |node: &mut Node| {

@@ -4,7 +4,7 @@
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{InodeNumber, SessionId};
+use quorumfs_proto::{InodeNumber, SessionId, Sha256};
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterKey, MountToken, TokenId};
@@ -29,6 +29,8 @@ rows_of_meta! {
     ClusterKeyRow(b"cluster_key", (), ClusterKey),
     /// The owners of the API tokens that have one, from level 30 on. A row ends with its token.
     TokenOwners(b"token_owner", TokenId, Owner),
+    /// The contact keys of the API tokens that have one, from level 34 on. A row ends with its token.
+    ContactKeys(b"contact_key", TokenId, Sha256),
     /// By the root of a scope. Absent unless its directory has been deleted or restored.
     ScopeOrigins(b"scope_origin", InodeNumber, ScopeOrigin),
     /// Removed mount tokens that may still have rows in [`Reservations`]. Absent if there are none.

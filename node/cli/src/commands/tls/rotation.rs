@@ -14,6 +14,7 @@ use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_local::local_time;
 use quorumfs_local::output::{complain, confirm, printable, say};
 use quorumfs_runtime::Retry;
+use quorumfs_runtime::invitation::{INVITED_WORKER_TOKEN, WORKER_TOKEN};
 use quorumfs_runtime::tls::certificates_in;
 
 use super::RotateArgs;
@@ -188,7 +189,7 @@ fn wait(
 pub struct Missed {
     /// The mounts that are in use.
     pub mounted: Vec<String>,
-    /// The tokens that no mount uses now.
+    /// The tokens that no mount uses now, and the workers that have no contact key.
     pub absent: Vec<String>,
 }
 
@@ -248,17 +249,13 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     // A plugin makes a new token for each mount, so only the plugin itself needs the CA.
     let (idle, absent): (Vec<_>, Vec<_>) =
         absent.partition(|token| token.name.starts_with(quorumfs_volumes::TOKEN_PREFIX));
-    // A plugin without volumes shows only as the token with which it administers them.
-    if !idle.is_empty() || tokens.iter().any(|token| token.scope == "admin") {
-        complain!("waiting for any volume plugins; one that is not running will need the new ca.pem");
-        Retry::every(quorumfs_volumes::LEARNING_TIME).again_blocking();
-    }
-    let absent = Vec::from_iter(absent.into_iter().map(|token| {
+    let mut absent = Vec::from_iter(absent.into_iter().map(|token| {
         format!(
             "{}: not mounted; mount it now, or invite it again later",
             describe(token)
         )
     }));
+    absent.extend(wait_for_plugins(&tokens, &idle));
     let missed = Missed { mounted, absent };
     if !missed.all().is_empty() {
         complain!(
@@ -270,6 +267,35 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
         "the switch ends all open invitations and all certificates of the old CA; HTTP and S3 clients need the new ca.pem"
     );
     Ok(missed)
+}
+
+/// Gives the volume plugins that may be unable to fetch the new CA later the time to learn it now, and
+/// returns the workers among them. `idle` has the tokens of the volumes that are not mounted.
+fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView]) -> Vec<String> {
+    // A token that `join` has not made may be shared, and only one of its machines has the key.
+    let (following, others): (Vec<_>, Vec<_>) = tokens
+        .iter()
+        .filter(|token| {
+            token.scope == "admin" && !token.invited && !token.name.starts_with(INVITED_WORKER_TOKEN)
+        })
+        .partition(|token| token.has_contact_key && token.name.starts_with(WORKER_TOKEN));
+    let is_followed = |volume: &&TokenView| {
+        (volume.created_by.last()).is_some_and(|creator| following.iter().any(|token| token.id == creator.id))
+    };
+    // A plugin without volumes shows only as the token with which it administers them.
+    if !others.is_empty() || !idle.iter().all(is_followed) {
+        complain!("waiting for any volume plugins; one that is not running may need the new ca.pem");
+        Retry::every(quorumfs_volumes::LEARNING_TIME).again_blocking();
+    }
+    let workers = others
+        .iter()
+        .filter_map(|token| token.name.strip_prefix(WORKER_TOKEN));
+    Vec::from_iter(workers.map(|name| {
+        format!(
+            "the worker {}: it cannot fetch the CA later; unless its plugin is running now, invite it again",
+            printable(name)
+        )
+    }))
 }
 
 /// Says what else the switch ends after a theft, unless `quorumfs stolen` has done that at the start.

@@ -23,7 +23,8 @@ use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level
 use crate::store::overlay::KeyRange;
 use crate::tables::{Chunks, OpenUntilToken, SessionKeys, Sessions, Tokens};
 use crate::tokens::tables::{
-    ClusterKeyRow, MountTokens, RemovedTokens, Reservations, ReservedUntil, SessionTokens, TokenOwners,
+    ClusterKeyRow, ContactKeys, MountTokens, RemovedTokens, Reservations, ReservedUntil, SessionTokens,
+    TokenOwners,
 };
 use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
 
@@ -39,6 +40,7 @@ impl RowWriter {
         self.remove_existing::<TokenOwners>(&id)?;
         let Some(token) = token else {
             self.remove::<Tokens>(&id);
+            self.remove_existing::<ContactKeys>(&id)?;
             return Ok(self.drop_unused_provenance(id)?);
         };
         let others = self.collect_keys::<Tokens>(KeyRange::ALL, TOKENS_MAX)?;
@@ -66,6 +68,15 @@ impl RowWriter {
         self.require_level(level::TEAMS)?;
         self.set_token(id, Some(token))?;
         self.put::<TokenOwners>(&id, &owner);
+        Ok(())
+    }
+
+    /// Applies [`crate::LogBody::SetContactKey`].
+    pub(crate) fn set_contact_key(&mut self, id: TokenId, key: &Sha256) -> Result<(), Failure> {
+        self.require_level(level::MACHINES)?;
+        if self.contains::<Tokens>(&id)? {
+            self.put::<ContactKeys>(&id, key);
+        }
         Ok(())
     }
 
