@@ -30,9 +30,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The name of a token that a plugin created begins with this prefix and the host name.
-pub const TOKEN_PREFIX: &str = "volume on ";
-
 /// A node that has a quorum.
 pub struct Cluster {
     pub node: Node,

@@ -40,7 +40,6 @@ use docker::restarts::Restarts;
 use docker::{Plugin, REPLY_TIMEOUT};
 use host::Host;
 
-pub use cluster::TOKEN_PREFIX;
 pub use host::durable_location;
 
 /// The time within which a running plugin learns a new CA.

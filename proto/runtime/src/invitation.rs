@@ -15,11 +15,6 @@ const CHARACTERS_MAX: usize = 216;
 /// This many addresses stay however long they are, so that an invitation survives the failure of a node.
 const ADDRESSES_MIN: usize = 2;
 
-/// Begins the name of a worker's own token.
-pub const WORKER_TOKEN: &str = "volumes of ";
-/// Begins the name of the administrator's token in the long invitation of a worker.
-pub const INVITED_WORKER_TOKEN: &str = "invitation for volumes of ";
-
 /// The contents of an invitation.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Invitation {

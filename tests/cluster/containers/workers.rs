@@ -78,3 +78,25 @@ fn invitation_of_a_worker_works_once() {
         "quorumfs invite --list | grep 'expired .* third'; test -z \"$(quorumfs token list | grep 'invitation for')\"",
     );
 }
+
+#[test]
+fn workers_have_distinct_host_names() {
+    let sandbox = Sandbox::heavy("worker-names");
+    let [a, b, c] = &installed(&sandbox, ["a", "b", "c"]);
+    run(a, "quorumfs init a");
+    invite(a, "first --volumes", b);
+    run(b, "quorumfs join <invitation");
+    invite(a, "second --volumes", c);
+    run(
+        c,
+        "hostname b; fails 'same host name' quorumfs join <invitation; test ! -e /etc/quorumfs/volumes.token",
+    );
+    run(a, "test -z \"$(quorumfs token list | grep second)\"");
+
+    // A worker is no rival to itself, nor to its successor once its token is revoked.
+    invite(a, "again --volumes", b);
+    run(b, "quorumfs join <invitation");
+    run(a, "quorumfs token revoke 'volumes of again'");
+    invite(a, "third --volumes", c);
+    run(c, "quorumfs join <invitation");
+}

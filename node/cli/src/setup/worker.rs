@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::access::{NewToken, TokenRequest, TokenView};
+use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::{Identity, Node, decode, has_error_code, is_loopback, tokens};
 use quorumfs_client::enrollment::label_of;
@@ -15,10 +16,11 @@ use quorumfs_local::programs::mount_program;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
 use quorumfs_runtime::invitation::Invitation;
-pub use quorumfs_runtime::invitation::{INVITED_WORKER_TOKEN as INVITED, WORKER_TOKEN as JOINED};
+use quorumfs_runtime::this_machine;
 
 use super::redeem::Record;
 use crate::commands::doctor;
+use crate::credentials::optional_list;
 
 const SETTINGS: &str = "/etc/quorumfs/volumes.env";
 const TOKEN: &str = "/etc/quorumfs/volumes.token";
@@ -36,7 +38,7 @@ pub fn invite(node: &Node, name: &str) -> anyhow::Result<String> {
         name: name.to_string(),
         certificates: node.ca_file.as_ref().map(system::read).transpose()?,
         addresses: members.into_iter().map(|member| member.http_address).collect(),
-        token: create_token(node, format!("{INVITED}{name}"), Some(1))?,
+        token: create_token(node, format!("{WORKER_INVITATION}{name}"), Some(1))?,
     };
     string.encode()
 }
@@ -44,7 +46,7 @@ pub fn invite(node: &Node, name: &str) -> anyhow::Result<String> {
 /// Returns the unused long invitations of workers, each as its token and the worker's name.
 pub fn invitations(node: &Node) -> anyhow::Result<Vec<(TokenView, String)>> {
     let named = |token: TokenView| {
-        let name = token.name.strip_prefix(INVITED)?.to_string();
+        let name = token.name.strip_prefix(WORKER_INVITATION)?.to_string();
         Some((token, name))
     };
     Ok(node
@@ -86,7 +88,7 @@ pub fn join_long(invitation: &WorkerString) -> anyhow::Result<String> {
     };
     let redeem = || {
         let node = connect(addresses, &identity(invitation.token.clone()))?;
-        match create_token(&node, format!("{JOINED}{}", invitation.name), None) {
+        match create_token(&node, format!("{WORKER_TOKEN}{}", invitation.name), None) {
             Err(error) if has_error_code(&error, "token_refused") => bail!(
                 "the invitation was used, was revoked or has expired; get a new one with `quorumfs invite NAME --volumes`"
             ),
@@ -122,6 +124,42 @@ fn revoke(node: &Node, token: &str) -> anyhow::Result<()> {
     }
 }
 
+/// Returns the valid token of another worker with this machine's host name, by which volumes know a worker.
+/// `own` has the IDs of this machine's tokens.
+fn rival(node: &Node, own: [&str; 2]) -> anyhow::Result<Option<TokenView>> {
+    let Some(this) = this_machine::identify().map(|this| &this.machine) else {
+        return Ok(None);
+    };
+    let mut machines: Vec<MachineView> = optional_list(node, "/machines")?;
+    machines.retain(|machine| machine.id.is_some());
+    let tokens: Vec<TokenView> = node.get("/tokens")?;
+    let is_namesake = |token: &&TokenView| {
+        let users = Vec::from_iter(machines.iter().filter(|user| user.holds("token", &token.id)));
+        if !users.is_empty() {
+            let is_other = |user: &&MachineView| user.id != Some(this.id.to_string());
+            return users
+                .into_iter()
+                .filter(is_other)
+                .any(|user| user.hosts.contains(&this.host));
+        }
+        // An older worker shows its host name only in the names of tokens.
+        let mut volumes = tokens
+            .iter()
+            .filter(|volume| volume.name.strip_prefix(VOLUME_TOKEN) == Some(&this.host));
+        token.name.strip_prefix(WORKER_TOKEN) == Some(&this.host)
+            || volumes.any(|volume| {
+                volume
+                    .created_by
+                    .last()
+                    .is_some_and(|creator| creator.id == token.id)
+            })
+    };
+    let is_worker = |token: &&TokenView| {
+        token.name.starts_with(WORKER_TOKEN) && !token.invited && !own.contains(&token.id.as_str())
+    };
+    Ok(tokens.iter().filter(is_worker).find(is_namesake).cloned())
+}
+
 /// Stores the addresses and credentials that `redeem` returns, unless the settings are from the invitation
 /// `id` already. Then calls `finish`, and starts the plugin.
 fn set_up(
@@ -149,6 +187,14 @@ fn set_up(
         let node = connect(&addresses, &identity)?;
         let token = identity.token.unwrap_or_default();
         let replaced = system::read(TOKEN)?;
+        if let Some(rival) = rival(&node, [id_of(&token), id_of(&replaced)])? {
+            revoke(&node, &token)?;
+            bail!(
+                "another worker has the same host name, so each would delete the other's volumes. Rename this machine, or \
+                 if the other one is gone, run `quorumfs token revoke {}`. Then get a new invitation",
+                rival.id
+            );
+        }
         let mut lines = vec![
             mark,
             format!("QUORUMFS_NODE={}", addresses.join(",")),

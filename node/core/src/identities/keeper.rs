@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
+use quorumfs_api::machines::WORKER_INVITATION;
 use quorumfs_metadata::identities::{Credentials, Identities, Provenance, Stage};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_leader::calls::LeaderCalls;
 use quorumfs_node_leader::mounts;
 use quorumfs_proto::{NodeId, Timestamp, level};
-use quorumfs_runtime::invitation::INVITED_WORKER_TOKEN;
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_runtime::tls::issue::SERVER_DAYS_MAX;
 use quorumfs_runtime::{Step, StepResult, blocking};
@@ -170,7 +170,7 @@ async fn replace_stolen_secrets(context: &Context, tls: &Certificates) -> anyhow
 /// it, so that another leader repeats it after a failure.
 async fn revoke_long_invitations(context: &Context) -> anyhow::Result<()> {
     for (id, token) in context.view().tokens()? {
-        if token.name.starts_with(INVITED_WORKER_TOKEN) {
+        if token.name.starts_with(WORKER_INVITATION) {
             store::revoke_token(context, id).await?;
         }
     }

@@ -12,6 +12,7 @@ use axum::{Extension, Json};
 use quorumfs_api::access::TokenRequest;
 use quorumfs_api::errors;
 use quorumfs_api::identities::{InvitationRequest, InvitationView, InvitedNode, NewInvitation};
+use quorumfs_api::machines::WORKER_TOKEN;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities, InvitationRecord, Seat};
@@ -19,7 +20,7 @@ use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::{Sha256, level};
-use quorumfs_runtime::invitation::{Invitation, WORKER_TOKEN};
+use quorumfs_runtime::invitation::Invitation;
 use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};

@@ -8,13 +8,14 @@
 //! the two notices the other.
 
 use anyhow::{bail, ensure};
+use quorumfs_api::machines::VOLUME_TOKEN;
 use quorumfs_api_client::encoded;
 use tonic::Status;
 
 use super::drafts::Drafts;
 use super::ids::{VolumeId, digest};
 use super::store::names_in;
-use crate::cluster::{Cluster, TOKEN_PREFIX, unless};
+use crate::cluster::{Cluster, unless};
 
 const ATTACHMENTS: &str = "csi/attachments";
 const ON: &str = "on-";
@@ -24,7 +25,7 @@ const WORKER_BYTES_MAX: usize = 64;
 
 /// The name of a worker's token for a volume. Unlike the token's directory, it does not change with a rename.
 pub fn token_name(id: &VolumeId, worker: &str) -> String {
-    format!("{TOKEN_PREFIX}{worker}{}", token_suffix(id))
+    format!("{VOLUME_TOKEN}{worker}{}", token_suffix(id))
 }
 
 pub fn token_suffix(id: &VolumeId) -> String {

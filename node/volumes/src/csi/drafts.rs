@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use quorumfs_api::machines::VOLUME_TOKEN;
 use quorumfs_api::snapshots::{NewSnapshot, RestoreRequest, Restored};
 use quorumfs_api_client::files::exclusion_of;
 use quorumfs_api_client::{decode, encoded};
@@ -27,7 +28,7 @@ use tonic::Status;
 use super::checks::Parameters;
 use super::ids::{FILES, digest};
 use super::store::names_in;
-use crate::cluster::{Cluster, TOKEN_PREFIX, unless};
+use crate::cluster::{Cluster, unless};
 use crate::contact::Contact;
 
 const DRAFTS: &str = "csi/drafts";
@@ -122,7 +123,7 @@ impl Drafts {
 
     fn token_name(&self, draft: &str) -> String {
         format!(
-            "{TOKEN_PREFIX}{} for a draft {}",
+            "{VOLUME_TOKEN}{} for a draft {}",
             self.host_name,
             &digest(draft)[..8]
         )

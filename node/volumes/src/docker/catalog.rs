@@ -8,11 +8,12 @@ use std::path::Path;
 use anyhow::{bail, ensure};
 use quorumfs_api::access::TokenView;
 use quorumfs_api::files::{FileEntry, QuotaRequest};
+use quorumfs_api::machines::VOLUME_TOKEN;
 use quorumfs_api_client::{encoded, files};
 use quorumfs_runtime::mount_string::MountString;
 
 use super::known::Names;
-use crate::cluster::{Cluster, SESSION_TIMEOUT, TOKEN_PREFIX, host_name, retry, unless};
+use crate::cluster::{Cluster, SESSION_TIMEOUT, host_name, retry, unless};
 use crate::request::VolumeName;
 
 pub struct Catalog {
@@ -108,7 +109,7 @@ impl Catalog {
             let mut tokens = self.cluster.tokens()?;
             tokens.retain(|(token, _)| Path::new(&token.directory).starts_with(&path));
             for (token, is_used) in tokens.iter().filter(|(token, _)| !token.missing) {
-                let Some(host) = token.name.strip_prefix(TOKEN_PREFIX) else {
+                let Some(host) = token.name.strip_prefix(VOLUME_TOKEN) else {
                     bail!(
                         "the mount token {:?} gives access to the volume {name}; run `quorumfs token revoke {}` first",
                         token.name,
@@ -123,7 +124,7 @@ impl Catalog {
             Ok((exists, tokens))
         })?;
         let tokens = tokens.into_iter().map(|(token, _)| token);
-        let tokens = Vec::from_iter(tokens.filter(|token| token.name.starts_with(TOKEN_PREFIX)));
+        let tokens = Vec::from_iter(tokens.filter(|token| token.name.starts_with(VOLUME_TOKEN)));
         let revoke = |tokens: &[TokenView]| tokens.iter().try_for_each(|token| self.cluster.revoke(token));
         if !exists {
             // Another machine may have just created the volume, and the tokens would then be its own.
@@ -139,7 +140,7 @@ impl Catalog {
             revoke(&own)?;
             bail!(
                 "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {path}`",
-                other.name.trim_start_matches(TOKEN_PREFIX)
+                other.name.trim_start_matches(VOLUME_TOKEN)
             );
         }
         ensure!(
@@ -179,5 +180,5 @@ impl Catalog {
 }
 
 fn own_token_name() -> anyhow::Result<String> {
-    Ok(format!("{TOKEN_PREFIX}{}", host_name()?))
+    Ok(format!("{VOLUME_TOKEN}{}", host_name()?))
 }

@@ -260,10 +260,15 @@ impl Inventory {
                 format!("{} has used its token and has other credentials; if that is the stolen machine, give its ID", other.title())
             }));
         }
-        let has_token = |prefix: &str| plan.tokens.iter().any(|token| token.name.starts_with(prefix));
+        let has_token = |prefix: &str| {
+            plan.tokens
+                .iter()
+                .any(|token| token.name.starts_with(prefix) && !token.invited)
+        };
         if has_token(VOLUME_TOKEN) && !has_token(WORKER_TOKEN) {
             let unknown = self.tokens.iter().filter(|token| {
                 token.name.starts_with(WORKER_TOKEN)
+                    && !token.invited
                     && !self
                         .machines
                         .iter()

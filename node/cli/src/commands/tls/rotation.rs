@@ -7,14 +7,15 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
+use itertools::Itertools as _;
 use jiff::ZonedDateTime;
-use quorumfs_api::access::{MountView, TokenView};
+use quorumfs_api::access::{CredentialView, MountView, TokenView};
 use quorumfs_api::identities::{AuthorityView, RotationAction, RotationRequest, RotationView};
+use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN};
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_local::local_time;
 use quorumfs_local::output::{complain, confirm, printable, say};
 use quorumfs_runtime::Retry;
-use quorumfs_runtime::invitation::{INVITED_WORKER_TOKEN, WORKER_TOKEN};
 use quorumfs_runtime::tls::certificates_in;
 
 use super::RotateArgs;
@@ -237,30 +238,67 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
         Some(format!("the mount {}: {remedy}", printable(&mount.location)))
     }));
     let tokens: Vec<TokenView> = node.get("/tokens")?;
+    let machines: Vec<MachineView> = credentials::optional_list(&node, "/machines")?;
+    // Several machines may share a token.
     let is_connected = |token: &TokenView| {
-        mounts
+        let using = Vec::from_iter(
+            mounts
+                .iter()
+                .filter(|mount| mount.token.as_ref().is_some_and(|used| used.id == token.id)),
+        );
+        let mut users = machines
             .iter()
-            .flat_map(|mount| &mount.token)
-            .any(|used| used.id == token.id)
+            .filter(|user| user.id.is_some() && user.holds("token", &token.id));
+        !using.is_empty() && users.all(|user| using.iter().any(|mount| mount.machine == user.id))
     };
     let absent = tokens
         .iter()
         .filter(|token| token.mount && !token.invited && !is_connected(token));
     // A plugin makes a new token for each mount, so only the plugin itself needs the CA.
-    let (idle, absent): (Vec<_>, Vec<_>) =
-        absent.partition(|token| token.name.starts_with(quorumfs_volumes::TOKEN_PREFIX));
+    let (idle, absent): (Vec<_>, Vec<_>) = absent.partition(|token| token.name.starts_with(VOLUME_TOKEN));
     let mut absent = Vec::from_iter(absent.into_iter().map(|token| {
+        let users = machines
+            .iter()
+            .filter(|user| user.id.is_some() && user.holds("token", &token.id));
+        let users = users
+            .map(|user| format!(" of {}", printable(&user.title())))
+            .join(",");
         format!(
-            "{}: not mounted; mount it now, or invite it again later",
+            "{}{users}: not mounted; mount it now, or invite it again later",
             describe(token)
         )
     }));
-    absent.extend(wait_for_plugins(&tokens, &idle));
+    absent.extend(wait_for_plugins(&tokens, &idle, &machines));
     let missed = Missed { mounted, absent };
     if !missed.all().is_empty() {
         complain!(
             "these clients have not confirmed the new CA, and lose access without it:\n  {}",
             missed.all().join("\n  ")
+        );
+    }
+    // No other program learns of a CA by itself.
+    let is_manual = |held: &&CredentialView| {
+        let is_api = |token: &TokenView| !token.mount && !token.has_contact_key && token.scope != "backup";
+        ["certificate", "admin-token"].contains(&held.kind.as_str())
+            || tokens.iter().any(|token| token.id == held.id && is_api(token))
+    };
+    let mut manual = machines
+        .iter()
+        .filter(|machine| {
+            let is_node = |held: &&CredentialView| {
+                (machine.is("node") || machine.is("former node")) && machine.is_called(&held.name)
+            };
+            machine
+                .credentials
+                .iter()
+                .filter(is_manual)
+                .any(|held| !is_node(&held))
+        })
+        .peekable();
+    if manual.peek().is_some() {
+        let titles = manual.map(|machine| printable(&machine.title())).join(", ");
+        complain!(
+            "these have API tokens or certificates; give them the new ca.pem, and renew their certificates: {titles}"
         );
     }
     complain!(
@@ -271,14 +309,23 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
 
 /// Gives the volume plugins that may be unable to fetch the new CA later the time to learn it now, and
 /// returns the workers among them. `idle` has the tokens of the volumes that are not mounted.
-fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView]) -> Vec<String> {
+fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView], machines: &[MachineView]) -> Vec<String> {
+    let is_shared = |token: &TokenView| {
+        machines
+            .iter()
+            .filter(|user| user.holds("token", &token.id))
+            .count()
+            > 1
+    };
     // A token that `join` has not made may be shared, and only one of its machines has the key.
     let (following, others): (Vec<_>, Vec<_>) = tokens
         .iter()
         .filter(|token| {
-            token.scope == "admin" && !token.invited && !token.name.starts_with(INVITED_WORKER_TOKEN)
+            token.scope == "admin" && !token.invited && !token.name.starts_with(WORKER_INVITATION)
         })
-        .partition(|token| token.has_contact_key && token.name.starts_with(WORKER_TOKEN));
+        .partition(|token| {
+            token.has_contact_key && token.name.starts_with(WORKER_TOKEN) && !is_shared(token)
+        });
     let is_followed = |volume: &&TokenView| {
         (volume.created_by.last()).is_some_and(|creator| following.iter().any(|token| token.id == creator.id))
     };
