@@ -8,6 +8,9 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use crate::environment::{HANG, wait_until};
 use crate::process::ManagedProcess;
 use crate::sandbox::Sandbox;
@@ -32,52 +35,62 @@ while :; do sleep 3600 & wait $!; done
 #[derive(Debug)]
 pub struct Machine {
     name: String,
+    /// The last byte of its addresses.
+    number: usize,
     /// The process whose namespaces are the machine.
     id: i32,
+    /// The process whose network namespace has the bridge.
+    switch: i32,
     /// The home directory of the machine's user.
     home: PathBuf,
     path: String,
-    _process: ManagedProcess,
+    log: PathBuf,
+    /// `None` while the machine is off.
+    process: Option<ManagedProcess>,
 }
 
 /// Makes machines with these names, on one network. The programs in `programs` are in the PATH of each.
 pub fn machines<const N: usize>(sandbox: &Sandbox, programs: &Path, names: [&str; N]) -> [Machine; N] {
+    let all = network(sandbox, "", programs, &names);
+    all.try_into().expect("one machine for each name")
+}
+
+/// Like [`machines`], for one of several separate networks of a test, whose files are in `directory`. The
+/// machine at index `i` has the address 10.99.0.`i + 1`. The first one is also the switch, and must stay on.
+pub fn network(sandbox: &Sandbox, directory: &str, programs: &Path, names: &[&str]) -> Vec<Machine> {
     let hosts: String = names
         .iter()
         .enumerate()
         .map(|(at, name)| format!("10.99.0.{} {name}\n", at + 1))
         .collect();
-    std::fs::write(sandbox.path("hosts"), format!("127.0.0.1 localhost\n{hosts}")).expect("write the names");
+    let top = sandbox.make_directory(directory);
+    std::fs::write(top.join("hosts"), format!("127.0.0.1 localhost\n{hosts}")).expect("write the names");
     let path = std::env::var("PATH").unwrap_or_default();
-    let path = format!("{}:{path}", programs.display());
-    let machines = names.map(|name| Machine::begin(sandbox, name, path.clone()));
-    // The first machine hosts the bridge. Each veth pair spans two machines' namespaces, so it is created
-    // with their process IDs.
-    let switch = machines.first().expect("there is a machine at least");
-    switch.run_checked(
-        "ip link add switch type bridge; ip link set switch up; ip address add 10.99.0.1/24 dev switch",
-    );
-    for (at, machine) in machines.iter().enumerate().skip(1) {
-        let cable = format!(
-            "nsenter --target {} --net ip link add port{at} type veth peer name eth0 netns {}",
-            switch.id, machine.id
-        );
-        crate::shell(&cable);
-        switch.run_checked(&format!("ip link set port{at} master switch up"));
-        machine.run_checked(&format!(
-            "ip address add 10.99.0.{}/24 dev eth0; ip link set eth0 up",
-            at + 1
-        ));
+    let mut all = Vec::<Machine>::new();
+    for (name, number) in names.iter().zip(1..) {
+        for own in DIRECTORIES {
+            std::fs::create_dir_all(top.join(name).join(own)).expect("make a folder of the machine");
+        }
+        let mut machine = Machine {
+            name: name.to_string(),
+            number,
+            id: 0,
+            switch: all.first().map_or(0, |first| first.id),
+            home: top.join(name).join("home"),
+            path: format!("{}:{path}", programs.display()),
+            log: sandbox.log_path(&format!("{directory}{name}")),
+            process: None,
+        };
+        machine.switch_on();
+        all.push(machine);
     }
-    machines
+    all
 }
 
 impl Machine {
-    fn begin(sandbox: &Sandbox, name: &str, path: String) -> Machine {
-        let folder: PathBuf = sandbox.make_directory(name);
-        for own in DIRECTORIES {
-            std::fs::create_dir_all(folder.join(own)).expect("make a folder of the machine");
-        }
+    /// Starts the machine, with its original name and no programs running.
+    pub fn switch_on(&mut self) {
+        let ready = self.disk().join("ready");
         let mut command = Command::new("unshare");
         command
             .args([
@@ -90,21 +103,55 @@ impl Machine {
                 "--kill-child",
                 "--mount-proc",
             ])
-            .args(["sh", "-ec", BEGIN, "machine", name])
-            .arg(&folder);
-        let process = ManagedProcess::start(name, command, &sandbox.log_path(name));
-        wait_until("the machine is ready", HANG, || {
-            folder.join("ready").exists().then_some(())
-        });
+            .args(["sh", "-ec", BEGIN, "machine", &self.name])
+            .arg(self.disk());
+        let process = ManagedProcess::start(&self.name, command, &self.log);
+        wait_until("the machine is ready", HANG, || std::fs::remove_file(&ready).ok());
         let children = format!("/proc/{0}/task/{0}/children", process.id());
         let children = std::fs::read_to_string(children).expect("unshare runs");
-        Machine {
-            name: name.to_string(),
-            id: children.trim().parse().expect("unshare has one child"),
-            home: folder.join("home"),
-            path,
-            _process: process,
+        self.id = children.trim().parse().expect("unshare has one child");
+        self.process = Some(process);
+        let Machine {
+            number, id, switch, ..
+        } = *self;
+        if number == 1 {
+            self.run_checked(
+                "ip link add switch address 02:00:00:00:00:01 up type bridge; ip address add 10.99.0.1/24 dev switch",
+            );
+            return;
         }
+        // Each veth pair spans two machines' namespaces, so it is created with their process IDs.
+        crate::shell(&format!(
+            "nsenter --target {switch} --net ip link add port{number} up master switch type veth peer name eth0 netns {id}"
+        ));
+        self.run_checked(&format!(
+            "ip address add 10.99.0.{number}/24 dev eth0; ip link set eth0 address 02:00:00:00:00:{number:02x} up"
+        ));
+    }
+
+    /// Ends the machine without a word to the others. Only the files of its [disk](Machine::disk) stay.
+    pub fn switch_off(&mut self) {
+        let process = self.process.take().expect("the machine is on");
+        crate::shell(&format!(
+            "nsenter --target {} --net ip link delete port{}",
+            self.switch, self.number
+        ));
+        kill(Pid::from_raw(self.id), Signal::SIGKILL).expect("end the machine's first process");
+        // That process ends after all others, which may hold locks on the disk.
+        wait_until("the machine is off", HANG, || {
+            (!Path::new(&format!("/proc/{}", self.id)).exists()).then_some(())
+        });
+        drop(process);
+    }
+
+    /// Whether it runs.
+    pub fn is_on(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// The directory that contains its private directories.
+    pub fn disk(&self) -> &Path {
+        self.home.parent().expect("the home directory is on the disk")
     }
 
     /// The directory in which its scripts begin.
@@ -130,6 +177,7 @@ impl Machine {
 
     /// Runs a script as a user logged in to the machine.
     pub fn run(&self, script: &str) -> Output {
+        assert!(self.is_on(), "{} is off: {script}", self.name);
         let mut command = Command::new("nsenter");
         command
             .arg(format!("--target={}", self.id))

@@ -1,6 +1,8 @@
 //! `quorumfs init`, `invite` and `join` on four machines without systemd. Each has its own /etc, /run,
 //! /var/lib and /var/log.
 
+use std::path::Path;
+
 use quorumfs_runtime::invitation::Invitation;
 use quorumfs_tests::Sandbox;
 use quorumfs_tests::environment::{HANG, wait_for};
@@ -334,6 +336,29 @@ pub fn installed<const N: usize>(sandbox: &Sandbox, names: [&str; N]) -> [Machin
     }
     all
 }
+
+/// Installs `programs` on a machine that has just been switched on, and keeps /etc/quorumfs on its disk.
+/// Starts its node, if it has one.
+pub fn boot(machine: &Machine, programs: &Path, host: &str) {
+    machine.run_checked(&format!(
+        "PATH='{}':$PATH\n{INSTALL}\nhostname {host}
+        mount --bind ../etc/quorumfs /etc/quorumfs
+        [ -e /etc/quorumfs/node.toml ] || cp node.toml /etc/quorumfs
+        [ ! -e /var/lib/quorumfs/identity.toml ] || setsid -f setpriv --reuid quorumfs --regid quorumfs --clear-groups \\
+            /run/bin/quorumfs-node --config /etc/quorumfs/node.toml </dev/null >>/var/log/quorumfs-node.log 2>&1",
+        programs.display()
+    ));
+}
+
+/// Starts the volume plugin unless it runs, and defines `volume ACTION NAME`, which does what Docker would.
+pub const PLUGIN: &str = r#"
+[ -e /var/log/plugin.log ] || (
+    set -a; . /etc/quorumfs/volumes.env
+    setsid -f quorumfs volume-plugin --socket /run/plugin.sock </dev/null >/var/log/plugin.log 2>&1
+    for _ in $(seq 600); do [ ! -S /run/plugin.sock ] || break; sleep 0.05; done
+)
+volume() { curl -sS --fail-with-body --unix-socket /run/plugin.sock -d "{\"Name\": \"$2\", \"ID\": \"app\"}" http://plugin/VolumeDriver.$1; }
+"#;
 
 /// Puts the output of `quorumfs invite` on `node` into the file `invitation` of `guest`, and returns it.
 #[track_caller]
