@@ -10,6 +10,7 @@ mod access {
     mod confined_mounts;
     mod confinement;
     mod theft;
+    mod thefts;
     mod tls;
     mod upload_owners;
 }
