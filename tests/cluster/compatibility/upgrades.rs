@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use quorumfs_tests::concurrent::change_and_look;
 use quorumfs_tests::environment::{Finally, HANG, binary, earlier_binary, wait_for};
 use quorumfs_tests::healing::{ask, assert_same_metadata, number};
+use quorumfs_tests::machines::{Machine, machines};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::mount_tokens::MountToken;
 use quorumfs_tests::shell::shell_fails;
@@ -18,7 +19,9 @@ use quorumfs_tests::{Cluster, Mount, Random, Sandbox, posix, shell};
 use serde_json::{Value, json};
 
 use crate::databases::fences;
+use crate::manual::examples::programs;
 use crate::s3::multipart;
+use crate::setup::machines::{PLUGIN, boot, eventually, invite, run};
 
 /// `scripts/test.sh` names the same commit.
 const PREVIOUS: &str = "520411e";
@@ -239,4 +242,89 @@ fn upgrade_after_crash_keeps_everything() {
 #[test]
 fn rolling_upgrade_keeps_everything() {
     rolling_upgrade(PREVIOUS, assert_features_work, assert_fence_works);
+}
+
+/// Nodes, a mount, a worker and a backup job are upgraded. Only `desk` keeps its programs.
+#[test]
+fn upgraded_machines_are_listed_and_older_ones_are_unknown() {
+    const NAMES: [&str; 8] = ["switch", "a", "b", "c", "laptop", "nuc", "safe", "desk"];
+    let sandbox = Sandbox::heavy("upgrade-machines");
+    let old = earlier_binary(PREVIOUS, "quorumfs").with_file_name("");
+    let mut all = machines(&sandbox, &programs(), NAMES);
+    for (machine, name) in all.iter().zip(NAMES).skip(1) {
+        boot(machine, &old, name);
+    }
+    let [_, a, b, c, laptop, nuc, safe, desk] = &mut all;
+    run(a, "quorumfs init a");
+    for (guest, words, directory) in [
+        (&*b, "b", ""),
+        (c, "c", ""),
+        (laptop, "anna --mount", "/mnt/shared"),
+        (desk, "desk --mount", "/mnt/shared"),
+        (nuc, "worker1 --volumes", ""),
+    ] {
+        invite(a, words, guest);
+        run(guest, &format!("quorumfs join {directory} <invitation"));
+    }
+    fs::write(safe.home().join("job"), run(a, "quorumfs backup add vault")).expect("pass the invitation on");
+    run(safe, "quorumfs backup init /mnt/backup --no-timer <job");
+
+    let upgrade = |machine: &mut Machine, name| {
+        machine.switch_off();
+        machine.switch_on();
+        boot(machine, &programs(), name);
+    };
+    for (node, name) in [(&mut *a, "a"), (b, "b"), (c, "c")] {
+        let is_whole =
+            "/run/bin/quorumfs --json members | grep 'failures_tolerated\":1'; /run/bin/quorumfs ls";
+        eventually(node, is_whole);
+        upgrade(node, name);
+        eventually(node, is_whole);
+    }
+    // Each machine does only what it would do after any boot.
+    let mount = "quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/shared";
+    for (client, name, service) in [
+        (&mut *laptop, "laptop", mount),
+        (nuc, "nuc", PLUGIN),
+        (safe, "safe", "quorumfs backup run vault"),
+    ] {
+        upgrade(client, name);
+        run(client, service);
+    }
+
+    let list = || serde_json::from_str::<Vec<Value>>(&run(a, "quorumfs --json machines")).expect("JSON");
+    let has = |list: &Value, word: &str| list.as_array().expect("a list").contains(&json!(word));
+    eventually(a, "quorumfs machines");
+    for (host, role) in [
+        ("a", "node"),
+        ("b", "node"),
+        ("c", "node"),
+        ("laptop", "mount"),
+        ("nuc", "worker"),
+        ("safe", "backup"),
+    ] {
+        wait_for(&format!("{host} is listed"), HANG, || {
+            let is_it = |found: &Value| has(&found["hosts"], host) && has(&found["roles"], role);
+            list().iter().any(|found| found["id"].is_string() && is_it(found))
+        });
+    }
+    let (unknown, known): (Vec<_>, Vec<_>) = list().into_iter().partition(|found| found["id"].is_null());
+    assert_eq!(known.len(), 6, "{known:?}");
+    assert!(
+        unknown.len() == 1 && has(&unknown[0]["names"], "desk"),
+        "{unknown:?}"
+    );
+    run(a, "quorumfs machines | grep desk | grep unknown");
+
+    // An older program does not say where it runs, so only its present mounts can be fenced.
+    run(a, "quorumfs machines fence laptop --yes");
+    let fenced = a.run("quorumfs machines fence desk --yes");
+    assert_eq!(fenced.status.code(), Some(1), "{fenced:?}");
+    for client in [&*laptop, desk] {
+        eventually(
+            client,
+            "! { echo late >/mnt/shared/late && sync /mnt/shared/late; }",
+        );
+    }
+    run(a, "if quorumfs get late -; then exit 1; fi");
 }
