@@ -33,6 +33,17 @@ RemainAfterExit=yes
 ExecStart=true
 ExecStop=sh -c 'sleep 1; echo saved >{0}/state-%N'
 """
+# Like a database, it starts at boot, writes as soon as it can, and is restarted after an error.
+DATABASE = f"""[Unit]
+RequiresMountsFor={SHARED}
+StartLimitIntervalSec=0
+[Service]
+ExecStart=sh -ec 'echo started >>{SHARED}/ledger; sync {SHARED}/ledger; exec sleep infinity'
+Restart=always
+RestartSec=0.5
+[Install]
+WantedBy=multi-user.target
+"""
 VOLUME = """curl -sS --fail-with-body --unix-socket /run/docker/plugins/quorumfs.sock -d '{"Name": "data"}' http://plugin/VolumeDriver"""
 
 
@@ -187,6 +198,26 @@ class Lifecycle:
         self.check_data()
         self.desk.wait_for("cat /mnt/old/first")
         self.desk.run(f"for name in listed unlisted; do grep saved {SHARED}/state-$name; done")
+
+    def boot_fenced(self) -> None:
+        """A machine is fenced while it is off. Its database writes nothing after the boot, until the fence is lifted."""
+        starts = "quorumfs get ledger - | wc -l"
+        self.desk.run("cat >/etc/systemd/system/database.service; systemctl enable --now database", DATABASE)
+        self.a.wait_for(f"test $({starts}) = 1")
+        self.desk.shut_down()
+        self.a.run("quorumfs machines fence desk --yes")
+        self.desk.boot()
+        self.desk.connect()
+        # A mount that starts before the network fails its calls, and a later one fails to start.
+        self.desk.wait_for(f"systemctl is-failed {SHARED} || test $(systemctl show --value --property NRestarts database) -gt 0")
+        self.desk.run(f"systemctl stop {SHARED}; ! systemctl start database")
+        self.desk.run("! cat /mnt/old/first")
+        assert self.a.run(starts) == "1", "the fenced machine has written"
+        self.a.run("quorumfs machines unfence desk")
+        self.desk.run("systemctl restart /mnt/old; systemctl start database; cat /mnt/old/first")
+        self.a.wait_for(f"test $({starts}) = 2")
+        self.desk.run("systemctl disable --now database")
+        self.check_data()
 
     def cut_power(self, number: int) -> None:
         """Kills everything during writes. Of three cuts, the first exchanges the addresses, and the second assigns new ones."""

@@ -127,6 +127,7 @@ def test_lifecycle(options: argparse.Namespace, machines: list[Machine]) -> None
     step("purge", life.purge)
     step("purge of a client", life.purge_client)
     step("shutdown and boot", life.shut_down_and_boot)
+    step("boot of a fenced machine", life.boot_fenced)
     for number in range(1, options.cuts + 1):
         step(f"power cut {number}", functools.partial(life.cut_power, number))
 
