@@ -24,8 +24,8 @@ const BEGIN: &str = r#"
 hostname "$1"
 ip link set lo up
 mount --bind "$2/../hosts" /etc/hosts
-for folder in mnt var/lib; do mount --bind "$2/$folder" "/$folder"; done
-[ ! -d /etc/quorumfs ] || mount --bind "$2/etc/quorumfs" /etc/quorumfs
+mkdir -p /etc/quorumfs
+for folder in etc/quorumfs mnt var/lib; do mount --bind "$2/$folder" "/$folder"; done
 touch "$2/ready"
 # Somebody must wait for the processes whose parents have ended.
 while :; do sleep 3600 & wait $!; done

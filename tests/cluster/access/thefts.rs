@@ -32,7 +32,8 @@ const PATIENCE: Duration = Duration::from_secs(8);
 const ADDRESSES: [&str; 6] = ["thief", "ash", "birch", "cedar", "elm", "fir"];
 /// The host name that several machines may have.
 const COMMON: &str = "raspberrypi";
-const ID_FILE: &str = "etc/quorumfs/machine-id";
+/// The secret from which a machine's ID is computed.
+const KEY_FILE: &str = "etc/quorumfs/machine-key";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rule {
@@ -58,8 +59,10 @@ struct Host {
     /// Its host names; the last is the current one.
     hosts: Vec<String>,
     roles: Vec<Role>,
-    /// The machine whose ID it has put in place of its own, and its own.
-    claim: Option<(usize, String)>,
+    /// Its own ID, once it has contacted the cluster.
+    id: Option<String>,
+    /// The machine whose key it has put in place of its own.
+    claim: Option<usize>,
 }
 
 impl Host {
@@ -74,18 +77,6 @@ impl Host {
     fn names(&self) -> BTreeSet<&str> {
         let labels = self.roles.iter().map(|role| &role.label);
         self.hosts.iter().chain(labels).map(String::as_str).collect()
-    }
-
-    fn id(&self) -> Option<String> {
-        match &self.claim {
-            Some((_, own)) => Some(own.clone()),
-            None => Some(
-                fs::read_to_string(self.machine.disk().join(ID_FILE))
-                    .ok()?
-                    .trim()
-                    .into(),
-            ),
-        }
     }
 }
 
@@ -156,6 +147,7 @@ impl Judge {
                 _ => ADDRESSES[at + 1].into(),
             }],
             roles: Vec::new(),
+            id: None,
             claim: None,
         }));
         let has_numbers = below(3) == 0;
@@ -268,9 +260,12 @@ impl Judge {
         if host.claim.is_some() || roles.is_empty() || self.broken.contains(&Rule::Listed) {
             return;
         }
-        let Some(id) = host.id() else {
+        if !host.machine.disk().join(KEY_FILE).exists() {
             return self.violate(Rule::Listed, at, "it has no ID");
-        };
+        }
+        let printed = run(&host.machine, "quorumfs machines id");
+        let id = self.hosts[at].id.get_or_insert(printed.trim().into()).clone();
+        let host = &self.hosts[at];
         let has = |list: &Value, word: &str| list.as_array().is_some_and(|list| list.contains(&json!(word)));
         let is_it = |found: &Value| {
             found["id"] == id
@@ -453,15 +448,15 @@ impl Judge {
             _ => (Some(self.victim), self.choose(|judge, at| at != judge.victim)),
         };
         let (claimant, owner) = claimant.zip(owner).expect("there are other machines");
-        let (Some(own), Some(id)) = (self.hosts[claimant].id(), self.hosts[owner].id()) else {
+        let Ok(key) = fs::read(self.hosts[owner].machine.disk().join(KEY_FILE)) else {
             return;
         };
         self.restart_after(
             claimant,
             &format!("claims the ID of {}", ADDRESSES[owner + 1]),
             |host| {
-                fs::write(host.machine.disk().join(ID_FILE), format!("{id}\n")).expect("replace the ID");
-                host.claim = Some((owner, own));
+                fs::write(host.machine.disk().join(KEY_FILE), key).expect("replace the key");
+                host.claim = Some(owner);
             },
         );
     }
@@ -481,7 +476,7 @@ impl Judge {
             .iter()
             .filter(|role| holders(&role.id) == 1)
             .map(|role| &role.label);
-        let names = Vec::from_iter(host.hosts.iter().chain(labels).cloned().chain(host.id()));
+        let names = Vec::from_iter(host.hosts.iter().chain(labels).cloned().chain(host.id.clone()));
         said.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.')
             .any(|word| names.iter().any(|name| name == word.trim_end_matches('.')))
     }
@@ -616,10 +611,7 @@ impl Judge {
         let is_taken = |(at, host): &(usize, &Host)| {
             *at == self.victim
                 || is_by_name && !host.names().is_disjoint(&names)
-                || host
-                    .claim
-                    .as_ref()
-                    .is_some_and(|(owner, _)| *owner == self.victim)
+                || host.claim == Some(self.victim)
         };
         let taken = self.hosts.iter().enumerate().filter(is_taken);
         taken
@@ -674,7 +666,7 @@ impl Judge {
         names.extend(self.working_roles(victim).into_iter().map(|(_, role)| role.label));
         let name = names.swap_remove(self.below(names.len()));
         let wants_id = self.below(4) == 0;
-        let id = self.hosts[victim].id().filter(|_| wants_id);
+        let id = self.hosts[victim].id.clone().filter(|_| wants_id);
         let at_risk = self.at_risk(id.is_none());
         let name = id.unwrap_or(name);
         let (command, excuse) = (format!("stolen {name} --yes"), self.excuse(&name, was_used));
