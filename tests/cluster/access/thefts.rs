@@ -461,20 +461,18 @@ impl Judge {
         );
     }
 
+    fn is_shared(&self, role: &Role) -> bool {
+        let roles = self.hosts.iter().flat_map(|host| &host.roles);
+        roles.filter(|other| other.id == role.id).count() > 1
+    }
+
     /// Whether `said` has a name of the machine, other than that of a token that it shares.
     fn is_named(&self, at: usize, said: &str) -> bool {
-        let holders = |id: &str| {
-            self.hosts
-                .iter()
-                .flat_map(|host| &host.roles)
-                .filter(|role| role.id == id)
-                .count()
-        };
         let host = &self.hosts[at];
         let labels = host
             .roles
             .iter()
-            .filter(|role| holders(&role.id) == 1)
+            .filter(|role| !self.is_shared(role))
             .map(|role| &role.label);
         let names = Vec::from_iter(host.hosts.iter().chain(labels).cloned().chain(host.id.clone()));
         said.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '.')
@@ -661,9 +659,11 @@ impl Judge {
             eventually(self.desk(), "quorumfs put new elected");
         }
 
-        // A name that only an obsolete credential has may be forgotten.
+        // The name of an obsolete credential may be forgotten, and that of a shared one may mean the other
+        // machine.
         let mut names = self.hosts[victim].hosts.clone();
-        names.extend(self.working_roles(victim).into_iter().map(|(_, role)| role.label));
+        let roles = self.working_roles(victim).into_iter().map(|(_, role)| role);
+        names.extend(roles.filter(|role| !self.is_shared(role)).map(|role| role.label));
         let name = names.swap_remove(self.below(names.len()));
         let wants_id = self.below(4) == 0;
         let id = self.hosts[victim].id.clone().filter(|_| wants_id);
