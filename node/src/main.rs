@@ -261,7 +261,9 @@ async fn run_until_told(config: Config) -> anyhow::Result<()> {
     // Report readiness as soon as the ports are open. A node that is still waiting for its peers says so in
     // `/status`.
     tell_service_manager(NotifyState::Ready);
-    quorumfs_runtime::this_machine::identify();
+    // An empty data directory may be the mount point of a missing disk.
+    let is_in_use = std::fs::read_dir(&config.data).is_ok_and(|mut entries| entries.next().is_some());
+    quorumfs_runtime::this_machine::identify_or_in(is_in_use.then_some(&config.data));
     server::serve(config, listeners, Box::pin(shutdown)).await
 }
 

@@ -14,6 +14,8 @@ use quorumfs_proto::machine::{KEY_DIGITS, Machine};
 
 /// Unlike `/var`, this directory is there before any filesystem is mounted.
 pub const DIRECTORY: &str = "/etc/quorumfs";
+/// The usual data directory of a node, which may have had to store its key there.
+const NODE_DIRECTORY: &str = "/var/lib/quorumfs";
 const FILE: &str = "machine-key";
 /// All users who can reach the file report the same machine.
 const MODE: u32 = 0o644;
@@ -30,8 +32,24 @@ pub struct ThisMachine {
 
 /// Returns this machine, unless no key can be stored. Blocking.
 pub fn identify() -> Option<&'static ThisMachine> {
-    let find = || in_directory(Path::new(DIRECTORY)).or_else(|| in_directory(&users_directory()?));
-    FOUND.get_or_init(find).as_ref()
+    identify_or_in(None)
+}
+
+/// Like [`identify`], with a last resort for a service whose user has no home.
+pub fn identify_or_in(fallback: Option<&Path>) -> Option<&'static ThisMachine> {
+    let directories = [
+        Some(DIRECTORY.into()),
+        users_directory(),
+        fallback.map(PathBuf::from),
+    ];
+    FOUND
+        .get_or_init(|| {
+            directories
+                .iter()
+                .flatten()
+                .find_map(|directory| in_directory(directory))
+        })
+        .as_ref()
 }
 
 /// Returns the result of an earlier [`identify`]. Libraries use this, so that simulations touch no file.
@@ -71,8 +89,12 @@ fn create(directory: &Path, path: &Path) -> io::Result<()> {
     // Several programs may start at once.
     file.lock()?;
     if file.metadata()?.len() == 0 {
+        let of_node = fs::read_to_string(Path::new(NODE_DIRECTORY).join(FILE)).ok();
+        let key = of_node
+            .filter(|key| key.trim().len() == KEY_DIGITS)
+            .map_or_else(new_key, Ok)?;
         file.set_permissions(Permissions::from_mode(MODE))?;
-        file.write_all(new_key()?.as_bytes())?;
+        file.write_all(key.as_bytes())?;
     }
     file.sync_all()?;
     File::open(directory)?.sync_all()

@@ -134,7 +134,7 @@ impl Inventory {
                 _ => own.iter().any(|own| own.key == *id) || tokens.iter().any(|token| token.id == *id),
             };
             let creator = found.created_by.last();
-            found.slot.is_none() && !is_own(found) && creator.is_some_and(is_local)
+            found.slot.is_none() && !is_here(&found.name) && creator.is_some_and(is_local)
         };
         let made = Vec::from_iter(self.certificates.iter().filter(is_made_here));
         let is_node = slot.is_some() || own.iter().any(|own| own.role.as_deref() == Some("node"));
@@ -188,24 +188,20 @@ impl Inventory {
 
     /// Names the other machines and mounts that lose a credential, and the keys whose origin is not known.
     fn warn_of_others(&self, plan: &mut Plan, mounts: &[&MountView]) {
-        let is_planned = |held: &&CredentialView| {
-            plan.tokens.iter().any(|token| token.id == held.id)
-                || plan.certificates.iter().any(|found| found.key == held.id)
-        };
         let others = self
             .machines
             .iter()
             .filter(|other| other.id.is_some() && plan.machines.iter().all(|own| own.id != other.id));
         for other in others {
-            plan.warnings
-                .extend(other.credentials.iter().filter(is_planned).map(|held| {
-                    format!(
-                        "{} has used the {} {:?}, and needs a new one",
-                        other.title(),
-                        held.kind,
-                        held.name
-                    )
-                }));
+            let lost = Vec::from_iter(other.credentials.iter().filter(|held| plan.revokes(held)));
+            plan.warnings.extend(lost.iter().map(|held| {
+                format!(
+                    "{} has used the {} {:?}, and needs a new one",
+                    other.title(),
+                    held.kind,
+                    held.name
+                )
+            }));
         }
         for mount in self
             .mounts
@@ -242,22 +238,18 @@ impl Inventory {
 
     fn add_doubts(&self, plan: &mut Plan, mounts: &[&MountView]) {
         let held = plan.machines.iter().flat_map(|own| &own.credentials);
-        plan.doubts.extend(held.filter(|held| held.kind == "admin-token").map(|CredentialView { id, .. }| {
+        plan.doubts.extend(held.filter(|held| held.kind == "admin-token" && held.id.parse().ok() != plan.slot).map(|CredentialView { id, .. }| {
             format!("it has used the admin-token of node {id}; delete that file in the node's data directory, and restart the node")
         }));
         if plan.machines.iter().all(|own| own.id.is_none()) {
-            // The user may know the machine only by the name of a token.
+            // The user may know the machine only by the name of a credential.
             let is_user = |other: &&MachineView| {
-                other.id.is_some() && plan.tokens.iter().any(|token| other.holds("token", &token.id))
+                other.id.is_some() && other.credentials.iter().any(|held| plan.revokes(held))
             };
-            let has_more = |other: &&MachineView| {
-                other
-                    .credentials
-                    .iter()
-                    .any(|held| plan.tokens.iter().all(|token| token.id != held.id))
-            };
-            plan.doubts.extend(self.machines.iter().filter(is_user).filter(has_more).map(|other| {
-                format!("{} has used its token and has other credentials; if that is the stolen machine, give its ID", other.title())
+            let has_more = |other: &&MachineView| !other.credentials.iter().all(|held| plan.revokes(held));
+            let users = Vec::from_iter(self.machines.iter().filter(is_user).filter(has_more));
+            plan.doubts.extend(users.iter().map(|other| {
+                format!("{} has used its credential and has other credentials; if that is the stolen machine, give its ID", other.title())
             }));
         }
         let has_token = |prefix: &str| {
@@ -295,7 +287,11 @@ impl Inventory {
         plan.doubts.extend(self.members.iter().filter(is_at).filter(is_unknown).map(|MemberView { slot, .. }| {
             format!("it mounts from the address of node {slot}; if it is that node, run `quorumfs stolen {slot}`")
         }));
-        if plan.certificates.is_empty() && !plan.sessions.is_empty() {
+        if plan.certificates.is_empty()
+            && mounts
+                .iter()
+                .any(|mount| mount.token.is_none() && mount.machine.is_none())
+        {
             plan.doubts.push("it also mounts without a token; find its certificate with `quorumfs tls list`, and revoke it".into());
         }
     }
@@ -320,6 +316,11 @@ impl Inventory {
 }
 
 impl Plan {
+    fn revokes(&self, held: &CredentialView) -> bool {
+        self.tokens.iter().any(|token| token.id == held.id)
+            || self.certificates.iter().any(|found| found.key == held.id)
+    }
+
     /// Returns a description of each credential that still works.
     pub fn credentials(&self) -> Vec<credentials::Credential> {
         let certificates = self.certificates.iter().filter(|found| !found.revoked);

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use quorumfs_api::access::{CredentialView, MountView, RESTORE_TOKEN_NAME, TokenView};
+use quorumfs_api::access::{CredentialView, MountState, MountView, RESTORE_TOKEN_NAME, TokenView};
 use quorumfs_api::identities::CertificateView;
 use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, named_after};
 use quorumfs_api::time::rfc3339;
@@ -219,6 +219,12 @@ impl Inventory {
             let host = mount.host().unwrap_or(&mount.location);
             let machine = match &mount.machine {
                 Some(id) => list.known(id),
+                // The mount may be from before the upgrade of that machine.
+                None if mount.state != MountState::Active
+                    && list.0.iter().any(|known| known.is_called(host)) =>
+                {
+                    continue;
+                }
                 None => list.unknown(host),
             };
             if machine.names.is_empty() {
@@ -277,7 +283,9 @@ fn give(machine: &mut MachineView, credential: &Credential, is_first_user: bool)
         machine.credentials.push(credential.view.clone());
     }
     add(&mut machine.roles, credential.role);
-    if let Some(name) = credential.name.as_ref().filter(|_| is_first_user) {
+    // An administrator may try a new certificate on the node that has issued it.
+    let is_tried = credential.role == "administrator" && machine.is("node");
+    if let Some(name) = credential.name.as_ref().filter(|_| is_first_user && !is_tried) {
         add(&mut machine.names, name);
     }
     if let Some(contact) = credential.contact {
