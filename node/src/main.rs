@@ -240,7 +240,8 @@ fn raise_open_files_limit() {
     }
 }
 
-async fn run_until_told(config: Config) -> anyhow::Result<()> {
+async fn run_until_told(mut config: Config) -> anyhow::Result<()> {
+    config.has_machine = true;
     let (files_max, _) = getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the limit of open files")?;
     let listeners = Listeners::bind(&config).await?.within(files_max);
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
@@ -261,9 +262,6 @@ async fn run_until_told(config: Config) -> anyhow::Result<()> {
     // Report readiness as soon as the ports are open. A node that is still waiting for its peers says so in
     // `/status`.
     tell_service_manager(NotifyState::Ready);
-    // An empty data directory may be the mount point of a missing disk.
-    let is_in_use = std::fs::read_dir(&config.data).is_ok_and(|mut entries| entries.next().is_some());
-    quorumfs_runtime::this_machine::identify_or_in(is_in_use.then_some(&config.data));
     server::serve(config, listeners, Box::pin(shutdown)).await
 }
 

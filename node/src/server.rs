@@ -107,6 +107,9 @@ async fn serve_with(
     }
     let directory = open_directory(&config).await?;
     quorumfs_flow::RESOLVER.store_at(&config.data.join(ADDRESS_FILE));
+    if config.has_machine {
+        quorumfs_runtime::this_machine::identify_node(&config.data);
+    }
     let own = config.member(directory.id());
     info!(
         version = env!("CARGO_PKG_VERSION"),

@@ -111,15 +111,15 @@ function Machines({ machines, show }) {
     const verb = machine.fenced ? 'Unfence' : 'Fence';
     return html`<tr key=${machine.id ?? machine.names[0]}>
       <td class="name"><bdi>${machine.names.join(', ')}</bdi> ${machine.fenced && html`<span class="tag">fenced</span>`}<br />
-        <small>${capitalized(machine.roles.join(', '))}</small></td>
-      <td class="name when"><small>${[...new Set(machine.credentials.map(({ kind, name }) => `${kind} ${name}`.trim()))].join(', ')}</small></td>
+        <small>${capitalized(machine.roles.join(', '))}<br />
+          ${[...new Set(machine.credentials.map(({ kind, name }) => `${kind} ${name}`.trim()))].join(', ')}</small></td>
       <td class="number when">${machine.id ? html`<code>${machine.id}</code>` : 'unknown'}</td>
       <td class="number">${machine.last_contact && time(machine.last_contact)}</td>
       <td>${machine.id && html`<button class="plain" aria-label=${`${verb} ${machine.names[0]}`}
         onClick=${() => show(FenceMachine, { machine })}>${verb}</button>`}</td></tr>`;
   };
   return html`<${Section} title="Machines" list=${machines} row=${row} empty="No machine is known."
-    head=${html`<th>Machine</th><th class="when">Credentials</th><th class="number when">ID</th><th class="number">Last contact</th>`} />`;
+    head=${html`<th>Machine</th><th class="number when">ID</th><th class="number">Last contact</th>`} />`;
 }
 
 export function Access() {

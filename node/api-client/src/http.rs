@@ -262,6 +262,13 @@ impl Node {
         }
     }
 
+    /// Whether this client uses the token with this ID.
+    pub fn has_token(&self, id: &str) -> bool {
+        self.token
+            .as_ref()
+            .is_some_and(|token| token.starts_with(&format!("qfs_{id}_")))
+    }
+
     /// The HTTP addresses, in the order in which they are tried.
     pub fn addresses(&self) -> &[String] {
         &self.addresses

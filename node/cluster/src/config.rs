@@ -297,6 +297,8 @@ pub struct Config {
     pub tls: Option<TlsFiles>,
     /// Whether HTTP and S3 require no tokens.
     pub open: bool,
+    /// Whether the node reports its machine. No setting changes this, but a simulated node has none.
+    pub has_machine: bool,
     /// The log filter.
     pub log: String,
     /// Maximum time that a REST request waits for a quorum, in milliseconds.
@@ -517,6 +519,7 @@ impl Settings {
             s3,
             tls,
             open,
+            has_machine: false,
             log,
             request_timeout_ms: Number::of(self.request_timeout_ms),
             scrub: ScrubPolicy {

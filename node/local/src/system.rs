@@ -31,6 +31,8 @@ pub fn require_local_root(config: &Path) -> anyhow::Result<()> {
 
 /// Keeps other setup commands waiting while the result lives.
 pub fn lock() -> anyhow::Result<File> {
+    // The services that a set-up starts cannot create the key of this machine.
+    quorumfs_runtime::this_machine::identify();
     let locked = || {
         fs::create_dir_all(DIRECTORY)?;
         let directory = File::open(DIRECTORY)?;

@@ -117,6 +117,11 @@ impl View {
         Ok(self.collect::<MachineFences>(KeyRange::prefix(MachineFences::PREFIX), usize::MAX)?)
     }
 
+    /// Whether this machine is fenced.
+    pub fn is_machine_fenced(&self, machine: MachineId) -> Result<bool, Failure> {
+        Ok(self.contains::<MachineFences>(&machine)?)
+    }
+
     /// Returns the live sessions of the mounts that name this machine.
     pub fn sessions_on(&self, machine: MachineId) -> Result<Vec<SessionId>, Failure> {
         let mut sessions = Vec::new();

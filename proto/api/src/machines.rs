@@ -51,9 +51,9 @@ impl MachineView {
         self.roles.iter().any(|own| own == role)
     }
 
-    /// Returns its first name, and its ID if that is known.
+    /// Returns its host names or else its first name, and its ID if that is known.
     pub fn title(&self) -> String {
-        let name = self.names.first().cloned().unwrap_or_default();
+        let name = self.names[..self.hosts.len().max(1).min(self.names.len())].join(" or ");
         match &self.id {
             Some(id) => format!("{name} ({id})"),
             None => name,
@@ -69,6 +69,15 @@ pub fn select<'a>(machines: &'a [MachineView], text: &str) -> Vec<&'a MachineVie
         machine.is_called(text) || (machine.id.is_none() && named.iter().any(has_name_of))
     };
     machines.iter().filter(is_selected).collect()
+}
+
+/// Returns the known machines that have used the credential of this `kind` and `id`.
+pub fn users_of<'a>(machines: &'a [MachineView], kind: &str, id: &str) -> Vec<&'a MachineView> {
+    Vec::from_iter(
+        machines
+            .iter()
+            .filter(|user| user.id.is_some() && user.holds(kind, id)),
+    )
 }
 
 /// The result of beginning or ending a fence.

@@ -12,10 +12,14 @@ use std::sync::OnceLock;
 
 use quorumfs_proto::machine::{KEY_DIGITS, Machine};
 
+use crate::atomic_file;
+
 /// Unlike `/var`, this directory is there before any filesystem is mounted.
 pub const DIRECTORY: &str = "/etc/quorumfs";
 /// The usual data directory of a node, which may have had to store its key there.
 const NODE_DIRECTORY: &str = "/var/lib/quorumfs";
+/// On a node, ordinary users cannot enter that directory.
+const PUBLIC_COPY: &str = "/run/quorumfs-machine-key";
 const FILE: &str = "machine-key";
 /// All users who can reach the file report the same machine.
 const MODE: u32 = 0o644;
@@ -32,24 +36,37 @@ pub struct ThisMachine {
 
 /// Returns this machine, unless no key can be stored. Blocking.
 pub fn identify() -> Option<&'static ThisMachine> {
-    identify_or_in(None)
+    identify_with([users_directory()])
 }
 
-/// Like [`identify`], with a last resort for a service whose user has no home.
-pub fn identify_or_in(fallback: Option<&Path>) -> Option<&'static ThisMachine> {
-    let directories = [
-        Some(DIRECTORY.into()),
-        users_directory(),
-        fallback.map(PathBuf::from),
-    ];
-    FOUND
-        .get_or_init(|| {
-            directories
-                .iter()
-                .flatten()
-                .find_map(|directory| in_directory(directory))
-        })
-        .as_ref()
+/// Like [`identify`], for a node. Its data directory must be initialized, and is the last resort.
+pub fn identify_node(data: &Path) -> Option<&'static ThisMachine> {
+    identify_with([
+        users_directory().filter(|own| !own.starts_with(data)),
+        Some(data.into()),
+    ])
+}
+
+fn identify_with<const N: usize>(fallbacks: [Option<PathBuf>; N]) -> Option<&'static ThisMachine> {
+    let find = || {
+        let Some(this) = in_directory(Path::new(DIRECTORY)) else {
+            return read(Path::new(PUBLIC_COPY))
+                .or_else(|| fallbacks.iter().flatten().find_map(|own| in_directory(own)));
+        };
+        if fs::metadata(DIRECTORY).is_ok_and(|found| found.permissions().mode() & 1 == 0)
+            && read(Path::new(PUBLIC_COPY)).is_none_or(|copy| copy.header != this.header)
+        {
+            // This fails without root.
+            let _ = atomic_file::install(
+                Path::new(PUBLIC_COPY),
+                &this.header.as_bytes()[..KEY_DIGITS],
+                MODE,
+                None,
+            );
+        }
+        Some(this)
+    };
+    FOUND.get_or_init(find).as_ref()
 }
 
 /// Returns the result of an earlier [`identify`]. Libraries use this, so that simulations touch no file.
@@ -66,20 +83,18 @@ fn users_directory() -> Option<PathBuf> {
 }
 
 fn in_directory(directory: &Path) -> Option<ThisMachine> {
+    let path = directory.join(FILE);
+    read(&path).or_else(|| create(directory, &path).ok().and_then(|()| read(&path)))
+}
+
+fn read(path: &Path) -> Option<ThisMachine> {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
     let host = host
         .trim()
         .replace(|letter: char| !letter.is_ascii_graphic(), "?");
-    let path = directory.join(FILE);
-    let read = || {
-        let header = format!("{} {host}", fs::read_to_string(&path).ok()?.trim());
-        let machine = Machine::of_header(header.as_bytes())?;
-        Some(ThisMachine { machine, header })
-    };
-    read().or_else(|| {
-        create(directory, &path).ok()?;
-        read()
-    })
+    let header = format!("{} {host}", fs::read_to_string(path).ok()?.trim());
+    let machine = Machine::of_header(header.as_bytes())?;
+    Some(ThisMachine { machine, header })
 }
 
 /// Stores a new key, unless there is one. An empty file asks for a new key, as with /etc/machine-id.

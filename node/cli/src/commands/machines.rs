@@ -101,17 +101,20 @@ pub fn run(connection: &Connection, action: Option<&MachinesAction>, json: bool)
     })
 }
 
-/// Shows the plan if several machines have this name, and fails if the user on a terminal declines it.
+/// Shows the plan if this name may mean several machines, and fails if the user on a terminal declines it.
 fn agree(node: &Node, name: &str, yes: bool) -> anyhow::Result<()> {
     let all: Vec<MachineView> = node.get("/machines")?;
     let known = Vec::from_iter(select(&all, name).into_iter().filter(|found| found.id.is_some()));
-    if known.len() > 1 {
+    if known.len() > 1 || known.iter().any(|found| found.hosts.len() > 1) {
         complain!(
             "the plan is to fence:\n  {}",
             known.iter().map(|found| printable(&found.title())).join("\n  ")
         );
-        let is_agreed =
-            yes || !std::io::stdin().is_terminal() || confirm("An ID would select only one of them.")?;
+        let is_agreed = yes
+            || !std::io::stdin().is_terminal()
+            || confirm(
+                "An ID selects one of several namesakes, but clones with one ID count as one machine.",
+            )?;
         ensure!(is_agreed, "nothing was changed");
     }
     Ok(())

@@ -25,6 +25,9 @@ use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{complain, confirm, printable, say};
+use quorumfs_proto::Sha256;
+use quorumfs_runtime::tls::fingerprint;
+use quorumfs_runtime::tls::issue::Subject;
 
 use self::plan::{Inventory, Plan};
 use super::tls::rotation;
@@ -80,6 +83,10 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
     );
     let has_new_key = plan.certificates.iter().any(|found| !found.revoked);
     let is_new = earlier.is_none() || has_new_key;
+    ensure!(
+        !is_revoking_itself(connection, &node, &plan),
+        "that machine has this command's own credential, which must be revoked too; run it as root on a node"
+    );
     if must_rotate {
         rotation::require_token(connection)?;
     }
@@ -106,6 +113,17 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
             // Elsewhere, a repetition must still find the member.
             may_remove = is_too_old(&error) || has_error_code(&error, "no_authority");
             failures.push(explain(&plan, &error));
+        }
+        for name in plan.machines.iter().filter_map(|own| own.id.clone()) {
+            let by_id = TheftRequest {
+                name,
+                slot: None,
+                keys: Vec::new(),
+                node: false,
+                stolen_unix_s,
+            };
+            // This only helps a repetition, and the first request has reported any lasting cause.
+            let _ = node.post("/thefts", &by_id);
         }
     }
     let is_shut_out = failures.is_empty();
@@ -161,6 +179,22 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         (false, true) => ExitCode::SUCCESS,
         (false, false) => ATTENTION.into(),
     })
+}
+
+fn is_revoking_itself(connection: &Connection, node: &Node, plan: &Plan) -> bool {
+    let pem = connection
+        .identity
+        .tls_cert
+        .as_ref()
+        .and_then(|file| std::fs::read_to_string(file).ok());
+    let key = pem
+        .and_then(|pem| Subject::of(&pem).ok())
+        .map(|own| Sha256(fingerprint(&own.public_key)).to_string());
+    plan.tokens.iter().any(|token| node.has_token(&token.id))
+        || plan
+            .certificates
+            .iter()
+            .any(|found| Some(&found.key) == key.as_ref())
 }
 
 /// Returns the remedy if the cluster cannot replace its CA by itself, and the machine may have that CA's key.

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::access::{NewToken, TokenRequest, TokenView};
-use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN};
+use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, users_of};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::{Identity, Node, decode, has_error_code, is_loopback, tokens};
 use quorumfs_client::enrollment::label_of;
@@ -130,11 +130,10 @@ fn rival(node: &Node, own: [&str; 2]) -> anyhow::Result<Option<TokenView>> {
     let Some(this) = this_machine::identify().map(|this| &this.machine) else {
         return Ok(None);
     };
-    let mut machines: Vec<MachineView> = optional_list(node, "/machines")?;
-    machines.retain(|machine| machine.id.is_some());
+    let machines: Vec<MachineView> = optional_list(node, "/machines")?;
     let tokens: Vec<TokenView> = node.get("/tokens")?;
     let is_namesake = |token: &&TokenView| {
-        let users = Vec::from_iter(machines.iter().filter(|user| user.holds("token", &token.id)));
+        let users = users_of(&machines, "token", &token.id);
         if !users.is_empty() {
             let is_other = |user: &&MachineView| user.id != Some(this.id.to_string());
             return users

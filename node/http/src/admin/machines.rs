@@ -95,18 +95,12 @@ async fn fence(
             _ => {}
         }
     }
-    // A later mount with an ID shows that the program has been upgraded since.
-    let upgraded = here
-        .iter()
-        .filter(|mount| is_fenced_at(mount))
-        .map(|mount| &mount.opened)
-        .max();
     for mount in here
         .iter()
-        .filter(|mount| !is_fenced_at(mount) && Some(&mount.opened) > upgraded)
+        .filter(|mount| !is_fenced_at(mount) && !inventory.is_upgraded(mount))
     {
         gaps.push(format!(
-            "the program of the mount {} is older or names another machine, and can mount again; upgrade it, or revoke its token or certificate",
+            "the mount {} was fenced by its host name, and can be started again, because its program is older or cannot store its machine's key; upgrade it, or revoke its token or certificate",
             mount.location
         ));
     }

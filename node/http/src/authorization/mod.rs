@@ -30,6 +30,7 @@ use axum::response::Response;
 use headers::authorization::{Authorization, Basic, Bearer};
 use headers::{Cookie, HeaderMapExt as _};
 use parking_lot::Mutex;
+use quorumfs_api::machines::WORKER_TOKEN;
 use quorumfs_metadata::backups::JobSettings;
 use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
@@ -285,6 +286,29 @@ impl Authorizer {
         }
     }
 
+    /// Fails with 403 if the plugin of a fenced worker tries to change volumes, which needs no mount.
+    fn require_unfenced(&self, request: &Request, id: TokenId) -> Result<(), ApiError> {
+        let is_exempt = request.method().is_safe()
+            || id == OwnToken::ID
+            || matches!(endpoint_of(request.uri()), "machines" | "contact-key");
+        if let Some(machine) = machine_of(request.headers()).filter(|_| !is_exempt)
+            && let view = self.view()?
+            && view.is_machine_fenced(machine.id).map_err(unreadable)?
+            && view
+                .token(id)
+                .map_err(unreadable)?
+                .is_some_and(|token| token.name.starts_with(WORKER_TOKEN))
+        {
+            return Err(ErrorCode::NotPermitted
+                .because("an administrator has fenced this machine")
+                .hint(format!(
+                    "once its services are stopped, run `quorumfs machines unfence {}` on a node",
+                    machine.id
+                )));
+        }
+        Ok(())
+    }
+
     fn view(&self) -> Result<View, ApiError> {
         Ok(parts(&self.node)?.context.view())
     }
@@ -391,6 +415,7 @@ async fn check(
     };
     let permission = authorizer.permission(&token)?;
     permission.require(&required(&request)?)?;
+    authorizer.require_unfenced(&request, token.id)?;
     request.extensions_mut().insert(if token.id == OwnToken::ID {
         Caller::OwnToken
     } else {

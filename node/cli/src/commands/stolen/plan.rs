@@ -10,7 +10,7 @@ use itertools::Itertools as _;
 use quorumfs_api::access::{CredentialView, MountView, TokenView};
 use quorumfs_api::identities::{CertificateView, InvitationView};
 use quorumfs_api::machines::{
-    MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, is_same_host, named_after, select,
+    MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, is_same_host, named_after, select, users_of,
 };
 use quorumfs_api::membership::{MemberView, MembershipView};
 use quorumfs_api_client::Node;
@@ -22,8 +22,11 @@ use crate::credentials::{self, optional_list};
 /// What the cluster knows about its machines.
 #[derive(Default)]
 pub struct Inventory {
-    /// All but the one on which this command runs, which has not been stolen.
     machines: Vec<MachineView>,
+    /// The ID of the machine on which this command runs, which has not been stolen.
+    own: Option<String>,
+    /// The names and IDs under which thefts are recorded.
+    thefts: Vec<String>,
     members: Vec<MemberView>,
     certificates: Vec<CertificateView>,
     tokens: Vec<TokenView>,
@@ -59,11 +62,13 @@ pub struct Plan {
 
 impl Inventory {
     pub fn read(node: &Node) -> anyhow::Result<Inventory> {
-        let own = this_machine::identify().map(|this| this.machine.id.to_string());
-        let mut machines: Vec<MachineView> = optional_list(node, "/machines")?;
-        machines.retain(|machine| own.is_none() || machine.id != own);
         Ok(Inventory {
-            machines,
+            machines: optional_list(node, "/machines")?,
+            own: this_machine::identify().map(|this| this.machine.id.to_string()),
+            thefts: credentials::thefts(node)?
+                .into_iter()
+                .flat_map(|all| all.machines.into_keys())
+                .collect(),
             members: node.get::<MembershipView>("/membership")?.members,
             certificates: optional_list(node, "/certificates")?,
             tokens: node.get("/tokens")?,
@@ -182,8 +187,13 @@ impl Inventory {
         Vec::from_iter(
             texts
                 .flat_map(|text| select(&self.machines, text))
+                .filter(|found| !self.is_own(found))
                 .unique_by(|found| found.title()),
         )
+    }
+
+    fn is_own(&self, machine: &MachineView) -> bool {
+        machine.id.is_some() && machine.id == self.own
     }
 
     /// Names the other machines and mounts that lose a credential, and the keys whose origin is not known.
@@ -193,6 +203,14 @@ impl Inventory {
             .iter()
             .filter(|other| other.id.is_some() && plan.machines.iter().all(|own| own.id != other.id));
         for other in others {
+            if plan
+                .machines
+                .iter()
+                .any(|own| own.hosts.iter().any(|host| other.hosts.contains(host)))
+            {
+                plan.warnings
+                    .push(format!("{} has the same host name, and is spared", other.title()));
+            }
             let lost = Vec::from_iter(other.credentials.iter().filter(|held| plan.revokes(held)));
             plan.warnings.extend(lost.iter().map(|held| {
                 format!(
@@ -216,6 +234,15 @@ impl Inventory {
                 )
             }));
         }
+        let guessed = mounts
+            .iter()
+            .filter(|mount| mount.machine.is_none() && plan.machines.iter().any(|own| own.id.is_some()));
+        plan.warnings.extend(guessed.map(|mount| {
+            format!(
+                "the older mount {} is matched only by its host name",
+                mount.location
+            )
+        }));
         let is_unknown = |key: &str| {
             self.certificates
                 .iter()
@@ -237,14 +264,33 @@ impl Inventory {
     }
 
     fn add_doubts(&self, plan: &mut Plan, mounts: &[&MountView]) {
-        let held = plan.machines.iter().flat_map(|own| &own.credentials);
+        if self
+            .machines
+            .iter()
+            .any(|own| self.is_own(own) && own.hosts.iter().any(|host| is_same_host(host, &plan.name)))
+        {
+            plan.doubts.push(
+                "it has the ID of this machine; if it is a clone, run the command on another node".into(),
+            );
+        }
+        // A name ends with its token, so a repetition finds the machine by the ID of an earlier theft.
+        let is_earlier = |other: &&MachineView| {
+            plan.machines.is_empty() && other.id.as_ref().is_some_and(|id| self.thefts.contains(id))
+        };
+        let held = plan
+            .machines
+            .iter()
+            .chain(self.machines.iter().filter(is_earlier))
+            .flat_map(|own| &own.credentials);
         plan.doubts.extend(held.filter(|held| held.kind == "admin-token" && held.id.parse().ok() != plan.slot).map(|CredentialView { id, .. }| {
             format!("it has used the admin-token of node {id}; delete that file in the node's data directory, and restart the node")
         }));
         if plan.machines.iter().all(|own| own.id.is_none()) {
             // The user may know the machine only by the name of a credential.
             let is_user = |other: &&MachineView| {
-                other.id.is_some() && other.credentials.iter().any(|held| plan.revokes(held))
+                other.id.is_some()
+                    && !self.is_own(other)
+                    && other.credentials.iter().any(|held| plan.revokes(held))
             };
             let has_more = |other: &&MachineView| !other.credentials.iter().all(|held| plan.revokes(held));
             let users = Vec::from_iter(self.machines.iter().filter(is_user).filter(has_more));
@@ -261,10 +307,7 @@ impl Inventory {
             let unknown = self.tokens.iter().filter(|token| {
                 token.name.starts_with(WORKER_TOKEN)
                     && !token.invited
-                    && !self
-                        .machines
-                        .iter()
-                        .any(|other| other.id.is_some() && other.holds("token", &token.id))
+                    && users_of(&self.machines, "token", &token.id).is_empty()
             });
             plan.doubts.extend(unknown.map(|token| {
                 format!("it has volumes, and may be the older worker with the token {:?}: `quorumfs token revoke {}`", token.name, token.id)
@@ -273,12 +316,8 @@ impl Inventory {
         if plan.is_node {
             return;
         }
-        let is_unknown = |member: &&MemberView| {
-            !self
-                .machines
-                .iter()
-                .any(|other| other.id.is_some() && other.holds("node", &member.slot.to_string()))
-        };
+        let is_unknown =
+            |member: &&MemberView| users_of(&self.machines, "node", &member.slot.to_string()).is_empty();
         let is_at = |member: &&MemberView| {
             mounts
                 .iter()

@@ -11,7 +11,7 @@ use itertools::Itertools as _;
 use jiff::ZonedDateTime;
 use quorumfs_api::access::{CredentialView, MountView, TokenView};
 use quorumfs_api::identities::{AuthorityView, RotationAction, RotationRequest, RotationView};
-use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN};
+use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, users_of};
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_local::local_time;
 use quorumfs_local::output::{complain, confirm, printable, say};
@@ -246,9 +246,7 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
                 .iter()
                 .filter(|mount| mount.token.as_ref().is_some_and(|used| used.id == token.id)),
         );
-        let mut users = machines
-            .iter()
-            .filter(|user| user.id.is_some() && user.holds("token", &token.id));
+        let mut users = users_of(&machines, "token", &token.id).into_iter();
         !using.is_empty() && users.all(|user| using.iter().any(|mount| mount.machine == user.id))
     };
     let absent = tokens
@@ -257,9 +255,7 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     // A plugin makes a new token for each mount, so only the plugin itself needs the CA.
     let (idle, absent): (Vec<_>, Vec<_>) = absent.partition(|token| token.name.starts_with(VOLUME_TOKEN));
     let mut absent = Vec::from_iter(absent.into_iter().map(|token| {
-        let users = machines
-            .iter()
-            .filter(|user| user.id.is_some() && user.holds("token", &token.id));
+        let users = users_of(&machines, "token", &token.id).into_iter();
         let users = users
             .map(|user| format!(" of {}", printable(&user.title())))
             .join(",");
@@ -310,13 +306,7 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
 /// Gives the volume plugins that may be unable to fetch the new CA later the time to learn it now, and
 /// returns the workers among them. `idle` has the tokens of the volumes that are not mounted.
 fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView], machines: &[MachineView]) -> Vec<String> {
-    let is_shared = |token: &TokenView| {
-        machines
-            .iter()
-            .filter(|user| user.holds("token", &token.id))
-            .count()
-            > 1
-    };
+    let is_shared = |token: &TokenView| users_of(machines, "token", &token.id).len() > 1;
     // A token that `join` has not made may be shared, and only one of its machines has the key.
     let (following, others): (Vec<_>, Vec<_>) = tokens
         .iter()

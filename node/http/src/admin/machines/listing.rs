@@ -193,10 +193,21 @@ impl Inventory {
         // A node's own `admin-token` says nothing new, which shows only once all nodes are placed.
         all_uses.sort_by_key(|(credential, ..)| credential.map(|credential| credential.view.kind != "node"));
         for (credential, one, first_user) in all_uses {
+            let name = credential.and_then(|credential| credential.name.as_ref());
+            let is_host = list
+                .0
+                .iter()
+                .any(|other| name.is_some_and(|name| other.hosts.contains(name)));
             let machine = list.known(&one.machine.id.to_string());
             match credential {
                 Some(own) if own.view.kind == "admin-token" && machine.holds("node", &own.view.id) => {}
-                Some(credential) => give(machine, credential, one.machine.id == first_user),
+                Some(credential) => {
+                    // An administrator may try another machine's credential on the node that has issued it.
+                    let is_tried = machine.is("node")
+                        && credential.role != "node"
+                        && (is_host || credential.role == "administrator");
+                    give(machine, credential, one.machine.id == first_user && !is_tried);
+                }
                 None => add(&mut machine.roles, "mount"),
             }
         }
@@ -215,7 +226,7 @@ impl Inventory {
                 }
             }
         }
-        for mount in &self.mounts {
+        for mount in self.mounts.iter().filter(|mount| !self.is_upgraded(mount)) {
             let host = mount.host().unwrap_or(&mount.location);
             let machine = match &mount.machine {
                 Some(id) => list.known(id),
@@ -249,6 +260,23 @@ impl Inventory {
         list.0
     }
 
+    /// Whether `old` is the mount of an older program, which a mount with an ID has replaced.
+    pub(super) fn is_upgraded(&self, old: &MountView) -> bool {
+        let token_of = |mount: &MountView| mount.token.as_ref().map(|token| token.id.clone());
+        // A session outlasts its machine by a minute. The silence is rounded down.
+        let last_heard = match old.state {
+            MountState::Active => rfc3339(before(self.now, old.silent_s + 1)),
+            _ => old.opened.clone(),
+        };
+        let replaces = |new: &MountView| {
+            new.machine.is_some()
+                && new.opened > last_heard
+                && new.location == old.location
+                && token_of(new) == token_of(old)
+        };
+        old.machine.is_none() && self.mounts.iter().any(replaces)
+    }
+
     fn uses_of(&self, held: Held) -> &[Use] {
         self.uses.get(&held).map_or(&[], Vec::as_slice)
     }
@@ -278,14 +306,12 @@ impl List {
     }
 }
 
-fn give(machine: &mut MachineView, credential: &Credential, is_first_user: bool) {
+fn give(machine: &mut MachineView, credential: &Credential, gets_name: bool) {
     if !machine.holds(&credential.view.kind, &credential.view.id) {
         machine.credentials.push(credential.view.clone());
     }
     add(&mut machine.roles, credential.role);
-    // An administrator may try a new certificate on the node that has issued it.
-    let is_tried = credential.role == "administrator" && machine.is("node");
-    if let Some(name) = credential.name.as_ref().filter(|_| is_first_user && !is_tried) {
+    if let Some(name) = credential.name.as_ref().filter(|_| gets_name) {
         add(&mut machine.names, name);
     }
     if let Some(contact) = credential.contact {
