@@ -6,6 +6,7 @@
 //!   Whoever obtains a credential later cannot make it name another machine.
 //! - A credential or a mount without a recorded machine is listed under its name, as unknown.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorumfs_api::access::{CredentialView, MountState, MountView, RESTORE_TOKEN_NAME, TokenView};
@@ -126,7 +127,7 @@ impl Inventory {
             ))
         };
         let (tokens, uses, fences) = blocking(read).await?.map_err(refusal)?;
-        let uses = BTreeMap::from_iter(uses);
+        let uses = without_false_claims(BTreeMap::from_iter(uses));
         let now = parts.context.stamps.now();
         let mut credentials = Vec::new();
         for member in parts.context.consensus.members() {
@@ -201,6 +202,8 @@ impl Inventory {
             let machine = list.known(&one.machine.id.to_string());
             match credential {
                 Some(own) if own.view.kind == "admin-token" && machine.holds("node", &own.view.id) => {}
+                // Only a node reports this, so it would be the claim of a stolen one.
+                Some(own) if own.role == "node" && !machine.hosts.contains(&one.machine.host) => {}
                 Some(credential) => {
                     // An administrator may try another machine's credential on the node that has issued it.
                     let is_tried = machine.is("node")
@@ -280,6 +283,27 @@ impl Inventory {
     fn uses_of(&self, held: Held) -> &[Use] {
         self.uses.get(&held).map_or(&[], Vec::as_slice)
     }
+}
+
+/// Gives the uses of a machine that has taken the key of another back to its own ID. It shows by keeping its
+/// host name and a credential, while the new ID began under another host name.
+fn without_false_claims(mut uses: BTreeMap<Held, Vec<Use>>) -> BTreeMap<Held, Vec<Use>> {
+    let mut by_age = Vec::from_iter(uses.values().flatten());
+    by_age.sort_by_key(|one| Reverse(one.first));
+    let first_hosts = BTreeMap::from_iter(by_age.iter().map(|one| (one.machine.id, &one.machine.host)));
+    let mut real_ids = BTreeMap::new();
+    for users in uses.values() {
+        let is_at_home = |one: &&Use| first_hosts[&one.machine.id] == &one.machine.host;
+        for Use { machine, first, .. } in users.iter().filter(|one| !is_at_home(one)) {
+            let mut namesakes = users.iter().filter(is_at_home);
+            let earlier = namesakes.find(|one| one.machine.host == machine.host && one.first < *first);
+            real_ids.extend(earlier.map(|earlier| (machine.clone(), earlier.machine.id)));
+        }
+    }
+    for Use { machine, .. } in uses.values_mut().flatten() {
+        machine.id = *real_ids.get(machine).unwrap_or(&machine.id);
+    }
+    uses
 }
 
 #[derive(Default)]
