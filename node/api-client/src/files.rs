@@ -16,6 +16,12 @@ use crate::http::{Node, encoded, has_error_code};
 const NEXT: &str = "x-next-after";
 /// The route of the directories that are excluded from snapshots.
 pub const EXCLUSIONS: &str = "/snapshot-exclusions";
+/// The volume plugins' records of which worker has a volume. They are live state, which no restore may revive.
+pub const ATTACHMENTS: &str = "csi/attachments";
+/// The directory in which the volume plugins prepare volumes.
+pub const VOLUME_DRAFTS: &str = "csi/drafts";
+/// The directory of volume snapshots, which are copies that share their volume's data.
+pub const VOLUME_SNAPSHOTS: &str = "csi/snapshots";
 
 /// Returns the entries of all pages of a listing.
 pub fn entries<T: DeserializeOwned>(node: &Node, query: String) -> impl Iterator<Item = anyhow::Result<T>> {

@@ -5,6 +5,7 @@
 use std::fmt;
 
 use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
+use quorumfs_api_client::files::{ATTACHMENTS, VOLUME_DRAFTS, VOLUME_SNAPSHOTS};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::local::shown;
@@ -93,6 +94,24 @@ impl Omissions {
         });
         std::iter::once(top).chain(inner).collect()
     }
+}
+
+/// Returns the volume plugins' directories that stay empty in a backup of `directory`, as paths below it. Each
+/// volume snapshot would be another full copy, and the rest means something only to the running cluster.
+pub(super) fn plugin_state(directory: &str) -> Vec<&'static [u8]> {
+    let below = |path: &'static str| {
+        std::path::Path::new(path)
+            .strip_prefix(directory.trim_matches('/'))
+            .ok()
+    };
+    let paths = [ATTACHMENTS, VOLUME_DRAFTS, VOLUME_SNAPSHOTS]
+        .into_iter()
+        .filter_map(below);
+    Vec::from_iter(
+        paths
+            .map(|path| path.as_os_str().as_encoded_bytes())
+            .filter(|path| !path.is_empty()),
+    )
 }
 
 /// Returns what follows `top` in `path`, with its slash, if `path` is `top` or below it.

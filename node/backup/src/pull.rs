@@ -35,7 +35,7 @@ use super::install::{self, Installer, NAMED_MAX};
 use super::local::{create_private_dirs, has_own_filesystem, is_disk_full, remove, shown, sync};
 use super::manifest::Backup;
 use super::metadata::MTIME_ERROR_S;
-use super::omissions::Omissions;
+use super::omissions::{Omissions, plugin_state};
 use super::records::Writer;
 use super::reuse::Reusable;
 use super::s3_list;
@@ -267,6 +267,7 @@ pub(super) fn run(
             earlier: &earlier,
             before: before.as_ref(),
             is_other_filesystem,
+            emptied: plugin_state(&listing.overview.directory),
             reusable: places.reusable,
             staging: &staging,
             verification: &verification,

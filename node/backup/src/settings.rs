@@ -17,6 +17,7 @@ use reqwest::Method;
 use super::description::Description;
 use super::generations::Generation;
 use super::local::below;
+use super::omissions::{plugin_state, rest_of};
 use super::s3_restore;
 
 /// Where a restore has put its copy in a cluster.
@@ -54,7 +55,9 @@ pub fn restore_settings(
         copy_of(saved, only, &to).filter(|path| !skipped.iter().any(|skipped| path.starts_with(skipped)))
     };
     let settings = pulled.settings;
-    for quota in &settings.quotas {
+    let emptied = plugin_state(&pulled.directory);
+    let is_saved = |path: &str| emptied.iter().all(|top| rest_of(path.as_bytes(), top).is_none());
+    for quota in settings.quotas.iter().filter(|quota| is_saved(&quota.path)) {
         let has_none = |path: &PathBuf| {
             node.json(&url("quota", path))
                 .is_err_and(|error| has_error_code(&error, "no_quota"))

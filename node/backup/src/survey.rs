@@ -21,7 +21,7 @@ use super::description::Description;
 use super::digest::Digest;
 use super::local::{child, open_up};
 use super::manifest::{Backup, Record};
-use super::omissions::{Contents, Excluded, Omissions};
+use super::omissions::{Contents, Excluded, Omissions, rest_of};
 use super::records::{self, Writer};
 use super::reuse::Reusable;
 use super::staging::Staging;
@@ -112,6 +112,8 @@ pub(super) struct Survey<'a> {
     pub(super) before: Option<&'a Description>,
     /// Whether the inode numbers in the earlier backup are those of another filesystem.
     pub(super) is_other_filesystem: bool,
+    /// The directories whose contents are omitted.
+    pub(super) emptied: Vec<&'a [u8]>,
     pub(super) reusable: &'a Reusable,
     pub(super) staging: &'a Staging,
     pub(super) verification: &'a Verification,
@@ -167,13 +169,24 @@ impl Survey<'_> {
                 continue;
             };
             let path = joined(&path);
+            let emptied = self.emptied.iter().find_map(|top| rest_of(&path, top));
+            if emptied.is_some_and(|rest| !rest.is_empty()) {
+                continue;
+            }
+            let is_emptied = emptied.is_some();
             if current.as_ref() != Some(&path) {
                 self.directory(&path, directory, &mut out)?;
-                if is_excluded {
+                if is_emptied {
+                    out.findings.omissions.add(&path);
+                } else if is_excluded {
                     self.keep_excluded(&path, &directory, &mut out)?;
                 }
             }
-            let entries = if is_excluded { Vec::new() } else { entries };
+            let entries = if is_excluded || is_emptied {
+                Vec::new()
+            } else {
+                entries
+            };
             for (name, version) in entries {
                 let path = child(&path, name.as_bytes());
                 if version.kind == FileKind::Directory {

@@ -9,11 +9,13 @@ mod checks;
 mod controller;
 mod drafts;
 mod ids;
+pub mod readiness;
 mod store;
 mod worker;
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use quorumfs_api_client::has_error_code;
 use quorumfs_csi::controller_server::ControllerServer;
 use quorumfs_csi::identity_server::IdentityServer;
@@ -21,11 +23,11 @@ use quorumfs_csi::node_server::NodeServer;
 use quorumfs_csi::*;
 use quorumfs_local::output::complain;
 use tokio::net::UnixListener;
-use tokio_stream::wrappers::UnixListenerStream;
 use tonic::{Code, Request, Response, Status};
 
 use self::controller::Controller;
 use self::drafts::Drafts;
+use self::readiness::Readiness;
 use self::worker::Worker;
 use super::cluster::host_name;
 use super::contact::Contact;
@@ -44,6 +46,7 @@ pub struct Driver {
     controller: Arc<Controller>,
     worker: Arc<Worker>,
     drafts: Arc<Drafts>,
+    readiness: Arc<Readiness>,
 }
 
 impl Driver {
@@ -52,31 +55,56 @@ impl Driver {
         let drafts = Arc::new(Drafts::new(contact.clone(), &name, &host.state));
         Ok(Driver {
             controller: Arc::new(Controller::new(contact.clone(), drafts.clone())),
+            readiness: Arc::new(Readiness::new(contact.clone())),
             worker: Arc::new(Worker {
                 name,
                 contact,
                 host,
                 drafts: drafts.clone(),
+                reported: Default::default(),
             }),
             drafts,
         })
     }
 
-    /// Removes, in the background, what interrupted calls have left in the cluster.
+    /// Cleans up, in the background, after interrupted calls, older plugins and crashed mounts.
     pub fn start_sweep(&self) {
-        let drafts = self.drafts.clone();
+        let (drafts, worker) = (self.drafts.clone(), self.worker.clone());
+        let sweep = move || {
+            drafts.sweep();
+            if let Err(error) = worker.report_dead_mounts() {
+                complain!("cannot look for dead mounts: {error:#}");
+            }
+        };
         // The next refresh tries again.
-        let _ = std::thread::Builder::new().spawn(move || drafts.sweep());
+        let _ = std::thread::Builder::new().spawn(sweep);
     }
 
     pub async fn serve(self, listener: UnixListener) -> anyhow::Result<()> {
-        let server = tonic::transport::Server::builder()
-            .add_service(IdentityServer::new(self.clone()))
-            .add_service(ControllerServer::new(self.clone()))
-            .add_service(NodeServer::new(self));
-        Ok(server
-            .serve_with_incoming(UnixListenerStream::new(listener))
-            .await?)
+        let listener = Arc::new(listener);
+        loop {
+            let server = tonic::transport::Server::builder()
+                .add_service(IdentityServer::new(self.clone()))
+                .add_service(ControllerServer::new(self.clone()))
+                .add_service(NodeServer::new(self.clone()));
+            let incoming = futures::stream::unfold(listener.clone(), async |listener| {
+                Some((listener.accept().await.map(|(stream, _)| stream), listener))
+            });
+            // A server finishes its calls and closes its connections, while the next one accepts the kubelet's.
+            let (_stop, stopped) = tokio::sync::oneshot::channel::<()>();
+            let served = tokio::spawn(server.serve_with_incoming_shutdown(incoming, stopped.map(drop)));
+            tokio::select! {
+                ended = served => return Ok(ended??),
+                () = self.readiness.lost() => {}
+            }
+        }
+    }
+}
+
+/// The topology of every worker, and thus of every volume.
+fn topology() -> Topology {
+    Topology {
+        segments: [(WORKER_LABEL.into(), "true".into())].into(),
     }
 }
 
@@ -133,22 +161,24 @@ impl identity_server::Identity for Driver {
     }
 
     async fn get_plugin_capabilities(&self, _: Request<Empty>) -> Reply<PluginCapabilities> {
-        let offered = Some(Feature {
-            r#type: PluginFeature::Offered.into(),
-        });
-        let both = [(offered, None), (None, offered)];
-        let both = both.map(|(service, volume_expansion)| PluginCapability {
+        let [offered, constrained] =
+            [PluginFeature::Offered, PluginFeature::AccessibilityConstraints].map(|feature| {
+                Some(Feature {
+                    r#type: feature.into(),
+                })
+            });
+        let all = [(offered, None), (constrained, None), (None, offered)];
+        let all = all.map(|(service, volume_expansion)| PluginCapability {
             service,
             volume_expansion,
         });
         Ok(Response::new(PluginCapabilities {
-            capabilities: both.into(),
+            capabilities: all.into(),
         }))
     }
 
-    /// The driver is ready during an outage too, because it must still unpublish volumes.
-    async fn probe(&self, _: Request<Empty>) -> Reply<Empty> {
-        Ok(Response::new(Empty {}))
+    async fn probe(&self, _: Request<Empty>) -> Reply<ProbeResponse> {
+        Ok(self.readiness.probe().await)
     }
 }
 
@@ -218,9 +248,7 @@ impl node_server::Node for Driver {
     async fn node_get_info(&self, _: Request<Empty>) -> Reply<NodeInfo> {
         Ok(Response::new(NodeInfo {
             node_id: self.worker.name.clone(),
-            accessible_topology: Some(Topology {
-                segments: [(WORKER_LABEL.into(), "true".into())].into(),
-            }),
+            accessible_topology: Some(topology()),
         }))
     }
 

@@ -309,6 +309,11 @@ impl Host {
 
     /// Mounts with the stored mount string. `options` override those of the plugin.
     pub fn mount(&self, name: &VolumeName, options: &str) -> anyhow::Result<()> {
+        self.mount_below(name, "", options)
+    }
+
+    /// Like [`Host::mount`], for the path `below` in the token's directory.
+    pub fn mount_below(&self, name: &VolumeName, below: &str, options: &str) -> anyhow::Result<()> {
         let path = self.path(name, MOUNT_POINT);
         fs::create_dir_all(&path).or_cannot("create", &path)?;
         remove(&self.path(name, OLD_TOKEN))?;
@@ -325,7 +330,10 @@ impl Host {
         if String::from_utf8_lossy(&help.or_cannot("run", &self.program)?.stdout).contains("identity-file=") {
             options += &format!(",identity-file={}", self.durable_file(IDENTITIES, name).display());
         }
-        run(command.arg(name.to_string()).arg(path).args(["-o", &options]))
+        run(command
+            .arg(format!("{name}:/{below}"))
+            .arg(path)
+            .args(["-o", &options]))
     }
 
     /// Detaches the volume's mount if it will never work again. Returns the condition that it had.

@@ -40,6 +40,7 @@ use docker::restarts::Restarts;
 use docker::{Plugin, REPLY_TIMEOUT};
 use host::Host;
 
+pub use csi::readiness::problem_of_plugin;
 pub use host::durable_location;
 
 /// The time within which a running plugin learns a new CA.

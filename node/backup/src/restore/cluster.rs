@@ -5,6 +5,7 @@ use std::path::Path;
 
 use quorumfs_api::snapshots::{CreatedSnapshot, ExclusionsView, NewSnapshot};
 use quorumfs_api::status::ClusterSpace;
+use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::{Node, decode, error_code};
 
 /// A cluster, with a mount of its root.
@@ -24,7 +25,8 @@ impl Cluster<'_> {
         let paths = exclusions
             .iter()
             .map(|found| found.path.trim_matches('/').to_string());
-        Ok(paths.collect())
+        // An older backup has attachments, and a new cluster has not excluded them yet.
+        Ok(paths.chain([ATTACHMENTS.into()]).collect())
     }
 
     /// Returns `None` if the cluster does not know yet.

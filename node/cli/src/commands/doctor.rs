@@ -1,7 +1,7 @@
 //! Checks whether this machine can run a node or a mount, and suggests a fix for each problem.
 //!
-//! The checks use the node's config file and the local system. Only those of joined mounts and of the
-//! other nodes' settings need a running cluster.
+//! The checks use the node's config file and the local system. Only those of joined mounts, of the
+//! volume plugin and of the other nodes' settings need a running cluster.
 
 mod certificate;
 mod disks;

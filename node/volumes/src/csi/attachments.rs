@@ -10,14 +10,14 @@
 use anyhow::{bail, ensure};
 use quorumfs_api::machines::VOLUME_TOKEN;
 use quorumfs_api_client::encoded;
+use quorumfs_api_client::files::ATTACHMENTS;
 use tonic::Status;
 
 use super::drafts::Drafts;
 use super::ids::{VolumeId, digest};
-use super::store::names_in;
+use super::store::{exclude_attachments, names_in};
 use crate::cluster::{Cluster, unless};
 
-const ATTACHMENTS: &str = "csi/attachments";
 const ON: &str = "on-";
 const LEAVING: &str = "leaving-";
 /// The kernel's limit for a host name.
@@ -59,6 +59,8 @@ impl Attachment<'_> {
             self.finish_detach(name.strip_prefix(LEAVING))?;
         }
         if let (None, Some(drafts)) = (&entry, drafts) {
+            self.cluster.make_directories(ATTACHMENTS)?;
+            exclude_attachments(self.cluster);
             let draft = drafts.begin(self.cluster, Some(&format!("{ON}{worker}")))?;
             let published = draft.publish(ATTACHMENTS, &self.id.key().to_string());
             // Another controller may have been faster.

@@ -18,7 +18,7 @@ const FLAGS: &str = "ro rw sync async dirsync exec noexec nosuid nodev nosymfoll
     nosnapdir allow_idmap defaults";
 const SETTINGS: &str = "durability timeout cache_ms extent-cache snapdir";
 /// The sidecars add parameters with this prefix.
-const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
+pub const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";
 
 pub fn required<'a>(field: &str, value: &'a str) -> Result<&'a str, Status> {
     match value {

@@ -9,16 +9,20 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail, ensure};
 use jiff::Timestamp;
 use quorumfs_api::files::QuotaRequest;
+use quorumfs_api::machines::MachineView;
 use quorumfs_csi::content_source::Type as Source;
 use quorumfs_csi::*;
 use tonic::Status;
 
 use super::attachments::{Attachment, token_name, token_suffix};
-use super::checks::{Access, Capacity, Parameters, own_parameters, required, signed, take, volume_id};
+use super::checks::{
+    Access, Capacity, Parameters, RESERVED_PREFIX, own_parameters, required, signed, take, volume_id,
+};
 use super::drafts::{Draft, Drafts};
 use super::ids::{FILES, Handle, SNAPSHOTS, VOLUMES, VolumeId, directory_name};
 use super::store::{self, Description};
-use crate::cluster::{Cluster, QUORUM_TIMEOUT, SESSION_TIMEOUT, retry};
+use super::topology;
+use crate::cluster::{Cluster, QUORUM_TIMEOUT, SESSION_TIMEOUT, host_name, retry, unless};
 use crate::contact::Contact;
 use crate::request::VolumeName;
 use crate::turns::Turns;
@@ -91,6 +95,12 @@ impl Controller {
                 cluster.set_limits(&draft.below(FILES), limits)?;
             }
             let created_s = Timestamp::now().as_second();
+            let of_claim = |key: &str| {
+                request
+                    .parameters
+                    .get(&format!("{RESERVED_PREFIX}pvc/{key}"))
+                    .cloned()
+            };
             Ok((
                 draft,
                 Description {
@@ -98,6 +108,8 @@ impl Controller {
                     parameters,
                     created_s,
                     bytes,
+                    claim: of_claim("name"),
+                    namespace: of_claim("namespace"),
                 },
             ))
         })?;
@@ -114,6 +126,7 @@ impl Controller {
                 capacity_bytes: signed(quota.unwrap_or(0)),
                 volume_id: id.to_string(),
                 content_source: request.volume_content_source.clone(),
+                accessible_topology: vec![topology()],
             }),
         })
     }
@@ -211,6 +224,7 @@ impl Controller {
         let turn = self.attachment_turns.of(&id.key());
         let (_turn, cluster) = (take(&turn)?, self.cluster()?);
         store::require(&cluster, &id)?;
+        require_worker(&cluster, worker)?;
         if access.is_single_node() {
             // A worker that was attached in a shared mode has no record.
             let (own, suffix) = (token_name(&id, worker), token_suffix(&id));
@@ -271,6 +285,8 @@ impl Controller {
                 parameters: Parameters::default(),
                 created_s,
                 bytes: origin.bytes.unwrap_or(copied_bytes),
+                claim: None,
+                namespace: None,
             };
             Ok((draft, description))
         })?;
@@ -301,6 +317,26 @@ impl Controller {
         }
         Ok(Empty {})
     }
+}
+
+/// Fails with NOT_FOUND if no machine can have the host name `worker`.
+fn require_worker(cluster: &Cluster, worker: &str) -> anyhow::Result<()> {
+    let may_be = |machine: &MachineView| {
+        // An older plugin reports no host name, and may have the credentials of any of these roles.
+        let is_older = machine.id.is_none()
+            && ["worker", "node", "administrator"]
+                .iter()
+                .any(|role| machine.is(role));
+        is_older || machine.is_called(worker)
+    };
+    let machines: Option<Vec<MachineView>> = unless("no_such_endpoint", cluster.node.get("/machines"))?;
+    ensure!(
+        worker == host_name()? || machines.is_none_or(|machines| machines.iter().any(may_be)),
+        Status::not_found(format!(
+            "no worker has the host name {worker:?}; run `quorumfs join` there"
+        ))
+    );
+    Ok(())
 }
 
 /// Returns the volume or snapshot `name` in `parent`. If there is none, it publishes the draft that `prepare`

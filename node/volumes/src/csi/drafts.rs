@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use quorumfs_api::machines::VOLUME_TOKEN;
 use quorumfs_api::snapshots::{NewSnapshot, RestoreRequest, Restored};
-use quorumfs_api_client::files::exclusion_of;
+use quorumfs_api_client::files::{VOLUME_DRAFTS as DRAFTS, exclusion_of};
 use quorumfs_api_client::{decode, encoded};
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::complain;
@@ -27,11 +27,10 @@ use tonic::Status;
 
 use super::checks::Parameters;
 use super::ids::{FILES, digest};
-use super::store::names_in;
+use super::store::{exclude_attachments, names_in};
 use crate::cluster::{Cluster, unless};
 use crate::contact::Contact;
 
-const DRAFTS: &str = "csi/drafts";
 const SNAPSHOT_PREFIX: &str = "csi-clone-";
 /// The age at which the draft of another worker counts as abandoned.
 const ABANDONED_S: i64 = 86_400;
@@ -99,6 +98,8 @@ impl Drafts {
         let Ok(cluster) = self.contact.connect(Duration::ZERO) else {
             return;
         };
+        // An older plugin may have created them.
+        exclude_attachments(&cluster);
         for name in names_in(&cluster, DRAFTS).ok().flatten().unwrap_or_default() {
             let [time, owner, _] = Vec::from_iter(name.split('-'))[..] else {
                 continue;

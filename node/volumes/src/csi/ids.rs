@@ -6,12 +6,12 @@
 
 use std::fmt;
 
+pub use quorumfs_api_client::files::VOLUME_SNAPSHOTS as SNAPSHOTS;
 use quorumfs_proto::Sha256;
 
 use crate::request::VolumeName;
 
 pub const VOLUMES: &str = "csi/volumes";
-pub const SNAPSHOTS: &str = "csi/snapshots";
 /// The subdirectory with the files of a volume or snapshot.
 pub const FILES: &str = "files";
 /// Longer names are replaced by their digests, because an ID may have 128 bytes.

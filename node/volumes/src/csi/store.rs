@@ -1,15 +1,19 @@
 //! Finds the driver's volumes and snapshots in the cluster. Each is a directory with its files and a
 //! description, which never changes.
 
+use std::path::Path;
+
 use anyhow::{Context as _, bail};
-use quorumfs_api::files::FileEntry;
+use quorumfs_api::files::{DirectoryQuota, FileEntry};
+use quorumfs_api_client::files::{ATTACHMENTS, EXCLUSIONS, exclusion_of};
 use quorumfs_api_client::{encoded, files};
+use quorumfs_local::output::complain;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::checks::Parameters;
-use super::ids::{Handle, VOLUMES, VolumeId};
+use super::ids::{FILES, Handle, VOLUMES, VolumeId};
 use crate::cluster::{Cluster, unless};
 use crate::request::VolumeName;
 
@@ -25,6 +29,9 @@ pub struct Description {
     pub created_s: i64,
     /// The capacity that a copy of the files needs; zero for an empty volume.
     pub bytes: u64,
+    /// The name and the namespace of the claim in Kubernetes, for someone who has lost that cluster.
+    pub claim: Option<String>,
+    pub namespace: Option<String>,
 }
 
 impl Description {
@@ -76,6 +83,38 @@ pub fn find(cluster: &Cluster, parent: &str, name: &VolumeName) -> anyhow::Resul
 
 pub fn exists(cluster: &Cluster, parent: &str, handle: &Handle) -> anyhow::Result<bool> {
     Ok(find(cluster, parent, &handle.name)?.is_some_and(|found| found.inode == handle.inode))
+}
+
+/// Excludes the attachments from snapshots, if there are any, so that restores leave them alone.
+pub fn exclude_attachments(cluster: &Cluster) {
+    let exclude = || {
+        if cluster.exists(ATTACHMENTS)? && exclusion_of(&cluster.node, ATTACHMENTS)?.is_none() {
+            cluster
+                .node
+                .send(&Method::PUT, &format!("{EXCLUSIONS}/{ATTACHMENTS}"))?;
+        }
+        anyhow::Ok(())
+    };
+    // The next refresh tries again.
+    if let Err(error) = exclude() {
+        complain!("cannot exclude /{ATTACHMENTS} from snapshots yet: {error:#}");
+    }
+}
+
+/// Returns the directory for a volume's token. That becomes a boundary for renames and links, so a static
+/// volume uses the nearest existing one.
+pub fn token_directory(cluster: &Cluster, id: &VolumeId) -> anyhow::Result<String> {
+    let VolumeId::Static(path) = id else {
+        return Ok(id.directory());
+    };
+    let boundaries: Vec<DirectoryQuota> = cluster.node.get("/quotas/")?;
+    let is_boundary = |above: &&Path| {
+        // The deletion of a dynamic volume looks for tokens inside it, even if it was never mounted.
+        let is_volume = above.ends_with(FILES) && above.ancestors().nth(2) == Some(VOLUMES.as_ref());
+        is_volume || boundaries.iter().any(|known| Path::new(&known.path) == *above)
+    };
+    let nearest = Path::new(path).ancestors().find(is_boundary);
+    Ok(nearest.and_then(Path::to_str).unwrap_or_default().into())
 }
 
 /// Fails with NOT_FOUND unless the volume exists.

@@ -5,20 +5,25 @@
 //!
 //! Invariants: publishing succeeds only when the mount table shows the volume's live mount on the target, so
 //! no pod writes to the bare directory. Unpublishing needs neither the cluster nor a live mount, and removes
-//! only an empty directory.
+//! only an empty directory. The kubelet repeats a publish about once a minute, which replaces a dead mount,
+//! but never attaches a volume or obtains a token: it would undo a fence.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use nix::NixPath as _;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use parking_lot::Mutex;
 use quorumfs_csi::*;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::joined_mounts::FILESYSTEM_TYPE;
+use quorumfs_local::output::complain;
 use quorumfs_runtime::mount_table::{self, Mount};
 use tonic::Status;
 
@@ -43,6 +48,8 @@ pub struct Worker {
     pub contact: Arc<Contact>,
     pub host: Arc<Host>,
     pub drafts: Arc<Drafts>,
+    /// The dead mounts that were logged, each as its device and a process.
+    pub reported: Mutex<BTreeSet<(String, PathBuf)>>,
 }
 
 impl Worker {
@@ -54,17 +61,41 @@ impl Worker {
         );
         let turn = self.host.turns.of(&id.key());
         let _turn = take(&turn)?;
-        self.acquire(&id, staging, &access).map(|_| Empty {})
+        self.acquire(&id, staging, &access, false).map(|_| Empty {})
     }
 
     /// Returns the volume's live mount. The kubelet does not stage again after a crash or a reboot, so
-    /// publishing also calls this.
-    fn acquire(&self, id: &VolumeId, staging: &str, access: &Access) -> anyhow::Result<Mount> {
+    /// publishing also calls this. With `is_repeated`, a new mount must do with the stored token.
+    fn acquire(
+        &self,
+        id: &VolumeId,
+        staging: &str,
+        access: &Access,
+        is_repeated: bool,
+    ) -> anyhow::Result<Mount> {
         let key = id.key();
         self.host.acquire(&key, Some(&format!("{STAGED}{staging}")), || {
-            let (cluster, token) = (self.contact.connect(QUORUM_TIMEOUT)?, token_name(id, &self.name));
+            let timeout = if is_repeated {
+                Duration::ZERO
+            } else {
+                QUORUM_TIMEOUT
+            };
+            let (cluster, token) = (self.contact.connect(timeout)?, token_name(id, &self.name));
             store::require(&cluster, id)?;
-            cluster.renew_token(&token, &id.directory(), |string| self.host.store(&key, string))?;
+            let top = if is_repeated {
+                let stored = self
+                    .host
+                    .mount_string(&key)
+                    .map(|string| string.token)
+                    .unwrap_or_default();
+                let mut tokens = cluster.tokens()?.into_iter().map(|(token, _)| token);
+                let found = tokens.find(|token| stored.contains(&format!("_{}_", token.id)));
+                found.ok_or_else(|| refusal(id))?.directory
+            } else {
+                let top = store::token_directory(&cluster, id)?;
+                cluster.renew_token(&token, &top, |string| self.host.store(&key, string))?;
+                top
+            };
             if access.is_single_node()
                 && let Err(error) = (Attachment {
                     cluster: &cluster,
@@ -76,8 +107,38 @@ impl Worker {
                 let _ = cluster.revoke_where(|other, is_used| other.name == token && !is_used);
                 return self.host.forget_mount_string(&key).and(Err(error));
             }
-            self.host.mount(&key, &access.options)
+            let directory = PathBuf::from(id.directory());
+            let below = directory.strip_prefix(top).map_err(|_| refusal(id))?;
+            self.host
+                .mount_below(&key, &below.to_string_lossy(), &access.options)
         })
+    }
+
+    /// Names, once, each container that has a dead mount. Only its restart helps it.
+    pub fn report_dead_mounts(&self) -> anyhow::Result<()> {
+        let namespace = |process: &Path| fs::read_link(process.join("ns/mnt")).ok();
+        let outdated = self.host.outdated_binds()?;
+        let mut reported = self.reported.lock();
+        let before = std::mem::take(&mut *reported);
+        for (name, binds) in outdated {
+            for bind @ (_, process) in &binds {
+                if !before.contains(bind) && namespace(process) != namespace("/proc/self".as_ref()) {
+                    // The control group has the pod's ID.
+                    let groups = fs::read_to_string(process.join("cgroup")).unwrap_or_default();
+                    let group = groups
+                        .lines()
+                        .filter_map(|line| line.rsplit(':').next())
+                        .max_by_key(|path| path.len());
+                    complain!(
+                        "{} in {} still has a dead mount of the volume {name}; restart its container, or delete its pod",
+                        process.display(),
+                        group.unwrap_or_default()
+                    );
+                }
+            }
+            reported.extend(binds);
+        }
+        Ok(())
     }
 
     pub fn unstage(&self, request: &PathRequest) -> anyhow::Result<Empty> {
@@ -114,7 +175,11 @@ impl Worker {
         let (key, is_read_only) = (id.key(), request.readonly || access.is_read_only);
         let turn = self.host.turns.of(&key);
         let _turn = take(&turn)?;
-        if access.mode == Mode::MultiNodeSingleWriter && !is_read_only {
+        let present = mounted_on(&target)?;
+        let is_repeated = present
+            .as_ref()
+            .is_some_and(|bind| Path::new(&bind.source) == self.host.source(&key));
+        if access.mode == Mode::MultiNodeSingleWriter && !is_read_only && !is_repeated {
             let cluster = self.contact.connect(QUORUM_TIMEOUT)?;
             store::require(&cluster, &id)?;
             Attachment {
@@ -123,10 +188,10 @@ impl Worker {
             }
             .attach(&self.name, Some(&self.drafts))?;
         }
-        let source = self.acquire(&id, &request.staging_target_path, &access)?;
+        let source = self.acquire(&id, &request.staging_target_path, &access, is_repeated)?;
         let (user, users) = (format!("{PUBLISHED}{}", target.display()), self.host.users(&key)?);
         let is_live = |bind: &Mount| bind.device == source.device;
-        if let Some(bind) = mounted_on(&target)? {
+        if let Some(bind) = present {
             let is_finished = is_live(&bind) && users.contains(&user);
             if is_finished && bind.option("ro").is_some() == is_read_only {
                 return Ok(Empty {});
@@ -229,6 +294,12 @@ impl Worker {
             }),
         })
     }
+}
+
+fn refusal(id: &VolumeId) -> Status {
+    Status::failed_precondition(format!(
+        "the token for the volume {id} was revoked, or its directory was moved; delete the pod"
+    ))
 }
 
 /// Returns the spelling of `path` in the mount table. The last name is not looked up, because it may be a

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use quorumfs_volumes::{CSI_SOCKET, DEFAULT_STATE, durable_location};
+use quorumfs_volumes::{CSI_SOCKET, DEFAULT_STATE, durable_location, problem_of_plugin};
 
 use super::CheckResult::{Good, Notice, Problem};
 use super::Examination;
@@ -23,7 +23,15 @@ const BUILT_IN: [&str; 3] = [
 pub(super) fn check(found: &mut Examination) {
     let state = Path::new(DEFAULT_STATE);
     match UnixStream::connect(state.join(CSI_SOCKET)) {
-        Ok(_) => found.note(Good, "volumes", "the plugin is running"),
+        Ok(_) => match problem_of_plugin(&state.join(CSI_SOCKET)) {
+            Ok(None) => found.note(Good, "volumes", "the plugin is running"),
+            Ok(Some(problem)) => found.note(Problem, "volumes", format!("the plugin cannot work: {problem}")),
+            Err(error) => found.note(
+                Problem,
+                "volumes",
+                format!("the plugin does not respond: {error:#}; run `systemctl restart quorumfs-volumes`"),
+            ),
+        },
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return,
         Err(_) if !state.exists() && !durable_location(state).exists() => return,
         Err(_) => found.note(

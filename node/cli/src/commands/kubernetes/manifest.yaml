@@ -12,6 +12,8 @@ metadata: {name: quorumfs}
 spec:
   # A detach fences the worker.
   attachRequired: true
+  # A repeated publish replaces a mount that has crashed.
+  requiresRepublish: true
   # The kubelet must not change the owners in a tree that other pods are using.
   fsGroupPolicy: ReadWriteOnceWithFSType
 ---
@@ -136,6 +138,7 @@ spec:
             - --leader-election
             - --timeout=60s
             - --default-fstype=quorumfs
+            - --extra-create-metadata
           volumeMounts: [{name: socket, mountPath: /csi}]
         - name: attacher
           image: "$REGISTRY/csi-attacher:v4.12.0"
