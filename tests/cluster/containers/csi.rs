@@ -1,7 +1,11 @@
 //! The CSI driver on two workers that have joined, called over its socket as the sidecars and the kubelet do.
 
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+
 use quorumfs_csi::content_source::Type as Source;
 use quorumfs_csi::controller_client::ControllerClient;
+use quorumfs_csi::identity_client::IdentityClient;
 use quorumfs_csi::node_client::NodeClient;
 use quorumfs_csi::*;
 use quorumfs_tests::Sandbox;
@@ -74,6 +78,14 @@ impl<'a> Worker<'a> {
 
     fn node(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel.clone())
+    }
+
+    fn is_ready(&self) -> bool {
+        let response = self.call(IdentityClient::new(self.channel.clone()).probe(Empty {}));
+        response
+            .expect("a probe never fails")
+            .ready
+            .is_some_and(|ready| ready.value)
     }
 
     fn name(&self) -> String {
@@ -334,12 +346,14 @@ fn volume_life_cycle() {
     run(a, "quorumfs snapshot exclude csi/volumes/data/files/cache");
     assert_eq!(code(one.snapshot(id, "partial")), Code::FailedPrecondition);
 
-    // A new pod gets a new mount, and the old pod keeps the dead one.
+    // A new pod gets a new mount, and the old pod keeps the dead one until its publish is repeated.
     c.kill("quorumfs-mount");
     assert!(is_abnormal(other.statistics(id, "/run/pod")));
     other.publish(id, MODE, "/run/next", false).unwrap();
     run(c, "grep third /run/next/file; fails 'not connected' ls /run/pod/");
     assert!(is_abnormal(other.statistics(id, "/run/pod")) && !is_abnormal(other.statistics(id, "/run/next")));
+    other.publish(id, MODE, "/run/pod", false).unwrap();
+    run(c, "grep third /run/pod/file");
     other.unpublish(id, "/run/pod");
     assert_eq!(code(other.unstage(id)), Code::Unavailable);
     other.tear_down(id, "/run/next");
@@ -479,4 +493,126 @@ fn volume_is_deleted_on_full_disks() {
     worker.tear_down(id, "/run/pod");
     worker.delete(id).unwrap();
     assert_eq!(run(a, "quorumfs ls -C csi/volumes"), "");
+}
+
+#[test]
+fn repeated_publish_replaces_only_a_crashed_mount() {
+    const MODE: Mode = Mode::MultiNodeMultiWriter;
+    const ID: &str = "/media/films";
+    let sandbox = Sandbox::heavy("csi-repeat");
+    let [a, b] = &installed(&sandbox, ["a", "b"]);
+    run(
+        a,
+        "quorumfs init a; echo kept | quorumfs put - media/films/file; quorumfs quota set media --bytes 1G",
+    );
+    let worker = Worker::join(&sandbox, a, b);
+    worker.set_up(ID, MODE, "/run/pod");
+    assert!(!run(a, "quorumfs quota list; quorumfs token list").contains("films"));
+
+    run(b, "ip link set eth0 down");
+    worker.publish(ID, MODE, "/run/pod", false).unwrap();
+    run(b, "ip link set eth0 up");
+    b.kill("quorumfs-mount");
+    wait_for("the mount is replaced", HANG, || {
+        worker.publish(ID, MODE, "/run/pod", false).is_ok()
+    });
+    run(b, "grep kept /run/pod/file");
+
+    worker.detach(ID, "b");
+    b.kill("quorumfs-mount");
+    for _ in 0..2 {
+        assert_eq!(
+            code(worker.publish(ID, MODE, "/run/pod", false)),
+            Code::FailedPrecondition
+        );
+    }
+    assert!(!run(a, "quorumfs token list").contains("volume on"));
+    worker.tear_down(ID, "/run/pod");
+}
+
+#[test]
+fn restores_and_backups_omit_live_state() {
+    const MODE: Mode = Mode::SingleNodeWriter;
+    let sandbox = Sandbox::heavy("csi-restore");
+    let [a, b] = &installed(&sandbox, ["a", "b"]);
+    run(a, "quorumfs init a");
+    let worker = Worker::join(&sandbox, a, b);
+    let mut request = volume("data", MIB);
+    request.parameters = [("csi.storage.k8s.io/pvc/name".into(), "photos".into())].into();
+    let id = &worker.create(request).unwrap();
+    let stranger = AttachRequest {
+        volume_id: id.clone(),
+        node_id: "stranger".into(),
+        volume_capability: Some(capability(Mode::MultiNodeMultiWriter)),
+    };
+    wait_for("the cluster knows all its workers", HANG, || {
+        code(worker.call(worker.controller().controller_publish_volume(stranger.clone()))) == Code::NotFound
+    });
+    worker.attach(id, MODE).unwrap();
+    worker.snapshot(id, "saved").unwrap();
+    run(
+        a,
+        "quorumfs snapshot create attached; quorumfs backup add vault --every 1d | quorumfs backup init $PWD/vault
+        quorumfs backup run vault; grep -r photos vault --include description.json",
+    );
+    assert_eq!(
+        run(a, "find vault -path '*/csi/*/*' ! -path '*/csi/volumes/*'"),
+        ""
+    );
+    worker.detach(id, "b");
+    run(
+        a,
+        "quorumfs restore / --at attached; quorumfs backup restore $PWD/vault --overwrite --delete",
+    );
+    assert_eq!(run(a, "quorumfs ls -C csi/attachments"), "");
+    run(a, "quorumfs ls csi/snapshots/saved/files");
+    // An older backup has records in that directory, so it is not restored into a new cluster either.
+    let restored = run(
+        a,
+        "quorumfs rm -r csi; quorumfs backup restore $PWD/vault >&2; quorumfs ls -C csi",
+    );
+    assert!(
+        restored.contains("volumes") && !restored.contains("attachments"),
+        "{restored}"
+    );
+}
+
+#[test]
+fn shut_out_worker_drops_its_sidecars() {
+    let sandbox = Sandbox::heavy("csi-shut-out");
+    let [a, b] = &installed(&sandbox, ["a", "b"]);
+    run(a, "quorumfs init a");
+    let worker = Worker::join(&sandbox, a, b);
+    wait_for("the driver is ready", HANG, || worker.is_ready());
+    // The preface of HTTP/2, and empty settings.
+    let mut sidecar = UnixStream::connect(b.file("/run/quorumfs-volumes/.csi/csi.sock")).unwrap();
+    sidecar
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
+        .unwrap();
+    sidecar.set_read_timeout(Some(2 * HANG)).unwrap();
+
+    wait_for("the worker is fenced", HANG, || {
+        a.run("quorumfs machines fence b");
+        !worker.is_ready()
+    });
+    run(b, "fails 'is fenced' quorumfs doctor");
+    loop {
+        const GO_AWAY: u8 = 7;
+        let mut header = [0; 9];
+        sidecar.read_exact(&mut header).unwrap();
+        if header[3] == GO_AWAY {
+            break;
+        }
+        sidecar.read_exact(&mut vec![0; header[2].into()]).unwrap();
+    }
+    run(a, "quorumfs machines unfence b");
+    wait_for("the driver is ready again", HANG, || {
+        let probed = worker.call(worker.node().node_get_info(Empty {}));
+        probed.is_ok() && worker.is_ready()
+    });
+    run(
+        a,
+        "quorumfs token revoke \"$(quorumfs token list | awk '/volumes of/ { print $1 }')\"",
+    );
+    wait_for("the revocation is noticed", HANG, || !worker.is_ready());
 }

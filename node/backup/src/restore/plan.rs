@@ -242,11 +242,11 @@ impl<'a> Plan<'a> {
     ) -> anyhow::Result<State> {
         let path = &group.path;
         let parent = self.group(split(path).0).and_then(|parent| parent.own.as_ref());
-        if let Some(state) = parent.and_then(|parent| inherited_from(parent.state)) {
-            return Ok(state);
-        }
-        if target.is_excluded(path) {
-            return Ok(self.skip(target, path));
+        match parent.and_then(|parent| inherited_from(parent.state)) {
+            // The attachments of volumes count as excluded even before they exist.
+            None | Some(State::Add) if target.is_excluded(path) => return Ok(self.skip(target, path)),
+            Some(state) => return Ok(state),
+            None => {}
         }
         let Some((place, found)) = target.root.find(path)? else {
             return Ok(State::Add);
