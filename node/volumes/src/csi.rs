@@ -242,6 +242,8 @@ impl node_server::Node for Driver {
             NodeFeature::GetVolumeStats,
             NodeFeature::VolumeCondition,
             NodeFeature::SingleNodeMultiWriter,
+            // The kubelet would otherwise change the modes of all files again with each repeated publish.
+            NodeFeature::VolumeMountGroup,
         ])
     }
 

@@ -616,3 +616,41 @@ fn shut_out_worker_drops_its_sidecars() {
     );
     wait_for("the revocation is noticed", HANG, || !worker.is_ready());
 }
+
+#[test]
+fn group_of_a_pod_is_applied_once() {
+    const MODE: Mode = Mode::SingleNodeMultiWriter;
+    let sandbox = Sandbox::heavy("csi-group");
+    let [a, b] = &installed(&sandbox, ["a", "b"]);
+    run(a, "quorumfs init a");
+    let worker = Worker::join(&sandbox, a, b);
+    let id = &worker.create(volume("data", MIB)).unwrap();
+    worker.set_up(id, MODE, "/run/first");
+    run(
+        b,
+        "umask 077; touch /run/outside; cd /run/first; mkdir in; touch in/file; ln -s /run/outside link",
+    );
+    let mount = Some(MountVolume {
+        fs_type: "quorumfs".into(),
+        volume_mount_group: "77".into(),
+        ..Default::default()
+    });
+    let request = PublishRequest {
+        volume_id: id.clone(),
+        staging_target_path: STAGING.into(),
+        target_path: "/run/pod".into(),
+        volume_capability: Some(VolumeCapability {
+            mount,
+            ..capability(MODE)
+        }),
+        readonly: false,
+    };
+    let modes = "cd /run/pod; stat -c %g:%a . in in/file /run/outside | xargs";
+    worker
+        .call(worker.node().node_publish_volume(request.clone()))
+        .unwrap();
+    assert_eq!(run(b, modes), "77:2777 77:2770 77:660 0:600\n");
+    run(b, "chmod 00700 /run/pod /run/pod/in/file");
+    worker.call(worker.node().node_publish_volume(request)).unwrap();
+    assert_eq!(run(b, modes), "77:700 77:2770 77:700 0:600\n");
+}

@@ -45,6 +45,8 @@ pub struct Access {
     pub mode: Mode,
     pub is_read_only: bool,
     pub is_noexec: bool,
+    /// The group that a pod wants the files to have.
+    pub group: Option<u32>,
     /// The options of the mount process.
     pub options: String,
 }
@@ -104,10 +106,17 @@ impl Access {
                 _ => options += &format!(",{option}"),
             }
         }
+        // As with the kubelet's `ReadWriteOnceWithFSType`, a static volume without a type keeps its owners.
+        let group =
+            Some(&mount.volume_mount_group).filter(|group| !group.is_empty() && !mount.fs_type.is_empty());
+        let Ok(group) = group.map(|group| group.parse()).transpose() else {
+            return invalid("the mount group must be a number".into());
+        };
         Ok(Access {
             mode,
             is_read_only,
             is_noexec,
+            group,
             options,
         })
     }

@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +42,8 @@ use crate::probes::Condition;
 /// complete.
 const STAGED: &str = "staged at ";
 const PUBLISHED: &str = "published at ";
+/// Each level of a walk holds two descriptors.
+const DEPTH_MAX: usize = 256;
 
 pub struct Worker {
     /// The host name, which is the node ID.
@@ -216,6 +219,13 @@ impl Worker {
         }
         self.host
             .change_users(&key, |users| users.retain(|other| *other != user))?;
+        if let Some(group) = access.group
+            && access.is_single_node()
+            && !is_read_only
+            && !is_repeated
+        {
+            give_to_group(&source.path, group, 0).or_cannot("apply fsGroup to", &source.path)?;
+        }
         let attributes = (u64::from(is_read_only) * libc::MOUNT_ATTR_RDONLY)
             | (u64::from(access.is_noexec) * libc::MOUNT_ATTR_NOEXEC);
         bind(&source, &target, attributes)?;
@@ -294,6 +304,32 @@ impl Worker {
             }),
         })
     }
+}
+
+/// Lets `group` read and write a tree, as the kubelet does with `OnRootMismatch`. The root comes last, so an
+/// interrupted walk is repeated.
+fn give_to_group(path: &Path, group: u32, depth: usize) -> std::io::Result<()> {
+    // A running pod could replace any name with a symbolic link.
+    let entry = fs::File::options()
+        .read(true)
+        .custom_flags(libc::O_PATH | libc::O_NOFOLLOW)
+        .open(path)?;
+    let (found, pinned) = (entry.metadata()?, format!("/proc/self/fd/{}", entry.as_raw_fd()));
+    let mode = found.mode() | if found.is_dir() { 0o2770 } else { 0o660 };
+    let is_done = found.gid() == group && found.mode() == mode;
+    if depth > DEPTH_MAX {
+        return Err(Errno::ENAMETOOLONG.into());
+    }
+    if found.is_dir() && !(is_done && depth == 0) {
+        for child in fs::read_dir(&pinned)? {
+            if_exists(give_to_group(&child?.path(), group, depth + 1))?;
+        }
+    }
+    if !is_done && !found.is_symlink() {
+        chown(&pinned, None, Some(group))?;
+        fs::set_permissions(&pinned, fs::Permissions::from_mode(mode))?;
+    }
+    Ok(())
 }
 
 fn refusal(id: &VolumeId) -> Status {
