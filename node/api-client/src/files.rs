@@ -16,7 +16,7 @@ use crate::http::{Node, encoded, has_error_code};
 const NEXT: &str = "x-next-after";
 /// The route of the directories that are excluded from snapshots.
 pub const EXCLUSIONS: &str = "/snapshot-exclusions";
-/// The volume plugins' records of which worker has a volume. They are live state, which no restore may revive.
+/// The volume plugins' records of which worker has a volume. No restore may revive them.
 pub const ATTACHMENTS: &str = "csi/attachments";
 /// The directory in which the volume plugins prepare volumes.
 pub const VOLUME_DRAFTS: &str = "csi/drafts";

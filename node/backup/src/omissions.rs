@@ -96,8 +96,8 @@ impl Omissions {
     }
 }
 
-/// Returns the volume plugins' directories that stay empty in a backup of `directory`, as paths below it. Each
-/// volume snapshot would be another full copy, and the rest means something only to the running cluster.
+/// Returns the volume plugins' directories that stay empty in a backup of `directory`, as paths below it.
+/// Each volume snapshot would be another full copy, and the rest matters only to the running cluster.
 pub(super) fn plugin_state(directory: &str) -> Vec<&'static [u8]> {
     let below = |path: &'static str| {
         std::path::Path::new(path)

@@ -90,7 +90,7 @@ impl Driver {
             let incoming = futures::stream::unfold(listener.clone(), async |listener| {
                 Some((listener.accept().await.map(|(stream, _)| stream), listener))
             });
-            // A server finishes its calls and closes its connections, while the next one accepts the kubelet's.
+            // A server finishes its calls and closes its connections, while the next accepts new ones.
             let (_stop, stopped) = tokio::sync::oneshot::channel::<()>();
             let served = tokio::spawn(server.serve_with_incoming_shutdown(incoming, stopped.map(drop)));
             tokio::select! {
