@@ -4,13 +4,13 @@
 //! Invariants: every call can be repeated. It runs to its end even if the caller stops waiting, and meanwhile
 //! other calls for that volume fail with ABORTED.
 
-mod attachments;
-mod checks;
+pub mod attachments;
+pub mod checks;
 mod controller;
-mod drafts;
-mod ids;
+pub mod drafts;
+pub mod ids;
 pub mod readiness;
-mod store;
+pub mod store;
 mod worker;
 
 use std::sync::Arc;
@@ -45,7 +45,7 @@ type Reply<T> = Result<Response<T>, Status>;
 pub struct Driver {
     controller: Arc<Controller>,
     worker: Arc<Worker>,
-    drafts: Arc<Drafts>,
+    pub drafts: Arc<Drafts>,
     readiness: Arc<Readiness>,
 }
 

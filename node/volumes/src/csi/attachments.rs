@@ -47,6 +47,13 @@ impl Attachment<'_> {
         Ok(names_in(self.cluster, &self.path())?.map(|names| names.concat()))
     }
 
+    /// Returns the worker to which the volume is attached.
+    pub fn holder(&self) -> anyhow::Result<Option<String>> {
+        Ok(self
+            .entry()?
+            .and_then(|name| name.strip_prefix(ON).map(String::from)))
+    }
+
     /// Lets `worker` use the volume. With `drafts`, it becomes the only one.
     pub fn attach(&self, worker: &str, drafts: Option<&Drafts>) -> anyhow::Result<()> {
         if worker.len() > WORKER_BYTES_MAX || worker.contains(['/', '\0']) {

@@ -161,9 +161,14 @@ impl Draft<'_> {
 
     /// Closes the draft to all users but root. With `files`, it also sets the owner and mode of an empty
     /// volume.
+    pub fn set_permissions(&self, files: Option<Parameters>) -> anyhow::Result<()> {
+        self.set_permissions_at(&self.below(FILES), files)
+    }
+
+    /// Does the same for a volume that is prepared at the path `volume`.
     ///
     /// The HTTP API cannot set a mode, so this mounts the cluster for a moment.
-    pub fn set_permissions(&self, files: Option<Parameters>) -> anyhow::Result<()> {
+    pub fn set_permissions_at(&self, volume: &str, files: Option<Parameters>) -> anyhow::Result<()> {
         let (directory, name) = (
             self.drafts.mounts.join(&self.name),
             self.drafts.token_name(&self.name),
@@ -189,7 +194,7 @@ impl Draft<'_> {
         set(&self.path(), 0o700, 0, 0).context("cannot set the mode of a new directory")?;
         if let Some(Parameters { mode, uid, gid, .. }) = files {
             set(
-                &self.below(FILES),
+                volume,
                 mode.unwrap_or(DEFAULT_MODE),
                 uid.unwrap_or(0),
                 gid.unwrap_or(0),
