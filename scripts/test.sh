@@ -263,7 +263,7 @@ test_all_packages() {
   test_packages "$@"
   test_packages --scenario replacement
   test_packages --scenario drill
-  test_packages --scenario containers
+  test_packages --scenario containers --moves "${moves:-2}"
 }
 
 test_sync() { test_packages --scenario sync; }
@@ -351,11 +351,11 @@ case $part in
       run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
       step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all
       step "lease model" cargo nextest run --cargo-quiet --workspace --test model --run-ignored all
-      test_all_packages --seed "$seed" --cuts 20 --delay 30
+      moves=10 test_all_packages --seed "$seed" --cuts 20 --delay 30
       test_sync
       # The last release whose CA stayed on one machine.
       previous=458bb50 test_packages
-      test_packages --scenario containers --engine docker ${nomad:+--nomad "$nomad"}
+      test_packages --scenario containers --engine docker --moves 10 ${nomad:+--nomad "$nomad"}
       finish random_simulations
     done
     ;;

@@ -5,7 +5,7 @@ import shutil
 import signal
 from pathlib import Path
 
-from machines import Machine, Network
+from machines import Machine, Network, call, wait_for
 
 NAMES = ("a", "w1", "w2")
 TOOLS = {"podman": ("podman", "crun", "busybox"), "docker": ("docker", "dockerd", "docker-compose", "busybox")}
@@ -29,6 +29,17 @@ MAKE_IMAGE = """
 mkdir -p /tmp/image/bin; cd /tmp/image; cp /bin/busybox bin
 for library in $(ldd bin/busybox 2>/dev/null | grep -o '/[^ ]*'); do cp --parents $library .; done
 chroot . /bin/busybox --install -s /bin; tar -cf ../image.tar ."""
+FAULTS = ("power cut", "cut link", "shutdown")
+ADD_POSTGRES = """
+cd /tmp/image; mkdir -p etc usr/bin; mkdir -m 1777 tmp; echo postgres:x:999:999::/:/bin/sh >etc/passwd
+version=$(ls /usr/lib/postgresql | tail -n 1)
+for program in /usr/lib/postgresql/$version/bin/{postgres,initdb,psql}; do
+  cp --parents -L $program $(ldd $program | grep -o '/[^ ]*') .; ln -s $program bin
+done
+cp --parents -r /usr/share/postgresql/$version/{postgres.bki,*.sql,*.txt,*.sample,timezonesets,tsearch_data,extension/plpgsql*} .
+cp --parents /usr/lib/postgresql/$version/lib/{plpgsql,dict_snowball}.so /usr/share/zoneinfo/UTC .; tar -cf ../image.tar ."""
+DATABASE = """--name db --restart always --pull never --network none --stop-signal INT --user 999 -v pg:/data -w /data localhost/pg:1 \\
+  sh -c 'test -e PG_VERSION || /bin/initdb -k /data; rm -f /tmp/.s.*; exec /bin/postgres -D /data -h "" -k /tmp'"""
 NOMAD_SETTINGS = """
 data_dir = "/opt/nomad"
 disable_update_check = true
@@ -46,6 +57,7 @@ class Containers:
         self.node, self.one, self.other = machines
         self.network = Network(machines)
         self.engine = engine
+        self.confirmed: set[str] = set()
         self.manual = (source / "node/docs/containers.md").read_text()
 
     def example(self, part: str) -> str:
@@ -92,29 +104,87 @@ class Containers:
 
     def cut_power(self) -> None:
         self.other.run(f"{self.engine} run -d --name idle {BOX} sleep 9999")
+        self.one.run(f"{self.engine} run -d --name inside --restart always -w /data {BOX} sleep 9999")
+        self.one.run(f"{self.engine} run -d --name local --restart always {BOX.replace('-v data:/data', '')} sleep 9999")
         self.node.shut_down()
         self.other.run(f"{self.engine} stop idle")
         self.one.send(signal.SIGKILL)
         self.one.wait_until_off()
         self.one.boot()
         self.one.connect()
-        self.one.wait_for(f"grep {MOUNT} /proc/mounts")
+        self.one.wait_for(f"systemctl is-active {'docker' if self.engine == 'docker' else 'podman-restart'}")
+        self.one.wait_for(f"{self.engine} ps && {self.engine} exec local true")
         self.node.boot()
         self.node.connect()
         self.one.wait_for(f"{self.engine} exec app grep other /data/file")
+        self.one.wait_for(f"{self.engine} exec inside grep other file")
 
     def remove(self) -> None:
-        self.one.run(f"{self.engine} rm -f app")
+        self.one.run(f"{self.engine} rm -f app inside local")
         self.other.run(f"{self.engine} rm idle")
         self.other.wait_for(f"{{ {self.engine} volume rm data 2>&1 || true; }} | grep 'kept for w1'")
         self.one.wait_for(f"{self.engine} volume rm data")
         assert "data" not in self.node.run("quorumfs ls volumes")
 
+    def sql(self, statement: str) -> str:
+        return f'{self.engine} exec db psql -h /tmp -Atqc "{statement}"'
+
+    def start_database(self) -> None:
+        for worker in (self.one, self.other):
+            worker.run(f"{MAKE_IMAGE.replace('mkdir -p', 'rm -rf /tmp/image; mkdir -p')}\n{ADD_POSTGRES}")
+            worker.run(f"{self.engine} import /tmp/image.tar localhost/pg:1; rm -r /tmp/image*")
+            worker.run(f"{self.engine} volume create --driver quorumfs -o access=single -o uid=999 -o mode=700 pg")
+        self.one.run(f"{self.engine} run -d {DATABASE}")
+        self.one.wait_for(self.sql("create table rows(name text)"))
+        has_started, said = self.other.attempt(f"{self.engine} run -d {DATABASE}")
+        assert not has_started and "held by w1" in said, said
+
+    def move_database(self, number: int, fault: str) -> None:
+        old, new = (self.other, self.one) if number % 2 else (self.one, self.other)
+
+        def insert(worker: Machine, row: str) -> bool:
+            is_confirmed = worker.attempt("timeout 20 " + self.sql(f"insert into rows values ('{number} {row}')"))[0]
+            self.confirmed.update([f"{number} {row}"] if is_confirmed else [])
+            return is_confirmed
+
+        def start() -> bool:
+            has_started, said = new.attempt(f"{self.engine} start db")
+            if command := re.search("`(quorumfs token revoke .*?)`", said):
+                self.node.run(command[1])
+            return has_started
+
+        assert insert(old, "before")
+        if fault == "shutdown":
+            old.shut_down()
+        else:
+            call("ip", "link", "set", f"to-{old.name}", "nomaster")
+        if fault == "power cut":
+            old.send(signal.SIGKILL)
+            old.wait_until_off()
+        wait_for(f"{new.name} starts the database", start)
+        wait_for("the database works", lambda: insert(new, "after"))
+        if fault == "cut link":
+            call("ip", "link", "set", f"to-{old.name}", "master", "switch")
+        else:
+            old.boot()
+            old.connect()
+            old.wait_for(f"journalctl -b -u quorumfs-volumes | grep 'held by {new.name}'")
+        assert not insert(old, "on the old worker"), "two servers are running"
+        assert insert(new, "beside the old worker")
+        if fault == "cut link":
+            old.wait_for(f"{self.engine} stop db")
+        lost = self.confirmed - set(new.run(self.sql("select name from rows")).splitlines())
+        assert not lost, f"confirmed rows are lost: {lost}"
+
     def compose(self) -> None:
-        text = self.example("driver_opts").replace("    restart:", "    network_mode: none\n    stop_grace_period: 1s\n    restart:")
+        text = self.example("external").replace("    restart:", "    network_mode: none\n    stop_grace_period: 1s\n    restart:")
+        self.one.run(self.example("volume create").replace("podman", self.engine))
         self.one.run("mkdir /srv/app; cd /srv/app; cat >docker-compose.yml; docker-compose up -d", text)
         self.node.wait_for("quorumfs get volumes/data/starts | grep .")
         self.one.run("cd /srv/app; docker-compose down")
+        self.other.run("mkdir /srv/app; cd /srv/app; cat >docker-compose.yml; docker-compose up -d", text)
+        self.node.wait_for("quorumfs get volumes/data/starts | wc -l | grep -x 2")
+        self.other.run("cd /srv/app; docker-compose down")
 
     def run_nomad(self, program: Path) -> None:
         shutil.copy(program, self.one.root / "usr/bin/nomad")

@@ -50,6 +50,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--nomad", type=Path, help="with --engine docker, also test CSI volumes with this Nomad program")
     parser.add_argument("--mount-options", default="", help="for the scenario sync, which must fail with nosync-listener")
     parser.add_argument("--cuts", type=int, default=1, help="number of power cuts")
+    parser.add_argument("--moves", type=int, default=2, help="number of times that a database moves between workers")
     parser.add_argument("--seed", type=int, default=1, help="chooses boot orders, delays and addresses")
     parser.add_argument("--delay", type=float, default=2, help="maximum number of seconds between two events of a boot")
     parser.add_argument("--logs", type=Path, default=SOURCE / "target/test-logs/systemd", help="where a failure leaves the journals")
@@ -160,6 +161,11 @@ def test_containers(options: argparse.Namespace, machines: list[Machine]) -> Non
     step("killed mount", volumes.kill_mount)
     step("outage and power cut", volumes.cut_power)
     step("removal", volumes.remove)
+    if options.moves:
+        step("database", volumes.start_database)
+    for number in range(options.moves):
+        fault = containers.FAULTS[number % len(containers.FAULTS)]
+        step(f"move {number + 1}, after a {fault}", functools.partial(volumes.move_database, number, fault))
     if options.engine == "docker":
         step("Compose", volumes.compose)
     if options.nomad:

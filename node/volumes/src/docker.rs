@@ -3,21 +3,23 @@
 //! The cluster knows which volumes exist (`catalog`), and a stored copy of the names (`known`) bridges
 //! outages.
 //!
-//! Invariant: a known volume is mounted and unmounted without the cluster, because an engine repeats neither
-//! a failed start at boot nor an unmount.
+//! Invariants:
+//! - No volume is handed out during an outage, because an engine that touches it would hang with all its
+//!   containers. Engines do not repeat a failed start, so the plugin does that later (`restarts`).
+//! - A volume is unmounted without the cluster, because an engine does not repeat an unmount either.
 
 mod catalog;
 mod known;
 pub mod restarts;
+mod single;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use parking_lot::Mutex;
 use quorumfs_local::output::complain;
@@ -25,14 +27,18 @@ use serde_json::{Value, json};
 
 use self::catalog::{Catalog, Standing};
 use self::known::{KnownVolumes, Names};
+use self::restarts::DEFERRED;
 use super::cluster::QUORUM_TIMEOUT;
 use super::contact::Contact;
+use super::csi::drafts::Drafts;
 use super::host::{Host, Unmount, durable_location};
 use super::request::{Request, VolumeName};
 
 /// Time after which a remembered response is given. It allows for one dead node, and is below Podman's
 /// default timeout.
 pub const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time for which a start waits for an election. At boot, the engine's other containers wait too.
+const START_TIMEOUT: Duration = Duration::from_secs(8);
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1+json";
 /// Maximum number of names in [`Plugin::unanswered`].
 const UNANSWERED_MAX: usize = 1_000;
@@ -46,14 +52,25 @@ pub struct Plugin {
     outage: Mutex<Option<Instant>>,
     /// The names that an engine has looked up in vain during the outage.
     unanswered: Mutex<Names>,
-    /// The volumes that were mounted during the outage, without a check of their directories.
-    unchecked: Mutex<Names>,
-    has_adopted: AtomicBool,
+    /// The volumes that an engine has asked for, and that this machine does not protect yet.
+    asked: Mutex<Names>,
+    /// The volumes that `podman volume reload` has found. Podman asks for each whenever it lists them.
+    reloaded: Mutex<KnownVolumes>,
+    /// The volumes whose containers could not start during an outage.
+    deferred: Mutex<KnownVolumes>,
+    drafts: Arc<Drafts>,
 }
 
-async fn respond(State(plugin): State<Arc<Plugin>>, uri: Uri, body: Bytes) -> impl IntoResponse {
+async fn respond(
+    State(plugin): State<Arc<Plugin>>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> impl IntoResponse {
+    // Docker always sends this header.
+    let is_podman = !headers.contains_key(header::ACCEPT);
     // A blocking task runs to its end even if the engine stops waiting.
-    let result = tokio::task::spawn_blocking(move || plugin.call(uri.path(), &body)).await;
+    let result = tokio::task::spawn_blocking(move || plugin.call(uri.path(), &body, is_podman)).await;
     let (status, body) = match result.unwrap_or_else(|panic| Err(panic.into())) {
         Ok(body) => (StatusCode::OK, body),
         // Podman ignores `Err` in a response with the status 200.
@@ -66,16 +83,29 @@ async fn respond(State(plugin): State<Arc<Plugin>>, uri: Uri, body: Bytes) -> im
 }
 
 impl Plugin {
-    pub fn new(contact: Arc<Contact>, host: Arc<Host>, directory: &'static str) -> Arc<Plugin> {
+    pub fn new(
+        contact: Arc<Contact>,
+        host: Arc<Host>,
+        drafts: Arc<Drafts>,
+        directory: &'static str,
+    ) -> Arc<Plugin> {
+        let list = |place| {
+            Mutex::new(KnownVolumes::load(
+                durable_location(&host.state).join(place),
+                directory,
+            ))
+        };
         Arc::new(Plugin {
-            known: Mutex::new(KnownVolumes::load(durable_location(&host.state), directory)),
+            known: list(""),
+            reloaded: list(".reloaded"),
+            deferred: list(".deferred"),
+            drafts,
             contact,
             directory,
             host,
             outage: Mutex::default(),
             unanswered: Mutex::default(),
-            unchecked: Mutex::default(),
-            has_adopted: AtomicBool::new(false),
+            asked: Mutex::default(),
         })
     }
 
@@ -91,51 +121,59 @@ impl Plugin {
             // An older node reports no CA and takes no key. The next query meets any other error too.
             let _ = plugin.contact.learn(&catalog.cluster.node);
             plugin.fetch_names(catalog)?;
-            plugin.check_directories(catalog)?;
-            plugin.adopt_volumes(catalog)?;
             plugin.host.update_mount_strings(&catalog.cluster)?;
-            csi_host.update_mount_strings(&catalog.cluster)
+            csi_host.update_mount_strings(&catalog.cluster)?;
+            // A fenced worker may change nothing, but has no outage.
+            if let Err(error) = plugin.review_holdings(catalog).and(plugin.protect_asked(catalog)) {
+                complain!("cannot release or protect a volume yet: {error:#}");
+            }
+            Ok(())
         });
         refreshed.is_ok()
     }
 
-    fn check_directories(&self, catalog: &Catalog) -> anyhow::Result<()> {
-        let unchecked = self.unchecked.lock().clone();
-        for name in unchecked {
-            let string = self.host.mount_string(&name);
-            match string
-                .map(|string| catalog.standing(&name, &string))
-                .transpose()?
+    /// Releases the single-worker volumes whose mounts have ended unnoticed or during an outage, and guards
+    /// the others.
+    fn review_holdings(&self, catalog: &Catalog) -> anyhow::Result<()> {
+        let tokens = catalog.cluster.tokens()?;
+        for (token, is_used) in &tokens {
+            if let Some(name) = catalog.own_volume(token)
+                && let Some(_turn) = self.host.turns.of(&name).try_lock()
+                && let Some(single) = catalog.single(&name)?
+                && single.own_token_name()? == token.name
             {
-                Some(Standing::Moved(path)) => complain!(
-                    "the volume {name} was mounted during an outage, and its directory is now /{path}; move it back, or restart its containers"
-                ),
-                Some(Standing::Rejected) => complain!(
-                    "the volume {name} was mounted during an outage, but its token was revoked or its directory deleted; restart its containers"
-                ),
-                Some(Standing::Valid) | None => {}
+                // After a rename, the mount has another name.
+                if *is_used || self.host.mounted(&name)?.is_some() {
+                    single.fence_intruders(&tokens)?;
+                } else {
+                    single.release()?;
+                }
             }
-            self.unchecked.lock().remove(&name);
         }
         Ok(())
     }
 
-    /// Obtains mount strings for the idle volumes that version 0.3 has used on this machine, which stored
-    /// none.
-    fn adopt_volumes(&self, catalog: &Catalog) -> anyhow::Result<()> {
-        if self.has_adopted.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        for name in catalog.used_here()? {
-            if let Some(_turn) = self.host.turns.of(&name).try_lock()
-                && self.host.mount_string(&name).is_none()
-                && self.host.mounted(&name)?.is_none()
-            {
-                catalog.renew_token(&name, |string| self.host.store(&name, string))?;
+    fn protect_asked(&self, catalog: &Catalog) -> anyhow::Result<()> {
+        let asked = self.asked.lock().clone();
+        for name in asked {
+            if let Some(_turn) = self.host.turns.of(&name).try_lock() {
+                if self.asked.lock().contains(&name) && catalog.exists(&name)? {
+                    catalog.protect(&name, false)?;
+                }
+                self.asked.lock().remove(&name);
             }
         }
-        self.has_adopted.store(true, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Passes the volumes whose containers could not start to `start`, once the outage is over.
+    pub fn resume(&self, start: impl Fn(&VolumeName)) {
+        let names = self.deferred.lock().names().cloned().unwrap_or_default();
+        for name in names.iter().filter(|_| self.outage.lock().is_none()) {
+            let version = self.deferred.lock().version();
+            start(name);
+            self.deferred.lock().forget(version, name);
+        }
     }
 
     /// Replaces a dead mount that still has users. Podman asks for a mount only when a volume gets its first
@@ -149,12 +187,12 @@ impl Plugin {
         }
     }
 
-    fn call(self: &Arc<Self>, method: &str, body: &[u8]) -> anyhow::Result<Value> {
+    fn call(self: &Arc<Self>, method: &str, body: &[u8], is_podman: bool) -> anyhow::Result<Value> {
         let change = match method {
             "/Plugin.Activate" => return Ok(json!({"Implements": ["VolumeDriver"]})),
             "/VolumeDriver.Capabilities" => return Ok(json!({"Capabilities": {"Scope": "global"}})),
-            "/VolumeDriver.List" => return self.list(),
-            "/VolumeDriver.Get" => return self.get(&Request::parse(body)?.name),
+            "/VolumeDriver.List" => return self.list(is_podman),
+            "/VolumeDriver.Get" => return self.get(&Request::parse(body)?.name, is_podman),
             "/VolumeDriver.Path" => return self.describe(&Request::parse(body)?.name),
             "/VolumeDriver.Create" => Plugin::create,
             "/VolumeDriver.Remove" => Plugin::remove,
@@ -164,9 +202,14 @@ impl Plugin {
         };
         let request = Request::parse(body)?;
         let turn = self.host.turns.of(&request.name);
-        let _turn = turn.lock();
+        let guard = turn.lock();
         change(self, &request).inspect_err(|error| complain!("{method} {}: {error:#}", request.name))?;
-        self.describe(&request.name)
+        let volume = self.describe(&request.name);
+        drop(guard);
+        if method == "/VolumeDriver.Unmount" {
+            self.release(request.name);
+        }
+        volume
     }
 
     fn catalog(&self, timeout: Duration) -> anyhow::Result<Catalog> {
@@ -204,7 +247,7 @@ impl Plugin {
             let _ = sender.send(result);
         })?;
         receiver
-            .recv_timeout(timeout + REPLY_TIMEOUT)
+            .recv_timeout(retry_for + REPLY_TIMEOUT)
             .ok()
             .context("the cluster does not respond; check QUORUMFS_NODE and `quorumfs status`")?
     }
@@ -230,15 +273,9 @@ impl Plugin {
         if exists {
             self.known.lock().add(name);
         } else {
-            self.forget(version, name);
+            self.known.lock().forget(version, name);
         }
         Ok(exists)
-    }
-
-    fn forget(&self, version: u64, name: &VolumeName) {
-        self.known
-            .lock()
-            .update(version, |known| known.retain(|other| other != name));
     }
 
     fn describe(&self, name: &VolumeName) -> anyhow::Result<Value> {
@@ -250,22 +287,23 @@ impl Plugin {
         Ok(json!({"Name": name, "Mountpoint": path.to_string_lossy()}))
     }
 
-    fn list(self: &Arc<Self>) -> anyhow::Result<Value> {
+    fn list(self: &Arc<Self>, is_podman: bool) -> anyhow::Result<Value> {
         let known = self.known.lock().names().cloned();
         let names = match known {
             Some(known) => self.query(Duration::ZERO, Plugin::fetch_names).unwrap_or(known),
             None => self.query(QUORUM_TIMEOUT, Plugin::fetch_names)?,
         };
+        if is_podman {
+            let mut reloaded = self.reloaded.lock();
+            let version = reloaded.version();
+            reloaded.update(version, |reloaded| reloaded.clone_from(&names));
+        }
         let volumes: anyhow::Result<Vec<Value>> = names.iter().map(|name| self.describe(name)).collect();
         Ok(json!({"Volumes": volumes?}))
     }
 
-    fn get(self: &Arc<Self>, name: &VolumeName) -> anyhow::Result<Value> {
-        let is_known = self
-            .known
-            .lock()
-            .names()
-            .is_some_and(|names| names.contains(name));
+    fn get(self: &Arc<Self>, name: &VolumeName, is_podman: bool) -> anyhow::Result<Value> {
+        let is_known = self.known.lock().contains(name);
         let wanted = name.clone();
         let fetch = move |plugin: &Plugin, catalog: &Catalog| plugin.fetch_existence(catalog, &wanted);
         // The engines take any error to mean that the volume is gone.
@@ -286,30 +324,28 @@ impl Plugin {
             "no such volume: the cluster has no directory /{}/{name}",
             self.directory
         );
-        Ok(json!({"Volume": self.describe(name)?}))
+        // An engine sends no Create for a volume that exists.
+        if !(is_podman && self.reloaded.lock().contains(name)) {
+            self.asked.lock().insert(name.clone());
+        }
+        let (mut volume, wanted) = (self.describe(name)?, name.clone());
+        if self.outage.lock().is_none() {
+            let status = self.query(Duration::ZERO, move |plugin, catalog| {
+                // The refresh tries again, and logs a failure.
+                let _ = plugin.protect_asked(catalog);
+                Ok(catalog.status(&wanted).ok())
+            });
+            volume["Status"] = json!(status.ok());
+        }
+        Ok(json!({"Volume": volume}))
     }
 
     fn create(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
-        let (name, limits) = (&request.name, request.limits()?);
+        let (name, settings) = (&request.name, request.settings()?);
         let catalog = self.catalog(QUORUM_TIMEOUT)?;
-        catalog.create(name, limits)?;
+        catalog.create(name, &settings, &self.drafts)?;
         self.known.lock().add(name);
-        // The token records that this machine needs the volume.
-        if let Some(string) = self.host.mount_string(name)
-            && let Standing::Valid = catalog.standing(name, &string)?
-        {
-            return Ok(());
-        }
-        // The stored string must remain that of the mount, which may belong to an earlier volume of this
-        // name.
-        let is_mounted = self.host.mounted(name)?.is_some();
-        catalog.renew_token(name, |string| {
-            if is_mounted {
-                Ok(())
-            } else {
-                self.host.store(name, string)
-            }
-        })
+        catalog.protect(name, true)
     }
 
     fn remove(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
@@ -322,28 +358,32 @@ impl Plugin {
                 bail!("the volume {name} is still committing its changes; check `quorumfs status`")
             }
         }
+        self.asked.lock().remove(name);
         let version = self.known.lock().version();
         self.catalog(QUORUM_TIMEOUT)?.remove(name)?;
-        self.forget(version, name);
+        self.known.lock().forget(version, name);
+        let version = self.reloaded.lock().version();
+        self.reloaded.lock().forget(version, name);
         self.host.forget(name)
     }
 
     fn mount(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
-        self.acquire(&request.name, Some(&request.user))
+        let result = self.acquire(&request.name, Some(&request.user));
+        if result.as_ref().is_err_and(|error| error.to_string() == DEFERRED) {
+            self.deferred.lock().add(&request.name);
+        }
+        result
     }
 
     fn acquire(self: &Arc<Self>, name: &VolumeName, user: Option<&str>) -> anyhow::Result<()> {
         let (stored, wanted) = (self.host.mount_string(name), name.clone());
         // A mount follows its directory, and another volume may have taken the name.
-        let standing = match stored.clone() {
-            Some(string) => self.query(Duration::ZERO, move |_, catalog| {
-                // The nodes or the CA may have been replaced since the last refresh.
-                let present = catalog.cluster.directions()?.apply(&string);
-                Ok((catalog.standing(&wanted, &string)?, Some(present)))
-            }),
-            None => Ok((Standing::Rejected, None)),
-        };
-        if let Ok((Standing::Moved(path), _)) = &standing {
+        let standing = self.query(START_TIMEOUT, move |_, catalog| match stored {
+            Some(string) => catalog.standing(&wanted, &string),
+            None => catalog.exists(&wanted).map(|_| Standing::Rejected),
+        });
+        let standing = standing.context(DEFERRED)?;
+        if let Standing::Moved(path) = &standing {
             self.host.unmount_if_unused(name)?;
             ensure!(
                 self.host
@@ -352,28 +392,24 @@ impl Plugin {
                 "the directory that this machine has mounted as the volume {name} is now /{path}; move it back, or stop its containers first"
             );
         }
-        let renew_and_mount = || {
-            let catalog = self.catalog(QUORUM_TIMEOUT)?;
-            catalog.renew_token(name, |string| self.host.store(name, string))?;
+        let start = || {
+            let catalog = self.catalog(Duration::ZERO)?;
+            if let Some(single) = catalog.single(name)? {
+                catalog.protect(name, true)?;
+                self.host.store(name, &single.take(&self.drafts)?)?;
+            } else {
+                catalog.renew_token(name, |string| self.host.store(name, string))?;
+            }
             self.known.lock().add(name);
             self.host.mount(name, "defaults")
         };
-        let start = || match (stored, standing) {
-            (_, Ok((Standing::Valid, Some(string)))) => {
-                self.host.store(name, &string)?;
-                self.host.mount(name, "defaults").or_else(|_| renew_and_mount())
+        self.host.acquire(name, user, start).map(drop).map_err(|error| {
+            // The outage may have begun meanwhile.
+            match self.query(Duration::ZERO, Plugin::fetch_names) {
+                Ok(_) => error,
+                Err(_) => error.context(DEFERRED),
             }
-            (Some(string), Err(error)) => {
-                complain!(
-                    "mounting the volume {name}, whose containers wait until this is resolved: {error:#}"
-                );
-                self.host.store(name, &string)?;
-                self.unchecked.lock().insert(name.clone());
-                self.host.mount(name, "mount-timeout=none")
-            }
-            _ => renew_and_mount(),
-        };
-        self.host.acquire(name, user, start).map(drop)
+        })
     }
 
     fn unmount(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
@@ -384,5 +420,22 @@ impl Plugin {
             complain!("the volume {name} stays mounted until the cluster has committed its changes");
         }
         Ok(())
+    }
+
+    /// Releases a single-worker volume that is not mounted. After a failure, the refresh does that.
+    fn release(self: &Arc<Self>, name: VolumeName) {
+        let _ = self.query(Duration::ZERO, move |plugin, catalog| {
+            // A query may outlast its request, and must not hit the next mount.
+            let turn = plugin.host.turns.of(&name);
+            let _turn = turn.lock();
+            if plugin.host.mounted(&name)?.is_none()
+                && let Some(string) = plugin.host.mount_string(&name)
+                && let Standing::Valid = catalog.standing(&name, &string)?
+                && let Some(single) = catalog.single(&name)?
+            {
+                single.release()?;
+            }
+            Ok(())
+        });
     }
 }

@@ -2,9 +2,8 @@
 //! the plugin.
 //!
 //! `STATE/NAME` contains the mount point and the list of users, which counts only while the volume is
-//! mounted. The mount string and the identity outlast reboots: the first lets containers start while the
-//! cluster is down, and the second keeps a restarted container fenced. The caller holds a volume's turn
-//! during each change.
+//! mounted. The mount string and the identity outlast reboots: the first tells which directory was mounted,
+//! and the second keeps a restarted container fenced. The caller holds a volume's turn during each change.
 //!
 //! Invariants:
 //! - A volume never has two live mounts, because they would share no mapped pages or locks. So a live mount

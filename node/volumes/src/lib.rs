@@ -34,9 +34,10 @@ use nix::sys::stat::{Mode, umask};
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::output::complain;
 use quorumfs_local::progress::poll;
+use tokio::signal::unix::{SignalKind, signal};
 
 use contact::Contact;
-use docker::restarts::Restarts;
+use docker::restarts::{Restarts, start_deferred};
 use docker::{Plugin, REPLY_TIMEOUT};
 use host::Host;
 
@@ -47,6 +48,8 @@ pub use host::durable_location;
 pub const LEARNING_TIME: Duration = REFRESH_INTERVAL.saturating_add(REPLY_TIMEOUT);
 /// Interval at which the plugin prepares for an outage, and looks after its mounts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval at which the plugin looks for starts that an outage has deferred. It costs no request.
+const RESUME_INTERVAL: Duration = Duration::from_secs(2);
 /// The usual state directory.
 pub const DEFAULT_STATE: &str = "/run/quorumfs-volumes";
 /// The socket of the CSI driver, below the state directory. Its directory contains nothing else, because pods
@@ -113,18 +116,18 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
     let location = durable_location(&options.state);
     let mut restarts = options.restart_containers.then(|| Restarts::load(&location));
     let contact = Arc::new(Contact::new(connection, location));
-    let plugin = Plugin::new(contact.clone(), host.clone(), directory);
-    let driver = csi::Driver::new(contact, csi_host.clone())?;
+    let driver = csi::Driver::new(contact.clone(), csi_host.clone())?;
+    let plugin = Plugin::new(contact, host.clone(), driver.drafts.clone(), directory);
 
     // Neither a slow cluster nor a slow engine may delay the other thread's work.
     let (refreshed, repaired, swept) = (plugin.clone(), plugin.clone(), driver.clone());
     let refreshed_host = csi_host.clone();
-    repeat(move || {
+    repeat(REFRESH_INTERVAL, move || {
         if refreshed.refresh(refreshed_host.clone()) {
             swept.start_sweep();
         }
     })?;
-    repeat(move || {
+    repeat(REFRESH_INTERVAL, move || {
         if let Some(restarts) = &mut restarts
             && let Err(error) = restarts.run(&host, |name| repaired.replace_if_dead(name))
         {
@@ -133,6 +136,9 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
         host.tidy();
         csi_host.tidy();
     })?;
+    // This is no restart, and `restart_containers` must not keep containers down after a power cut.
+    let resumed = plugin.clone();
+    repeat(RESUME_INTERVAL, move || resumed.resume(start_deferred))?;
 
     sd_notify::notify(&[sd_notify::NotifyState::Ready]).context("cannot notify systemd")?;
     complain!(
@@ -151,13 +157,25 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
             Err(_) => Ok(()),
         }
     };
-    runtime.block_on(futures::future::try_join(docker, csi)).map(drop)
+    runtime.block_on(async {
+        let (mut terminate, mut interrupt) =
+            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        tokio::select! {
+            result = futures::future::try_join(docker, csi) => return result.map(drop),
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        // Docker would wait for this socket in every request about volumes.
+        std::fs::remove_file(&options.socket).ok();
+        // Dropping the runtime would wait for running requests.
+        std::process::exit(0)
+    })
 }
 
-/// Calls `work` on a thread of its own, now and after each [`REFRESH_INTERVAL`].
-fn repeat(mut work: impl FnMut() + Send + 'static) -> std::io::Result<()> {
+/// Calls `work` on a thread of its own, now and after each `interval`.
+fn repeat(interval: Duration, mut work: impl FnMut() + Send + 'static) -> std::io::Result<()> {
     let work = move || {
-        poll::<()>(REFRESH_INTERVAL, || {
+        poll::<()>(interval, || {
             work();
             Ok(None)
         })

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use bytesize::ByteSize;
 use quorumfs_api::files::QuotaRequest;
 use serde::{Deserialize, Serialize};
@@ -47,14 +47,22 @@ pub struct Request {
     options: Option<BTreeMap<String, String>>,
 }
 
+/// What a new volume is to be like.
+#[derive(Default)]
+pub struct Settings {
+    pub limits: Option<QuotaRequest>,
+    pub is_single: bool,
+    /// The options `uid`, `gid` and `mode`, which are checked like those of CSI.
+    pub permissions: BTreeMap<String, String>,
+}
+
 impl Request {
     pub fn parse(body: &[u8]) -> anyhow::Result<Request> {
         serde_json::from_slice(body).context("invalid request")
     }
 
-    /// Returns the quota that the options ask for, if any.
-    pub fn limits(&self) -> anyhow::Result<Option<QuotaRequest>> {
-        let mut limits = QuotaRequest::default();
+    pub fn settings(&self) -> anyhow::Result<Settings> {
+        let (mut settings, mut limits) = (Settings::default(), QuotaRequest::default());
         for (option, value) in self.options.iter().flatten() {
             let (limit, number, example) = match option.as_str() {
                 "size" => (
@@ -63,7 +71,21 @@ impl Request {
                     "10GiB",
                 ),
                 "inodes" => (&mut limits.inodes, value.parse().ok(), "100000"),
-                _ => bail!("unknown volume option {option:?}; the options are size and inodes"),
+                "access" => {
+                    settings.is_single = value == "single";
+                    ensure!(
+                        settings.is_single || value == "shared",
+                        "access={value} is invalid; give single or shared"
+                    );
+                    continue;
+                }
+                "uid" | "gid" | "mode" => {
+                    settings.permissions.insert(option.clone(), value.clone());
+                    continue;
+                }
+                _ => bail!(
+                    "unknown volume option {option:?}; the options are access, size, inodes, uid, gid and mode"
+                ),
             };
             *limit = Some(number.filter(|number| *number > 0).with_context(|| {
                 format!(
@@ -71,7 +93,8 @@ impl Request {
                 )
             })?);
         }
-        Ok((limits != QuotaRequest::default()).then_some(limits))
+        settings.limits = (limits != QuotaRequest::default()).then_some(limits);
+        Ok(settings)
     }
 }
 
@@ -82,7 +105,9 @@ mod tests {
     use super::*;
 
     fn parse(name: &str, options: Value) -> anyhow::Result<Option<QuotaRequest>> {
-        Request::parse(json!({"Name": name, "Opts": options}).to_string().as_bytes())?.limits()
+        Request::parse(json!({"Name": name, "Opts": options}).to_string().as_bytes())?
+            .settings()
+            .map(|settings| settings.limits)
     }
 
     #[test]
@@ -110,7 +135,13 @@ mod tests {
             .unwrap()
             .unwrap();
         assert_eq!((limits.bytes, limits.inodes), (Some(10_000_000_000), Some(7)));
-        for (option, value) in [("size", "0"), ("size", "big"), ("inodes", "-1"), ("sise", "1G")] {
+        for (option, value) in [
+            ("size", "0"),
+            ("size", "big"),
+            ("inodes", "-1"),
+            ("sise", "1G"),
+            ("access", "one"),
+        ] {
             assert!(parse("a", json!({option: value})).is_err(), "{option}={value}");
         }
     }

@@ -167,11 +167,57 @@ fn volumes_exist_during_an_outage() {
     run(
         a,
         "call Get data; call Get foreign; call Path data; fails admin-token call Get removed; fails admin-token call Mount foreign
-        call Mount data one; grep -q $data /proc/mounts; call Unmount data one; test ! -e $data",
+        fails 'starts once it is back' call Mount data one; grep data /var/lib/quorumfs-volumes/.deferred/.known.json
+        call Unmount data one; test ! -e $data",
     );
     assert_eq!(
         run(a, "call List | grep -oE 'data|foreign|removed'"),
         "data\nforeign\n"
+    );
+}
+
+#[test]
+fn single_volume_has_one_worker() {
+    let sandbox = Sandbox::light("volumes-single");
+    let program = binary("quorumfs");
+    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
+    start_node(&sandbox, a);
+    for machine in [a, b] {
+        machine.run_checked(ISOLATE);
+        start_plugin(&sandbox, machine);
+    }
+    run(
+        a,
+        r#"call Create data '' '"access": "single", "uid": "7", "mode": "750"'
+        call Mount data one; test $(stat -c %u:%a $data) = 7:750; call Unmount data one"#,
+    );
+    run(b, r#"call Mount data one; call Get data | grep '"holder":"b"'"#);
+    run(
+        a,
+        r#"fails 'held by b' call Mount data one
+        $({ call Mount data one || true; } | cut -s -d '`' -f 2); call Mount data one"#,
+    );
+    run(
+        b,
+        "if echo late >$data/late && sync $data/late; then false; fi; fails 'held by a' call Mount data two",
+    );
+    // The option follows a rename.
+    run(
+        a,
+        r#"test ! -e $data/late
+        curl -sSf --noproxy '*' -X MOVE -H "Authorization: Bearer $(cat $QUORUMFS_TOKEN_FILE)" -H 'Destination: /dav/volumes/db/' \
+            http://$QUORUMFS_NODE/dav/volumes/data/"#,
+    );
+    run(b, "fails 'held by a' call Mount db one");
+
+    // Asking for a volume protects it, but does not permit deleting it.
+    run(a, "call Create asked");
+    run(b, "call Get asked");
+    run(a, "fails 'kept for b' call Remove asked");
+    run(
+        b,
+        "fails 'files are kept' call Remove asked
+        kill $(cat plugin.pid); flock /run/quorumfs-volumes true; test ! -e /run/docker/plugins/quorumfs.sock",
     );
 }
 

@@ -1,20 +1,29 @@
 //! The volumes of Docker and Podman in a cluster: the subdirectories of one directory.
 //!
-//! Invariants: a volume never appears without its quota, and every step can be repeated after a failure. The
-//! token of a deleted directory neither protects a later volume of the same name, nor permits deleting it.
+//! Invariants: a volume never appears without its options, and every step can be repeated after a failure.
+//! The token of a deleted directory neither protects a later volume of the same name, nor permits deleting
+//! it. A machine that has only asked for a volume protects it, but may not delete it.
 
 use std::path::Path;
 
-use anyhow::{bail, ensure};
+use anyhow::{anyhow, bail, ensure};
 use quorumfs_api::access::TokenView;
-use quorumfs_api::files::{FileEntry, QuotaRequest};
-use quorumfs_api::machines::VOLUME_TOKEN;
+use quorumfs_api::files::FileEntry;
+use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
 use quorumfs_api_client::{encoded, files};
 use quorumfs_runtime::mount_string::MountString;
+use serde_json::{Value, json};
 
 use super::known::Names;
+use super::single::{Single, name_mark};
 use crate::cluster::{Cluster, SESSION_TIMEOUT, host_name, retry, unless};
-use crate::request::VolumeName;
+use crate::csi::checks::Parameters;
+use crate::csi::drafts::Drafts;
+use crate::request::{Settings, VolumeName};
+
+/// Ends the name of a token that only keeps other machines from deleting a volume.
+const INTEREST: &str = " for later use";
+const DEFAULT_MODE: u32 = 0o755;
 
 pub struct Catalog {
     pub cluster: Cluster,
@@ -49,14 +58,42 @@ impl Catalog {
         self.cluster.exists(&self.path(name))
     }
 
-    /// Creates a volume, or accepts an existing one unless it contradicts `limits`.
-    pub fn create(&self, name: &VolumeName, limits: Option<QuotaRequest>) -> anyhow::Result<()> {
+    /// Returns the volume if it has `access=single`.
+    pub fn single(&self, name: &VolumeName) -> anyhow::Result<Option<Single<'_>>> {
+        let single = Single::at(&self.cluster, &self.path(name))?;
+        Ok(single.is_marked()?.then_some(single))
+    }
+
+    /// Returns the options that are in force, and the holder.
+    pub fn status(&self, name: &VolumeName) -> anyhow::Result<Value> {
+        let (path, single) = (self.path(name), self.single(name)?);
+        let limits = self.cluster.limits(&path)?.unwrap_or_default();
+        let mut entries = files::entries(
+            &self.cluster.node,
+            format!("recursive=false&prefix={}", encoded(&path)),
+        );
+        let entry: Option<FileEntry> = entries.next().transpose()?;
+        let entry = entry.as_ref();
+        Ok(json!({
+            "access": if single.is_some() { "single" } else { "shared" },
+            "holder": single.map(|single| single.holder()).transpose()?,
+            "size": limits.bytes,
+            "inodes": limits.inodes,
+            "uid": entry.map(|entry| entry.uid),
+            "gid": entry.map(|entry| entry.gid),
+            "mode": entry.map(|entry| &entry.mode),
+        }))
+    }
+
+    /// Creates a volume, or accepts an existing one unless it contradicts `settings`.
+    pub fn create(&self, name: &VolumeName, settings: &Settings, drafts: &Drafts) -> anyhow::Result<()> {
+        let limits = settings.limits;
         let path = self.path(name);
         // Create nothing with a credential that could not mount it.
         self.cluster.tokens()?;
         // Another machine may create the same volume concurrently.
         if !self.exists(name)?
-            && let Err(error) = self.make_directory(&path, limits)
+            && let Err(error) = self.make_directory(&path, settings, drafts)
             && !self.exists(name)?
         {
             return Err(error);
@@ -65,16 +102,33 @@ impl Catalog {
             limits.is_none() || limits == self.cluster.limits(&path)?,
             "the volume {name} already exists with other limits; omit the options, or run `quorumfs quota set {path}`"
         );
+        ensure!(
+            !settings.is_single || self.single(name)?.is_some(),
+            "the volume {name} already exists, and is shared; omit the option, or choose another name"
+        );
         Ok(())
     }
 
     /// Prepares the directory under a name that no volume can have, and then moves it to `path`.
-    fn make_directory(&self, path: &str, limits: Option<QuotaRequest>) -> anyhow::Result<()> {
+    fn make_directory(&self, path: &str, settings: &Settings, drafts: &Drafts) -> anyhow::Result<()> {
+        let mut permissions =
+            Parameters::of(&settings.permissions).map_err(|status| anyhow!("{}", status.message()))?;
+        permissions.mode.get_or_insert(DEFAULT_MODE);
         let draft = format!("{}/.new-{:016x}", self.directory, rand::random::<u64>());
         let make = || {
             self.cluster.make_directories(&draft)?;
-            if let Some(limits) = limits {
+            if !settings.permissions.is_empty() {
+                drafts
+                    .begin(&self.cluster, None)?
+                    .set_permissions_at(&draft, Some(permissions))?;
+            }
+            if let Some(limits) = settings.limits {
                 self.cluster.set_limits(&draft, limits)?;
+            }
+            if settings.is_single {
+                Single::at(&self.cluster, &draft)?.mark(path)?;
+            } else if self.cluster.exists(&name_mark(path))? {
+                self.cluster.remove_tree(&name_mark(path))?;
             }
             self.cluster.rename(&draft, path)
         };
@@ -88,12 +142,21 @@ impl Catalog {
         name: &VolumeName,
         store: impl FnOnce(&MountString) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let path = self.path(name);
-        ensure!(
-            self.exists(name)?,
-            "no such volume: the cluster has no directory /{path}"
-        );
-        self.cluster.renew_token(&own_token_name()?, &path, store)
+        self.cluster
+            .renew_token(&own_token_name()?, &self.path(name), store)
+    }
+
+    /// Keeps other machines from deleting a volume. With `may_delete`, this one may do so as its last user.
+    pub fn protect(&self, name: &VolumeName, may_delete: bool) -> anyhow::Result<()> {
+        let (path, own_name) = (self.path(name), own_token_name()?);
+        let wanted = format!("{own_name}{}", if may_delete { "" } else { INTEREST });
+        let suffices = |token: &TokenView| {
+            token.directory == path && !token.missing && [&own_name, &wanted].contains(&&token.name)
+        };
+        if !self.cluster.tokens()?.iter().any(|(token, _)| suffices(token)) {
+            self.cluster.create_token(&wanted, &path, None)?;
+        }
+        Ok(())
     }
 
     /// Gives up this machine's token for a volume that is not mounted anywhere, and deletes the files if it
@@ -103,22 +166,28 @@ impl Catalog {
     /// other machines.
     pub fn remove(&self, name: &VolumeName) -> anyhow::Result<()> {
         let (path, own_name) = (self.path(name), own_token_name()?);
+        let single = if self.exists(name)? {
+            self.single(name)?
+        } else {
+            None
+        };
+        single.iter().try_for_each(Single::release)?;
         let (exists, tokens) = retry(SESSION_TIMEOUT, || {
             // This comes first, because it commits a rename that a mount has deferred.
             let exists = self.exists(name)?;
             let mut tokens = self.cluster.tokens()?;
             tokens.retain(|(token, _)| Path::new(&token.directory).starts_with(&path));
             for (token, is_used) in tokens.iter().filter(|(token, _)| !token.missing) {
-                let Some(host) = token.name.strip_prefix(VOLUME_TOKEN) else {
-                    bail!(
-                        "the mount token {:?} gives access to the volume {name}; run `quorumfs token revoke {}` first",
-                        token.name,
-                        token.id
-                    );
-                };
+                ensure!(
+                    token.name.starts_with(VOLUME_TOKEN),
+                    "the mount token {:?} gives access to the volume {name}; run `quorumfs token revoke {}` first",
+                    token.name,
+                    token.id
+                );
                 ensure!(
                     !is_used,
-                    "the volume {name} is in use on {host}; stop its containers there first"
+                    "the volume {name} is in use on {}; stop its containers there first",
+                    named_after(&token.name)
                 );
             }
             Ok((exists, tokens))
@@ -134,32 +203,39 @@ impl Catalog {
             );
             return revoke(&tokens);
         }
-        let (own, others): (Vec<TokenView>, Vec<TokenView>) =
-            tokens.into_iter().partition(|token| token.name == own_name);
+        let (own, others): (Vec<TokenView>, Vec<TokenView>) = tokens
+            .into_iter()
+            .partition(|token| token.name.trim_end_matches(INTEREST) == own_name);
         if let Some(other) = others.iter().find(|token| !token.missing) {
             revoke(&own)?;
             bail!(
                 "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {path}`",
-                other.name.trim_start_matches(VOLUME_TOKEN)
+                named_after(&other.name)
             );
         }
-        ensure!(
-            own.iter().any(|token| !token.missing && token.directory == path),
-            "this machine has no token for the volume {name}, so its files are kept; to delete them, run `quorumfs rm -r {path}`"
-        );
+        if !own
+            .iter()
+            .any(|token| !token.missing && token.directory == path && token.name == own_name)
+        {
+            revoke(&Vec::from_iter(
+                own.into_iter().filter(|token| token.name != own_name),
+            ))?;
+            bail!(
+                "this machine has no token for the volume {name} that permits deleting it, so its files are kept; to delete them, run `quorumfs rm -r {path}`"
+            );
+        }
         // The token goes last, so that an interrupted removal can be repeated.
         self.cluster.remove_tree(&path)?;
+        single.iter().try_for_each(Single::forget)?;
         revoke(&own)
     }
 
-    /// Returns the volumes for which this machine has a token.
-    pub fn used_here(&self) -> anyhow::Result<Names> {
-        let (own_name, parent) = (own_token_name()?, format!("{}/", self.directory));
-        let tokens = self.cluster.tokens()?.into_iter().map(|(token, _)| token);
-        let own = tokens.filter(|token| token.name == own_name && !token.missing);
-        Ok(own
-            .filter_map(|token| token.directory.strip_prefix(&parent)?.to_string().try_into().ok())
-            .collect())
+    /// Returns the name of the volume to which this machine's `token` may be the key.
+    pub fn own_volume(&self, token: &TokenView) -> Option<VolumeName> {
+        let purpose = token.name.strip_prefix(&own_token_name().ok()?)?;
+        let name = token.directory.strip_prefix(self.directory)?.strip_prefix('/')?;
+        let is_key = purpose.starts_with(" for ") && purpose != INTEREST && !token.missing;
+        name.to_string().try_into().ok().filter(|_| is_key)
     }
 
     /// Tells whether `string` still mounts the volume `name`.

@@ -1,4 +1,5 @@
-//! Remembers which volumes the cluster has, for the time when it is unavailable.
+//! Remembers which volumes the cluster has, for the time when it is unavailable. The plugin's other
+//! durable lists of names have the same form.
 //!
 //! Docker takes any error or timeout for "no such volume", and gives the container an empty local one. The
 //! plugin cannot claim all names instead: Docker queries every plugin for new local volumes too, and both
@@ -49,6 +50,15 @@ impl KnownVolumes {
 
     pub fn names(&self) -> Option<&Names> {
         self.names.as_ref()
+    }
+
+    pub fn contains(&self, name: &VolumeName) -> bool {
+        self.names().is_some_and(|names| names.contains(name))
+    }
+
+    /// Forgets a name, unless one was added since `version`.
+    pub fn forget(&mut self, version: u64, name: &VolumeName) {
+        self.update(version, |names| names.retain(|other| other != name));
     }
 
     /// Returns the value to pass to [`KnownVolumes::update`] with the response to a query that begins now.

@@ -1,4 +1,5 @@
 //! Restarts the containers that hold a dead or replaced mount, which an engine still counts as running.
+//! Also starts those whose start has failed during an outage.
 //!
 //! Invariants:
 //! - A slow mount restarts nothing, nor does a revoked one that is still in place. Containers without a
@@ -24,6 +25,9 @@ use crate::binds::namespace_of;
 use crate::host::Host;
 use crate::request::VolumeName;
 
+/// The error of a start during an outage. Docker keeps it in the container's state.
+pub const DEFERRED: &str =
+    "the QuorumFS cluster is unavailable; a container with a restart policy starts once it is back";
 /// No volume can have this name.
 const FILE: &str = ".restarts.json";
 /// The pause before the next restart for a volume. It doubles with each, until the volume has worked for
@@ -148,7 +152,43 @@ impl Restarts {
     }
 }
 
+/// Starts the containers that could not get the volume during an outage. A failure is not repeated, so that a
+/// worker does not lie in wait for a volume that has moved. An engine that is down starts them itself.
+pub fn start_deferred(name: &VolumeName) {
+    for engine in [Engine::Docker, Engine::Podman] {
+        if programs::find(&engine.to_string()).is_none() {
+            continue;
+        }
+        let listed = engine.run(&[
+            "ps",
+            "--all",
+            "--quiet",
+            "--no-trunc",
+            "--filter",
+            &format!("volume={name}"),
+        ]);
+        let listed = listed.inspect_err(|error| complain!("{error:#}"));
+        for id in listed.unwrap_or_default().split_whitespace() {
+            if let Err(error) = engine.start_if_deferred(id) {
+                complain!("cannot start the container {id} after the outage: {error:#}");
+            }
+        }
+    }
+}
+
 impl Engine {
+    fn start_if_deferred(self, id: &str) -> anyhow::Result<()> {
+        let format = "{{.State.Running}} {{.HostConfig.RestartPolicy.Name}} {{.State.Error}}";
+        let facts = self.run(&["inspect", "--format", format, id])?;
+        let is_deferred = match Vec::from_iter(facts.trim().splitn(3, ' '))[..] {
+            ["false", policy, error] => !matches!(policy, "" | "no") && error.contains(DEFERRED),
+            // Older versions of Podman keep no error. They start all these containers at boot.
+            ["false", "always"] => self == Engine::Podman,
+            _ => false,
+        };
+        if is_deferred { self.start(id) } else { Ok(()) }
+    }
+
     fn run(self, arguments: &[&str]) -> anyhow::Result<String> {
         self.run_as(Command::new(self.to_string()), arguments)
     }

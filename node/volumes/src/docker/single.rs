@@ -1,0 +1,139 @@
+//! Gives a volume with `access=single` to one worker at a time, with the record and the fence of CSI.
+//!
+//! Two empty directories mark such a volume. The one for its name outlasts a restore, and the one for its
+//! inode a rename. Each mount repairs the other.
+//!
+//! Invariant: a worker creates its token before its record, and mounts only if the record is then its own. A
+//! record without a token thus protects nothing, so revoking the holder's token frees the volume.
+
+use anyhow::{Context as _, bail};
+use quorumfs_api::access::TokenView;
+use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
+use quorumfs_api_client::files::ATTACHMENTS;
+use quorumfs_local::output::complain;
+use quorumfs_runtime::mount_string::MountString;
+
+use crate::cluster::{Cluster, host_name};
+use crate::csi::attachments::{Attachment, token_name};
+use crate::csi::drafts::Drafts;
+use crate::csi::ids::{Handle, VolumeId};
+use crate::csi::store::inode_of;
+
+/// A directory as a volume for one worker.
+pub struct Single<'a> {
+    cluster: &'a Cluster,
+    path: String,
+    id: VolumeId,
+}
+
+/// Returns the mark for the name of the volume at `path`.
+pub fn name_mark(path: &str) -> String {
+    let (parent, name) = path.rsplit_once('/').unwrap_or_default();
+    format!("{parent}/.single/{name}")
+}
+
+impl<'a> Single<'a> {
+    /// Does not check the marks.
+    pub fn at(cluster: &'a Cluster, path: &str) -> anyhow::Result<Single<'a>> {
+        let inode = inode_of(cluster, path)?
+            .with_context(|| format!("no such volume: the cluster has no directory /{path}"))?;
+        let name = String::from("docker").try_into().map_err(anyhow::Error::msg)?;
+        Ok(Single {
+            cluster,
+            path: path.into(),
+            id: VolumeId::Dynamic(Handle { name, inode }),
+        })
+    }
+
+    fn inode_mark(&self) -> String {
+        format!("{ATTACHMENTS}/.single-{}", self.id.key())
+    }
+
+    fn attachment(&self) -> Attachment<'_> {
+        Attachment {
+            cluster: self.cluster,
+            id: &self.id,
+        }
+    }
+
+    pub fn is_marked(&self) -> anyhow::Result<bool> {
+        Ok(self.cluster.exists(&name_mark(&self.path))? || self.cluster.exists(&self.inode_mark())?)
+    }
+
+    /// Marks the directory, which is or will be at `path`.
+    pub fn mark(&self, path: &str) -> anyhow::Result<()> {
+        self.cluster.make_directories(&self.inode_mark())?;
+        self.cluster.make_directories(&name_mark(path))
+    }
+
+    pub fn holder(&self) -> anyhow::Result<Option<String>> {
+        self.attachment().holder()
+    }
+
+    pub fn own_token_name(&self) -> anyhow::Result<String> {
+        Ok(token_name(&self.id, &host_name()?))
+    }
+
+    /// Makes this worker the holder, and returns the string for its next mount. It must have no live one.
+    pub fn take(&self, drafts: &Drafts) -> anyhow::Result<MountString> {
+        let worker = host_name()?;
+        if let Some(holder) = self.holder()? {
+            let name = token_name(&self.id, &holder);
+            let mut tokens = self.cluster.tokens()?.into_iter();
+            if let Some((token, _)) = tokens.find(|(token, _)| holder != worker && token.name == name) {
+                bail!(
+                    "it is held by {holder}, and only one worker may have it; stop its containers there. If {holder} is \
+                     unreachable, run `quorumfs token revoke {}` on a node, which ends its writes, and start again",
+                    token.id
+                );
+            }
+            if holder != worker {
+                self.attachment().detach(Some(&holder))?;
+            }
+        }
+        // This finishes an interrupted release, which would revoke the new token.
+        self.attachment().attach(&worker, None)?;
+        self.mark(&self.path)?;
+        let created = self
+            .cluster
+            .create_token(&self.own_token_name()?, &self.path, None)?;
+        // The locks of a mount from before a crash end with its token.
+        self.cluster
+            .revoke_where(|token, _| token.name == created.view.name && token.id != created.view.id)?;
+        if let Err(error) = self.attachment().attach(&worker, Some(drafts)) {
+            self.cluster.revoke(&created.view)?;
+            return Err(error);
+        }
+        self.fence_intruders(&self.cluster.tokens()?)?;
+        Ok(MountString::decode(&created.token)?)
+    }
+
+    /// Ends the mounts of older plugins, which take every volume for a shared one.
+    pub fn fence_intruders(&self, tokens: &[(TokenView, bool)]) -> anyhow::Result<()> {
+        for (token, is_used) in tokens {
+            let host = named_after(&token.name);
+            if *is_used
+                && !token.missing
+                && token.directory == self.path
+                && token.name.strip_prefix(VOLUME_TOKEN) == Some(host)
+            {
+                complain!(
+                    "ending the mount of /{} on {host}, which ignores access=single; upgrade that worker",
+                    self.path
+                );
+                self.cluster.revoke(token)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn release(&self) -> anyhow::Result<()> {
+        self.attachment().detach(Some(&host_name()?))
+    }
+
+    /// Removes what belongs to the inode, after its directory was deleted.
+    pub fn forget(&self) -> anyhow::Result<()> {
+        self.attachment().detach(None)?;
+        self.cluster.remove_tree(&self.inode_mark())
+    }
+}
