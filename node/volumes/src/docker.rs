@@ -398,6 +398,14 @@ impl Plugin {
                 catalog.protect(name, true)?;
                 self.host.store(name, &single.take(&self.drafts)?)?;
             } else {
+                // A valid token is kept, so that a start changes nothing in a cluster that may be full.
+                if let (Standing::Valid, Some(string)) = (standing, self.host.mount_string(name)) {
+                    self.host
+                        .store(name, &catalog.cluster.directions()?.apply(&string))?;
+                    if self.host.mount(name, "defaults").is_ok() {
+                        return Ok(());
+                    }
+                }
                 catalog.renew_token(name, |string| self.host.store(name, string))?;
             }
             self.known.lock().add(name);

@@ -24,7 +24,7 @@ fn absent_worker_follows_a_rotation() {
         b,
         &format!(
             "{CALL}; call Create data; call Mount data one; echo kept >{FILE}; call Unmount data one
-            cp {KEY} old-key; ip link set eth0 down; call Mount data one"
+            cp {KEY} old-key; call Mount data one; ip link set eth0 down"
         ),
     );
     let said = run(a, "quorumfs tls rotate --yes 2>&1");
