@@ -31,7 +31,7 @@ for library in $(ldd bin/busybox 2>/dev/null | grep -o '/[^ ]*'); do cp --parent
 chroot . /bin/busybox --install -s /bin; tar -cf ../image.tar ."""
 FAULTS = ("power cut", "cut link", "shutdown")
 ADD_POSTGRES = """
-cd /tmp/image; mkdir -p etc usr/bin; mkdir -m 1777 tmp; echo postgres:x:999:999::/:/bin/sh >etc/passwd
+cd /tmp/image; mkdir -p etc usr/bin; mkdir -m 1777 tmp; install -d -m 700 -o 999 data; echo postgres:x:999:999::/:/bin/sh >etc/passwd
 version=$(ls /usr/lib/postgresql | tail -n 1)
 for program in /usr/lib/postgresql/$version/bin/{postgres,initdb,psql}; do
   cp --parents -L $program $(ldd $program | grep -o '/[^ ]*') .; ln -s $program bin
@@ -172,7 +172,8 @@ class Containers:
         assert not insert(old, "on the old worker"), "two servers are running"
         assert insert(new, "beside the old worker")
         if fault == "cut link":
-            old.wait_for(f"{self.engine} stop db")
+            # Podman reports an error, because it first tries to restart the container.
+            old.wait_for(f"{self.engine} stop db || test -z \"$({self.engine} ps --quiet)\"")
         lost = self.confirmed - set(new.run(self.sql("select name from rows")).splitlines())
         assert not lost, f"confirmed rows are lost: {lost}"
 
