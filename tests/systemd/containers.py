@@ -136,7 +136,9 @@ class Containers:
             worker.run(f"{self.engine} volume create --driver quorumfs -o access=single -o uid=999 -o mode=700 pg")
         self.one.run(f"{self.engine} run -d {DATABASE}")
         self.one.wait_for(self.sql("create table rows(name text)"))
-        has_started, said = self.other.attempt(f"{self.engine} run -d {DATABASE}")
+        # Without `nocopy`, Docker needs the volume to create a container.
+        self.other.run(f"{self.engine} create {DATABASE.replace('pg:/data', 'pg:/data:nocopy') if self.engine == 'docker' else DATABASE}")
+        has_started, said = self.other.attempt(f"{self.engine} start db")
         assert not has_started and "held by w1" in said, said
 
     def move_database(self, number: int, fault: str) -> None:
