@@ -48,6 +48,7 @@ mod compatibility {
 /// The volume plugin and the CSI driver.
 mod containers {
     mod csi;
+    mod histories;
     mod volumes;
     mod workers;
 }
