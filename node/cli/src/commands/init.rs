@@ -55,7 +55,7 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
     let (named, mut guests) = sort_hosts(wanted)?;
     let had_settings = local.address().is_some();
     let exists = local.data.identity()?.cluster.is_some() || local.file.generated.contains_key("join");
-    let is_new = !(exists && had_settings) && !has_had_cluster(&local)?;
+    let is_new = !((exists && had_settings) || has_had_cluster(&local)?);
     if exists && let Some(address) = local.address() {
         ensure!(
             Path::new(CA_DIRECTORY).exists(),

@@ -77,19 +77,8 @@ impl<'a> Single<'a> {
     /// Makes this worker the holder, and returns the string for its next mount. It must have no live one.
     pub fn take(&self, drafts: &Drafts) -> anyhow::Result<MountString> {
         let worker = host_name()?;
-        if let Some(holder) = self.holder()? {
-            let name = token_name(&self.id, &holder);
-            let mut tokens = self.cluster.tokens()?.into_iter();
-            if let Some((token, _)) = tokens.find(|(token, _)| holder != worker && token.name == name) {
-                bail!(
-                    "it is held by {holder}, and only one worker may have it; stop its containers there. If {holder} is \
-                     unreachable, run `quorumfs token revoke {}` on a node, which ends its writes, and start again",
-                    token.id
-                );
-            }
-            if holder != worker {
-                self.attachment().detach(Some(&holder))?;
-            }
+        if let Some(gone) = self.former_holder(&worker)? {
+            self.attachment().detach(Some(&gone))?;
         }
         // This finishes an interrupted release, which would revoke the new token.
         self.attachment().attach(&worker, None)?;
@@ -102,10 +91,33 @@ impl<'a> Single<'a> {
             .revoke_where(|token, _| token.name == created.view.name && token.id != created.view.id)?;
         if let Err(error) = self.attachment().attach(&worker, Some(drafts)) {
             self.cluster.revoke(&created.view)?;
+            // Another worker may have been faster.
+            self.former_holder(&worker)?;
             return Err(error);
         }
         self.fence_intruders(&self.cluster.tokens()?)?;
         Ok(MountString::decode(&created.token)?)
+    }
+
+    /// Returns the other worker that has the record, but no token any more. Fails if it still has one.
+    fn former_holder(&self, worker: &str) -> anyhow::Result<Option<String>> {
+        let Some(holder) = self.holder()?.filter(|holder| holder != worker) else {
+            return Ok(None);
+        };
+        let name = token_name(&self.id, &holder);
+        if let Some((token, _)) = self
+            .cluster
+            .tokens()?
+            .iter()
+            .find(|(token, _)| token.name == name)
+        {
+            bail!(
+                "it is held by {holder}, and only one worker may have it; stop its containers there. If {holder} is \
+                 unreachable, run `quorumfs token revoke {}` on a node, which ends its writes, and start again",
+                token.id
+            );
+        }
+        Ok(Some(holder))
     }
 
     /// Ends the mounts of older plugins, which take every volume for a shared one.
