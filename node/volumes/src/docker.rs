@@ -8,6 +8,7 @@
 //!   containers. Engines do not repeat a failed start, so the plugin does that later (`restarts`).
 //! - A volume is unmounted without the cluster, because an engine does not repeat an unmount either.
 
+mod caller;
 mod catalog;
 mod known;
 pub mod restarts;
@@ -18,14 +19,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use axum::body::Bytes;
-use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::extract::connect_info::IntoMakeServiceWithConnectInfo;
+use axum::extract::{ConnectInfo, State};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use parking_lot::Mutex;
 use quorumfs_local::output::complain;
 use serde_json::{Value, json};
 
-use self::catalog::{Catalog, Standing};
+use self::caller::Caller;
+use self::catalog::{Catalog, Standing, static_suffix};
 use self::known::{KnownVolumes, Names};
 use self::restarts::DEFERRED;
 use super::cluster::QUORUM_TIMEOUT;
@@ -54,8 +57,6 @@ pub struct Plugin {
     unanswered: Mutex<Names>,
     /// The volumes that an engine has asked for, and that this machine does not protect yet.
     asked: Mutex<Names>,
-    /// The volumes that `podman volume reload` has found. Podman asks for each whenever it lists them.
-    reloaded: Mutex<KnownVolumes>,
     /// The volumes whose containers could not start during an outage.
     deferred: Mutex<KnownVolumes>,
     drafts: Arc<Drafts>,
@@ -63,14 +64,12 @@ pub struct Plugin {
 
 async fn respond(
     State(plugin): State<Arc<Plugin>>,
+    ConnectInfo(caller): ConnectInfo<Caller>,
     uri: Uri,
-    headers: HeaderMap,
     body: Bytes,
 ) -> impl IntoResponse {
-    // Docker always sends this header.
-    let is_podman = !headers.contains_key(header::ACCEPT);
     // A blocking task runs to its end even if the engine stops waiting.
-    let result = tokio::task::spawn_blocking(move || plugin.call(uri.path(), &body, is_podman)).await;
+    let result = tokio::task::spawn_blocking(move || plugin.call(uri.path(), &body, caller)).await;
     let (status, body) = match result.unwrap_or_else(|panic| Err(panic.into())) {
         Ok(body) => (StatusCode::OK, body),
         // Podman ignores `Err` in a response with the status 200.
@@ -97,7 +96,6 @@ impl Plugin {
         };
         Arc::new(Plugin {
             known: list(""),
-            reloaded: list(".reloaded"),
             deferred: list(".deferred"),
             drafts,
             contact,
@@ -109,8 +107,11 @@ impl Plugin {
         })
     }
 
-    pub fn router(self: Arc<Self>) -> axum::Router {
-        axum::Router::new().fallback(respond).with_state(self)
+    pub fn router(self: Arc<Self>) -> IntoMakeServiceWithConnectInfo<axum::Router, Caller> {
+        axum::Router::new()
+            .fallback(respond)
+            .with_state(self)
+            .into_make_service_with_connect_info()
     }
 
     /// Brings up to date what this machine needs during an outage, also for the volumes of `csi_host`.
@@ -140,10 +141,14 @@ impl Plugin {
             if let Some(name) = catalog.own_volume(token)
                 && let Some(_turn) = self.host.turns.of(&name).try_lock()
                 && let Some(single) = catalog.single(&name)?
-                && single.own_token_name()? == token.name
             {
-                // After a rename, the mount has another name.
-                if *is_used || self.host.mounted(&name)?.is_some() {
+                if single.own_token_name()? != token.name {
+                    // A restore revives the token that the deleted directory had.
+                    if !is_used && !token.name.ends_with(&static_suffix(&token.directory)) {
+                        catalog.cluster.revoke(token)?;
+                    }
+                } else if *is_used || self.host.mounted(&name)?.is_some() {
+                    // After a rename, the mount has another name.
                     single.fence_intruders(&tokens)?;
                 } else {
                     single.release()?;
@@ -187,12 +192,12 @@ impl Plugin {
         }
     }
 
-    fn call(self: &Arc<Self>, method: &str, body: &[u8], is_podman: bool) -> anyhow::Result<Value> {
+    fn call(self: &Arc<Self>, method: &str, body: &[u8], caller: Caller) -> anyhow::Result<Value> {
         let change = match method {
             "/Plugin.Activate" => return Ok(json!({"Implements": ["VolumeDriver"]})),
             "/VolumeDriver.Capabilities" => return Ok(json!({"Capabilities": {"Scope": "global"}})),
-            "/VolumeDriver.List" => return self.list(is_podman),
-            "/VolumeDriver.Get" => return self.get(&Request::parse(body)?.name, is_podman),
+            "/VolumeDriver.List" => return self.list(),
+            "/VolumeDriver.Get" => return self.get(&Request::parse(body)?.name, caller),
             "/VolumeDriver.Path" => return self.describe(&Request::parse(body)?.name),
             "/VolumeDriver.Create" => Plugin::create,
             "/VolumeDriver.Remove" => Plugin::remove,
@@ -287,22 +292,17 @@ impl Plugin {
         Ok(json!({"Name": name, "Mountpoint": path.to_string_lossy()}))
     }
 
-    fn list(self: &Arc<Self>, is_podman: bool) -> anyhow::Result<Value> {
+    fn list(self: &Arc<Self>) -> anyhow::Result<Value> {
         let known = self.known.lock().names().cloned();
         let names = match known {
             Some(known) => self.query(Duration::ZERO, Plugin::fetch_names).unwrap_or(known),
             None => self.query(QUORUM_TIMEOUT, Plugin::fetch_names)?,
         };
-        if is_podman {
-            let mut reloaded = self.reloaded.lock();
-            let version = reloaded.version();
-            reloaded.update(version, |reloaded| reloaded.clone_from(&names));
-        }
         let volumes: anyhow::Result<Vec<Value>> = names.iter().map(|name| self.describe(name)).collect();
         Ok(json!({"Volumes": volumes?}))
     }
 
-    fn get(self: &Arc<Self>, name: &VolumeName, is_podman: bool) -> anyhow::Result<Value> {
+    fn get(self: &Arc<Self>, name: &VolumeName, caller: Caller) -> anyhow::Result<Value> {
         let is_known = self.known.lock().contains(name);
         let wanted = name.clone();
         let fetch = move |plugin: &Plugin, catalog: &Catalog| plugin.fetch_existence(catalog, &wanted);
@@ -325,7 +325,7 @@ impl Plugin {
             self.directory
         );
         // An engine sends no Create for a volume that exists.
-        if !(is_podman && self.reloaded.lock().contains(name)) {
+        if !caller.is_listing {
             self.asked.lock().insert(name.clone());
         }
         let (mut volume, wanted) = (self.describe(name)?, name.clone());
@@ -362,8 +362,6 @@ impl Plugin {
         let version = self.known.lock().version();
         self.catalog(QUORUM_TIMEOUT)?.remove(name)?;
         self.known.lock().forget(version, name);
-        let version = self.reloaded.lock().version();
-        self.reloaded.lock().forget(version, name);
         self.host.forget(name)
     }
 

@@ -99,7 +99,9 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     // Both the mount and its two users survive the plugin.
     run(
         b,
-        "podman volume reload | grep data
+        "is_pinned() { quorumfs token list | grep 'volume on b for later'; }
+        podman volume reload | grep data; podman volume ls; if is_pinned; then false; fi
+        podman volume inspect data; is_pinned
         call Mount data one; call Mount data two
         grep first $data/.snapshots/early/file
         exec 3>>$data/file
@@ -125,7 +127,10 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
         call Unmount data two; test ! -e $data",
     );
     assert_eq!(run(a, "quorumfs get volumes/data/file"), "first\nsecond\nthird\n");
-    assert_eq!(run(a, "quorumfs token list | grep -c 'volume on'"), "2\n");
+    assert_eq!(
+        run(a, "quorumfs token list | grep 'volume on' | grep -vc later"),
+        "2\n"
+    );
 
     // Only the last machine that has used a volume deletes it.
     run(
@@ -210,6 +215,17 @@ fn single_volume_has_one_worker() {
     );
     run(b, "fails 'held by a' call Mount db one");
 
+    // A holder that is still running does not take the volume back by itself.
+    run(a, r#"call Create moved '' '"access": "single"'"#);
+    run(
+        a,
+        "call Mount moved one
+        quorumfs token revoke $(quorumfs token list | awk '/volumes\\/moved/ && /for CSI/ {print $1}')
+        while stat -f /run/quorumfs-volumes/moved/mount; do sleep 0.1; done
+        fails 'was revoked' call Mount moved two",
+    );
+    run(b, "call Mount moved one");
+
     // Asking for a volume protects it, but does not permit deleting it.
     run(a, "call Create asked");
     run(b, "call Get asked");
@@ -219,6 +235,7 @@ fn single_volume_has_one_worker() {
         "fails 'files are kept' call Remove asked
         kill $(cat plugin.pid); flock /run/quorumfs-volumes true; test ! -e /run/docker/plugins/quorumfs.sock",
     );
+    run(a, "call Remove asked");
 }
 
 #[test]

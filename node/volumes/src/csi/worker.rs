@@ -289,11 +289,13 @@ impl Worker {
             Some(Condition::Silent) => (Vec::new(), Some("the volume is waiting for the cluster".into())),
             Some(broken) => (
                 Vec::new(),
-                Some(format!("the volume has failed, because {broken}; delete the pod")),
+                Some(format!(
+                    "the volume has failed, because {broken}; restart its containers, or delete the pod"
+                )),
             ),
             None => (
                 Vec::new(),
-                Some("the volume's mount has ended or was replaced; delete the pod".into()),
+                Some("the volume's mount has ended or was replaced; restart its containers".into()),
             ),
         };
         Ok(VolumeStats {

@@ -17,8 +17,10 @@ use serde_json::{Value, json};
 use super::known::Names;
 use super::single::{Single, name_mark};
 use crate::cluster::{Cluster, SESSION_TIMEOUT, host_name, retry, unless};
+use crate::csi::attachments::token_suffix;
 use crate::csi::checks::Parameters;
 use crate::csi::drafts::Drafts;
+use crate::csi::ids::VolumeId;
 use crate::request::{Settings, VolumeName};
 
 /// Ends the name of a token that only keeps other machines from deleting a volume.
@@ -67,6 +69,12 @@ impl Catalog {
     /// Returns the options that are in force, and the holder.
     pub fn status(&self, name: &VolumeName) -> anyhow::Result<Value> {
         let (path, single) = (self.path(name), self.single(name)?);
+        if let Some(single) = &single
+            && !self.cluster.exists(&name_mark(&path))?
+        {
+            // The volume has been renamed. Its next mount repeats this after a failure.
+            let _ = single.mark(&path);
+        }
         let limits = self.cluster.limits(&path)?.unwrap_or_default();
         let mut entries = files::entries(
             &self.cluster.node,
@@ -176,7 +184,10 @@ impl Catalog {
             // This comes first, because it commits a rename that a mount has deferred.
             let exists = self.exists(name)?;
             let mut tokens = self.cluster.tokens()?;
-            tokens.retain(|(token, _)| Path::new(&token.directory).starts_with(&path));
+            let of_pods = static_suffix(&path);
+            tokens.retain(|(token, _)| {
+                Path::new(&token.directory).starts_with(&path) || token.name.ends_with(&of_pods)
+            });
             for (token, is_used) in tokens.iter().filter(|(token, _)| !token.missing) {
                 ensure!(
                     token.name.starts_with(VOLUME_TOKEN),
@@ -206,7 +217,16 @@ impl Catalog {
         let (own, others): (Vec<TokenView>, Vec<TokenView>) = tokens
             .into_iter()
             .partition(|token| token.name.trim_end_matches(INTEREST) == own_name);
-        if let Some(other) = others.iter().find(|token| !token.missing) {
+        let others = Vec::from_iter(others.iter().filter(|token| !token.missing));
+        if let Some(other) = others.first() {
+            // Some machine must remain that may delete the files.
+            let is_last_user = own.iter().any(|token| token.name == own_name)
+                && others.iter().all(|token| token.name.ends_with(INTEREST));
+            ensure!(
+                !is_last_user,
+                "the files of the volume {name} are kept for {}; remove it there and then here again, or run `quorumfs rm -r {path}`",
+                named_after(&other.name)
+            );
             revoke(&own)?;
             bail!(
                 "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {path}`",
@@ -253,6 +273,11 @@ impl Catalog {
             },
         )
     }
+}
+
+/// Ends the name of the token of a pod that has the directory `path` as a static volume.
+pub fn static_suffix(path: &str) -> String {
+    token_suffix(&VolumeId::Static(path.into()))
 }
 
 fn own_token_name() -> anyhow::Result<String> {

@@ -21,6 +21,7 @@ use quorumfs_local::programs::{self, outside_service, run_within};
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use serde::{Deserialize, Serialize};
 
+use super::single::MOVED;
 use crate::binds::namespace_of;
 use crate::host::Host;
 use crate::request::VolumeName;
@@ -131,14 +132,22 @@ impl Restarts {
         for (engine, id) in &affected {
             engine.run(&["stop", id])?;
         }
-        replace()?;
+        if let Err(error) = replace() {
+            if has_moved(&error) {
+                self.pending.remove(name);
+                self.save()?;
+            }
+            return Err(error);
+        }
         let Some(pending) = self.pending.remove(name) else {
             return unasked.map(|()| 0);
         };
         let mut result = Ok(pending.len());
         for (engine, id) in pending {
             if let Err(error) = engine.start(&id) {
-                self.pending.entry(name.clone()).or_default().insert((engine, id));
+                if !has_moved(&error) {
+                    self.pending.entry(name.clone()).or_default().insert((engine, id));
+                }
                 result = Err(error);
             }
         }
@@ -150,6 +159,11 @@ impl Restarts {
         atomic_file::replace(&self.file, &bytes, PRIVATE, Flush::ContentsAndName)
             .or_cannot("write", &self.file)
     }
+}
+
+/// A worker must not lie in wait for a volume that another one has taken.
+fn has_moved(error: &anyhow::Error) -> bool {
+    format!("{error:#}").contains(MOVED)
 }
 
 /// Starts the containers that could not get the volume during an outage. A failure is not repeated, so that a

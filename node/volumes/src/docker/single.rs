@@ -6,7 +6,7 @@
 //! Invariant: a worker creates its token before its record, and mounts only if the record is then its own. A
 //! record without a token thus protects nothing, so revoking the holder's token frees the volume.
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, ensure};
 use quorumfs_api::access::TokenView;
 use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
 use quorumfs_api_client::files::ATTACHMENTS;
@@ -18,6 +18,9 @@ use crate::csi::attachments::{Attachment, token_name};
 use crate::csi::drafts::Drafts;
 use crate::csi::ids::{Handle, VolumeId};
 use crate::csi::store::inode_of;
+
+/// Begins the error of a start that the plugin must not repeat.
+pub const MOVED: &str = "only one worker may have this volume";
 
 /// A directory as a volume for one worker.
 pub struct Single<'a> {
@@ -77,9 +80,7 @@ impl<'a> Single<'a> {
     /// Makes this worker the holder, and returns the string for its next mount. It must have no live one.
     pub fn take(&self, drafts: &Drafts) -> anyhow::Result<MountString> {
         let worker = host_name()?;
-        if let Some(gone) = self.former_holder(&worker)? {
-            self.attachment().detach(Some(&gone))?;
-        }
+        self.free_record(&worker)?;
         // This finishes an interrupted release, which would revoke the new token.
         self.attachment().attach(&worker, None)?;
         self.mark(&self.path)?;
@@ -92,32 +93,38 @@ impl<'a> Single<'a> {
         if let Err(error) = self.attachment().attach(&worker, Some(drafts)) {
             self.cluster.revoke(&created.view)?;
             // Another worker may have been faster.
-            self.former_holder(&worker)?;
+            if self.holder()?.is_some_and(|holder| holder != worker) {
+                self.free_record(&worker)?;
+            }
             return Err(error);
         }
         self.fence_intruders(&self.cluster.tokens()?)?;
         Ok(MountString::decode(&created.token)?)
     }
 
-    /// Returns the other worker that has the record, but no token any more. Fails if it still has one.
-    fn former_holder(&self, worker: &str) -> anyhow::Result<Option<String>> {
-        let Some(holder) = self.holder()?.filter(|holder| holder != worker) else {
-            return Ok(None);
+    /// Removes a record that has no token any more. Fails if another worker holds the volume, and once if
+    /// the record was that of `worker`, whose engine would otherwise take the volume back at once.
+    fn free_record(&self, worker: &str) -> anyhow::Result<()> {
+        let Some(holder) = self.holder()? else {
+            return Ok(());
         };
         let name = token_name(&self.id, &holder);
-        if let Some((token, _)) = self
-            .cluster
-            .tokens()?
-            .iter()
-            .find(|(token, _)| token.name == name)
-        {
-            bail!(
-                "it is held by {holder}, and only one worker may have it; stop its containers there. If {holder} is \
-                 unreachable, run `quorumfs token revoke {}` on a node, which ends its writes, and start again",
-                token.id
+        let tokens = self.cluster.tokens()?;
+        let Some((token, _)) = tokens.iter().find(|(token, _)| token.name == name) else {
+            self.attachment().detach(Some(&holder))?;
+            ensure!(
+                holder != worker,
+                "{MOVED}; its token here was revoked, so start again only if it is to stay here"
             );
-        }
-        Ok(Some(holder))
+            return Ok(());
+        };
+        ensure!(
+            holder == worker,
+            "{MOVED}: it is held by {holder}; stop its containers there. If {holder} is unreachable, run \
+             `quorumfs token revoke {}` on a node, which ends its writes, and start again",
+            token.id
+        );
+        Ok(())
     }
 
     /// Ends the mounts of older plugins, which take every volume for a shared one.

@@ -47,7 +47,7 @@ def call(method, volume, **fields):
         try:
             with socket.socket(socket.AF_UNIX) as plugin:
                 plugin.connect("/run/docker/plugins/quorumfs.sock")
-                headers = f"Accept: application/vnd.docker.plugins.v1.2+json\r\nContent-Length: {len(body)}\r\n"
+                headers = f"Content-Length: {len(body)}\r\n"
                 plugin.sendall(f"POST /VolumeDriver.{method} HTTP/1.0\r\n{headers}\r\n{body}".encode())
                 reply = json.loads(plugin.makefile("rb").read().partition(b"\r\n\r\n")[2])
         except (OSError, ValueError) as error:
