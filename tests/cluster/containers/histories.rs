@@ -491,12 +491,24 @@ impl Judge<'_> {
         self.take_snapshot();
         for _ in 0..STEPS {
             self.step();
-            if self.site.broken.lock().unwrap().contains(&Rule::Recovers) {
+            if self
+                .site
+                .broken
+                .lock()
+                .expect("no thread has panicked")
+                .contains(&Rule::Recovers)
+            {
                 return self.audit();
             }
         }
         self.settle();
-        if !self.site.broken.lock().unwrap().contains(&Rule::Recovers) {
+        if !self
+            .site
+            .broken
+            .lock()
+            .expect("no thread has panicked")
+            .contains(&Rule::Recovers)
+        {
             // Whatever has happened, an orderly move takes no command.
             let holder = self.workers().find(|at| self.claims[0].has_pod(*at));
             let at = holder.map_or(0, |at| (at + 1) % self.workers().len());
@@ -561,11 +573,11 @@ fn judge(sandbox: &Sandbox, seed: u64) -> BTreeSet<Rule> {
     let mut random = Random::seeded(seed);
     let site = Site::new(sandbox, seed, 2 + random.below(3) as usize / 2);
     guarded(&site, || run_history(&site, random));
-    let broken = site.broken.lock().unwrap().clone();
+    let broken = site.broken.lock().expect("no thread has panicked").clone();
     if broken.is_empty() {
         println!("seed {seed} has passed in {:.0?}", site.began.elapsed());
     } else {
-        let history = site.history.lock().unwrap().join("\n");
+        let history = site.history.lock().expect("no thread has panicked").join("\n");
         eprintln!("--- QUORUMFS_TEST_SEED={seed} QUORUMFS_TEST_VOLUMES=1\n{history}");
     }
     site.clean_up(sandbox, seed);
@@ -583,23 +595,30 @@ fn volumes_have_one_writer_and_recover() {
     );
     let left = Mutex::new(0..count);
     let violations = Mutex::new(BTreeMap::<Rule, BTreeSet<u64>>::new());
-    while !left.lock().unwrap().is_empty() {
+    while !left.lock().expect("no thread has panicked").is_empty() {
         let (sandbox, began) = (Sandbox::heavy("volume-histories"), Instant::now());
-        let next = || (began.elapsed() < SANDBOX_TIME).then(|| left.lock().unwrap().next())?;
+        let next = || {
+            (began.elapsed() < SANDBOX_TIME).then(|| left.lock().expect("no thread has panicked").next())?
+        };
         std::thread::scope(|scope| {
             for _ in 0..PARALLEL {
                 scope.spawn(|| {
                     while let Some(seed) = next().map(|index| first.wrapping_add(index)) {
                         for rule in judge(&sandbox, seed) {
-                            violations.lock().unwrap().entry(rule).or_default().insert(seed);
+                            violations
+                                .lock()
+                                .expect("no thread has panicked")
+                                .entry(rule)
+                                .or_default()
+                                .insert(seed);
                         }
                     }
                 });
             }
         });
         // The sandbox keeps its logs only if the test fails while it exists.
-        let violations = violations.lock().unwrap();
-        let untried = left.lock().unwrap().clone().count();
+        let violations = violations.lock().expect("no thread has panicked");
+        let untried = left.lock().expect("no thread has panicked").clone().count();
         assert!(
             violations.is_empty(),
             "the seeds that break each rule: {violations:?}; {untried} are untried"

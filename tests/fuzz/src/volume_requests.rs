@@ -24,7 +24,7 @@ pub fn check(input: &[u8]) {
         Request::parse(again.as_bytes())
             .is_ok_and(|again| again.name == request.name && again.user == request.user)
     );
-    if let Ok(Some(limits)) = request.limits() {
+    if let Ok(Some(limits)) = request.settings().map(|settings| settings.limits) {
         assert!(
             limits.bytes.or(limits.inodes).is_some() && ![limits.bytes, limits.inodes].contains(&Some(0))
         );

@@ -99,7 +99,7 @@ impl<'a> Single<'a> {
             return Err(error);
         }
         self.fence_intruders(&self.cluster.tokens()?)?;
-        Ok(MountString::decode(&created.token)?)
+        MountString::decode(&created.token)
     }
 
     /// Removes a record that has no token any more. Fails if another worker holds the volume, and once if

@@ -61,7 +61,7 @@ fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
         .file("/run/quorumfs-volumes/.csi/csi.sock");
     let endpoint = Endpoint::from_shared(format!("unix://{socket}")).expect("an address");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let _pending = site.calls.read().unwrap();
+    let _pending = site.calls.read().expect("no thread has panicked");
     let result = runtime
         .expect("start a runtime")
         .block_on(async { tokio::time::timeout(HANG, send(endpoint.connect_lazy())).await });
@@ -125,7 +125,7 @@ impl Claim {
 
     /// Creates or deletes a pod. The pod of a single-node volume replaces all others.
     pub fn schedule(&self, at: usize, pod: Option<usize>) {
-        let mut slots = self.slots.lock().unwrap();
+        let mut slots = self.slots.lock().expect("no thread has panicked");
         if self.is_single {
             slots.iter_mut().for_each(|slot| slot.pod = None);
         }
@@ -133,14 +133,20 @@ impl Claim {
     }
 
     pub fn has_pod(&self, at: usize) -> bool {
-        self.slots.lock().unwrap()[at].pod.is_some()
+        self.slots.lock().expect("no thread has panicked")[at]
+            .pod
+            .is_some()
     }
 
     /// Whether the workers without a pod are done with the volume.
     pub fn is_tidy(&self) -> bool {
         let is_tidy =
             |slot: &Slot| slot.pod.is_some() || (slot.attachment == Attachment::None && !slot.is_in_use);
-        self.slots.lock().unwrap().iter().all(is_tidy)
+        self.slots
+            .lock()
+            .expect("no thread has panicked")
+            .iter()
+            .all(is_tidy)
     }
 
     pub fn run_attacher(&self, site: &Site, mut random: Random) {
@@ -150,7 +156,7 @@ impl Claim {
             if !site.workers[leader].is_linked() {
                 continue;
             }
-            let mut slots = self.slots.lock().unwrap();
+            let mut slots = self.slots.lock().expect("no thread has panicked");
             let is_free = !self.is_single || slots.iter().all(|slot| slot.attachment == Attachment::None);
             let slot = &mut slots[at];
             let may_leave = slot.pod.is_none() && !(slot.is_in_use && site.workers[at].is_linked());
@@ -187,7 +193,7 @@ impl Claim {
             match done {
                 // The response was lost.
                 Some(_) if random.below(4) == 0 => {}
-                Some(_) => self.slots.lock().unwrap()[at].attachment = after,
+                Some(_) => self.slots.lock().expect("no thread has panicked")[at].attachment = after,
                 None => std::thread::sleep(BACK_OFF),
             }
         }
@@ -242,7 +248,7 @@ impl Kubelet<'_> {
             self.published = None;
             self.is_staged &= self.random.below(2) == 0;
         }
-        let mut slots = self.claim.slots.lock().unwrap();
+        let mut slots = self.claim.slots.lock().expect("no thread has panicked");
         let slot = &mut slots[self.at];
         if worker.is_linked() {
             self.wanted = slot.pod;
@@ -262,7 +268,7 @@ impl Kubelet<'_> {
                 self.call("unstage", async |mut node| {
                     node.node_unstage_volume(request.clone()).await
                 })?;
-                self.claim.slots.lock().unwrap()[self.at].is_in_use = false;
+                self.claim.slots.lock().expect("no thread has panicked")[self.at].is_in_use = false;
                 Some(())
             }
             _ => Some(()),

@@ -63,7 +63,7 @@ pub struct Worker {
 
 impl Worker {
     pub fn machine(&self) -> RwLockReadGuard<'_, Machine> {
-        self.machine.read().unwrap()
+        self.machine.read().expect("no thread has panicked")
     }
 
     pub fn is_linked(&self) -> bool {
@@ -130,7 +130,10 @@ impl Site {
     pub fn note(&self, text: &str) {
         let seconds = self.began.elapsed().as_secs();
         let text = text.trim().replace('\n', "\n        ");
-        self.history.lock().unwrap().push(format!("{seconds:3} s {text}"));
+        self.history
+            .lock()
+            .expect("no thread has panicked")
+            .push(format!("{seconds:3} s {text}"));
     }
 
     /// Notes the outcome of a call, unless it was the same the last time.
@@ -138,7 +141,7 @@ impl Site {
         let last = self
             .outcomes
             .lock()
-            .unwrap()
+            .expect("no thread has panicked")
             .insert((at, what.into()), outcome.into());
         if last.as_deref() != Some(outcome) || (outcome == "succeeds" && !what.starts_with("publish")) {
             self.note(&format!("  {}: {what}: {outcome}", WORKERS[at]));
@@ -146,7 +149,7 @@ impl Site {
     }
 
     pub fn violate(&self, rule: Rule, text: &str) {
-        self.broken.lock().unwrap().insert(rule);
+        self.broken.lock().expect("no thread has panicked").insert(rule);
         self.note(&format!("BREAKS {rule:?}: {text}"));
     }
 
@@ -200,13 +203,21 @@ impl Site {
 
     pub fn switch_off(&self, at: usize) {
         self.workers[at].is_up.store(false, Ordering::Relaxed);
-        self.workers[at].machine.write().unwrap().switch_off();
+        self.workers[at]
+            .machine
+            .write()
+            .expect("no thread has panicked")
+            .switch_off();
     }
 
     /// Starts the plugin, and then the engine with its containers.
     pub fn switch_on(&self, at: usize) {
         let worker = &self.workers[at];
-        worker.machine.write().unwrap().switch_on();
+        worker
+            .machine
+            .write()
+            .expect("no thread has panicked")
+            .switch_on();
         self.set_cut(at, worker.is_cut.load(Ordering::Relaxed));
         boot(&worker.machine(), &programs(), WORKERS[at]);
         run(&worker.machine(), &format!("{ENGINES}; {START_PLUGIN}"));
@@ -222,7 +233,9 @@ impl Site {
             .run("tail -n 9999 /var/log/*.log ../../{plugin,engine}-* 2>&1")
             .stdout;
         // The sandbox looks for panics.
-        if !self.broken.lock().unwrap().is_empty() || memchr::memmem::find(&logs, b"panicked").is_some() {
+        if !self.broken.lock().expect("no thread has panicked").is_empty()
+            || memchr::memmem::find(&logs, b"panicked").is_some()
+        {
             fs::write(sandbox.log_path(&format!("seed-{seed}")), logs).expect("keep the logs");
         }
         for at in 0..self.workers.len() {

@@ -227,7 +227,22 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     while mounts.iter().any(|mount| !mount.authorities.contains(next)) && retry.again_blocking() {
         mounts = node.get("/mounts")?;
     }
-    let mounted = Vec::from_iter(mounts.iter().filter_map(|mount| {
+    let tokens: Vec<TokenView> = node.get("/tokens")?;
+    let machines: Vec<MachineView> = credentials::optional_list(&node, "/machines")?;
+    // A plugin passes the CA on to its volumes whenever it gets it.
+    let is_followed = |mount: &MountView| {
+        let mut workers = tokens.iter().filter(|token| follows(token, &machines));
+        mount
+            .token
+            .as_ref()
+            .is_some_and(|token| token.name.starts_with(VOLUME_TOKEN))
+            && workers.any(|token| {
+                users_of(&machines, "token", &token.id)
+                    .iter()
+                    .any(|user| user.id == mount.machine)
+            })
+    };
+    let mounted = Vec::from_iter(mounts.iter().filter(|mount| !is_followed(mount)).filter_map(|mount| {
         let remedy = match (&mount.token, mount.authorities.contains(next)) {
             _ if mount.authorities.is_empty() => "it is unreachable or needs an upgrade",
             (None, false) => "copy the ca.pem of a node to it, and renew its certificate with `quorumfs tls mount NAME --renew`",
@@ -237,8 +252,6 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
         };
         Some(format!("the mount {}: {remedy}", printable(&mount.location)))
     }));
-    let tokens: Vec<TokenView> = node.get("/tokens")?;
-    let machines: Vec<MachineView> = credentials::optional_list(&node, "/machines")?;
     // Several machines may share a token.
     let is_connected = |token: &TokenView| {
         let using = Vec::from_iter(
@@ -303,19 +316,23 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     Ok(missed)
 }
 
+/// Whether `token` is that of a worker which fetches a new CA by itself. Of several machines that share a
+/// token, only one has its contact key.
+fn follows(token: &TokenView, machines: &[MachineView]) -> bool {
+    token.has_contact_key
+        && token.name.starts_with(WORKER_TOKEN)
+        && users_of(machines, "token", &token.id).len() <= 1
+}
+
 /// Gives the volume plugins that may be unable to fetch the new CA later the time to learn it now, and
 /// returns the workers among them. `idle` has the tokens of the volumes that are not mounted.
 fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView], machines: &[MachineView]) -> Vec<String> {
-    let is_shared = |token: &TokenView| users_of(machines, "token", &token.id).len() > 1;
-    // A token that `join` has not made may be shared, and only one of its machines has the key.
     let (following, others): (Vec<_>, Vec<_>) = tokens
         .iter()
         .filter(|token| {
             token.scope == "admin" && !token.invited && !token.name.starts_with(WORKER_INVITATION)
         })
-        .partition(|token| {
-            token.has_contact_key && token.name.starts_with(WORKER_TOKEN) && !is_shared(token)
-        });
+        .partition(|token| follows(token, machines));
     let is_followed = |volume: &&TokenView| {
         (volume.created_by.last()).is_some_and(|creator| following.iter().any(|token| token.id == creator.id))
     };
