@@ -20,8 +20,6 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorumfs_flow::{Activity, Watched};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
-use quorumfs_proto::machine;
-use quorumfs_runtime::this_machine;
 use quorumfs_runtime::tls::demands_tls;
 use quorumfs_wire::chunk_stream::{self, Channel};
 use quorumfs_wire::file_system_client::FileSystemClient;
@@ -30,6 +28,7 @@ use tokio_util::either::Either;
 use tonic::transport::Uri;
 use tonic::{Request, Status};
 
+use crate::machine::name_machine;
 use crate::retired::RetiredSockets;
 use crate::trust::Trust;
 
@@ -46,13 +45,6 @@ const LOCAL_ADDRESSES_MAX: usize = 8;
 /// delay exceeds 500 ms and clients that lost the same leader do not retry in step.
 const BACKOFF_MS_MIN: u64 = 10;
 const BACKOFF_MS_MAX: u64 = 250;
-
-/// Adds this machine to `request`, if the process has identified it.
-pub(crate) fn name_machine<T>(request: &mut Request<T>) {
-    if let Some(Ok(value)) = this_machine::identified().map(|this| this.header.parse()) {
-        request.metadata_mut().insert(machine::HEADER, value);
-    }
-}
 
 /// A connection to one node.
 pub(crate) type NodeClient = FileSystemClient<Channel>;

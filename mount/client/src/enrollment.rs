@@ -78,7 +78,7 @@ async fn redeem_at(address: &str, invitation: &Invitation, key: Key) -> Result<R
         secret: Bytes::copy_from_slice(&invitation.secret),
         key: Some(key),
     });
-    crate::connector::name_machine(&mut request);
+    crate::machine::name_machine(&mut request);
     Ok(client(address, Server::VerifiedBy(authority))?
         .redeem(request)
         .await?

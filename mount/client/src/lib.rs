@@ -60,6 +60,7 @@ mod keep_alive;
 mod lanes;
 mod leader_link;
 mod lease;
+mod machine;
 mod mutation;
 mod node_addresses;
 mod older_nodes;

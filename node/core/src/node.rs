@@ -222,7 +222,7 @@ impl Node {
         &self.profile
     }
 
-    /// Describes the settings that differ from the cluster or hinder it, and how to fix them; empty if none do.
+    /// Describes the settings that differ from the cluster or hinder it, and their remedies; empty if none.
     pub fn outdated_settings(&self, parts: &Components) -> String {
         let table = parts.context.placement.enabled_table();
         let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());

@@ -10,7 +10,8 @@ use super::tables::{CredentialsRow, IdentitiesRow, Provenances};
 use super::{Credentials, Identities, Provenance};
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
-use crate::machines::{Held, MachineUses};
+use crate::machines::Held;
+use crate::machines::tables::MachineUses;
 use crate::tables::Tokens;
 use crate::tokens::{Token, TokenId};
 

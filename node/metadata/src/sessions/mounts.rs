@@ -11,7 +11,7 @@ use quorumfs_proto::{FsError, MountId, MountOrigin, SessionId, Timestamp, level}
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Failure, StorageFault};
-use crate::machines::MachineFences;
+use crate::machines::tables::MachineFences;
 use crate::store::overlay::KeyRange;
 use crate::tables::{LockSessions, Rows as _, SessionRecord, Sessions, rows_of_meta};
 use crate::tokens::TokenId;

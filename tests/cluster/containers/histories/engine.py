@@ -1,4 +1,5 @@
 #!/usr/bin/python3 -IS
+# mypy: allow-untyped-defs, allow-untyped-calls
 """Stands in for `docker` on a test machine, for the judge and for the plugin. It also runs the containers of pods.
 
 As in Docker: `volume create` skips Create when Get succeeds, a request is repeated while the plugin is away, and a container that exits is
@@ -10,6 +11,7 @@ the file `ledger`. It exits at its first error. Both files are outside all machi
 
 import ctypes
 import fcntl
+import functools
 import json
 import os
 import re
@@ -96,7 +98,8 @@ def detach():
 
 
 def lock(path, patience):
-    file, end = open(path, "w"), time.monotonic() + patience
+    file = open(path, "w")  # noqa: SIM115 (the caller holds the lock by keeping the file)
+    end = time.monotonic() + patience
     while True:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -129,7 +132,7 @@ def monitor(name, volume, log, report):
             return report(str(failure))
         started, starting = os.pipe()
         if not (child := os.fork()):
-            contain(source, volume, log, lambda: os.write(starting, b"!"))
+            contain(source, volume, log, functools.partial(os.write, starting, b"!"))
         os.close(starting)
         write(f"{state}.pid", str(child))
         if os.path.exists(f"{state}.stopped"):
@@ -170,7 +173,8 @@ def start(name):
         elif held:
             if is_stopped:
                 os.remove(f"{state}.stopped")
-            monitor(name, *read(f"{CONTAINERS}/{name}").split(), report)
+            volume, log = read(f"{CONTAINERS}/{name}").split()
+            monitor(name, volume, log, report)
         else:
             report("the container is still stopping" if is_stopped else "")
         os._exit(0)

@@ -1,0 +1,34 @@
+//! Recognizes the Podman commands that ask for every volume without wanting any.
+//!
+//! Podman sends the same request for `volume ls` as for a container that needs the volume. It has no daemon,
+//! so the command line of the connected process tells them apart.
+//!
+//! Invariant: in doubt, a caller wants the volume, because that only keeps other machines from deleting it.
+
+use axum::extract::connect_info::Connected;
+use axum::serve::IncomingStream;
+use tokio::net::UnixListener;
+
+/// The process that has sent a request.
+#[derive(Clone, Copy)]
+pub struct Caller {
+    pub is_listing: bool,
+}
+
+impl Connected<IncomingStream<'_, UnixListener>> for Caller {
+    fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Caller {
+        let process = stream.io().peer_cred().ok().and_then(|peer| peer.pid());
+        let command =
+            process.and_then(|process| std::fs::read_to_string(format!("/proc/{process}/cmdline")).ok());
+        let words = Vec::from_iter(command.iter().flat_map(|command| command.split('\0')));
+        let is_listing = |pair: &[&str]| {
+            matches!(
+                pair,
+                ["volume", "ls" | "list" | "reload" | "prune"] | ["system", "df" | "prune"]
+            )
+        };
+        Caller {
+            is_listing: words.windows(2).any(is_listing),
+        }
+    }
+}
