@@ -66,10 +66,8 @@ impl Credential {
             || [RESTORE_TOKEN_NAME, COMMON_TOKEN].contains(&token.name.as_str());
         let guess = (!is_unnamed).then(|| named_after(&token.name).to_string());
         Some(Credential {
-            // API tokens are named after people and purposes, and a volume's may be made for another worker.
-            name: guess
-                .clone()
-                .filter(|_| !is_volume && !["administrator", "client"].contains(&role)),
+            // The token of a volume may be made for another worker.
+            name: guess.clone().filter(|_| !is_volume),
             guess,
             ..Credential::new(
                 Held::Token(parse_token_id(&token.id)?),
@@ -208,7 +206,7 @@ impl Inventory {
                     // An administrator may try another machine's credential on the node that has issued it.
                     let is_tried = machine.is("node")
                         && credential.role != "node"
-                        && (is_host || credential.role == "administrator");
+                        && (is_host || ["administrator", "client"].contains(&credential.role));
                     give(machine, credential, one.machine.id == first_user && !is_tried);
                 }
                 None => add(&mut machine.roles, "mount"),
