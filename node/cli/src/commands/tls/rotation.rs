@@ -10,7 +10,9 @@ use anyhow::{Context as _, bail, ensure};
 use itertools::Itertools as _;
 use jiff::ZonedDateTime;
 use quorumfs_api::access::{CredentialView, MountView, TokenView};
-use quorumfs_api::identities::{AuthorityView, RotationAction, RotationRequest, RotationView};
+use quorumfs_api::identities::{
+    AuthorityView, CertificateView, RotationAction, RotationRequest, RotationView,
+};
 use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, users_of};
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_local::local_time;
@@ -285,35 +287,35 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
             missed.all().join("\n  ")
         );
     }
-    // No other program learns of a CA by itself.
-    let is_manual = |held: &&CredentialView| {
-        let is_api = |token: &TokenView| !token.mount && !token.has_contact_key && token.scope != "backup";
-        ["certificate", "admin-token"].contains(&held.kind.as_str())
-            || tokens.iter().any(|token| token.id == held.id && is_api(token))
-    };
-    let mut manual = machines
-        .iter()
-        .filter(|machine| {
-            let is_node = |held: &&CredentialView| {
-                (machine.is("node") || machine.is("former node")) && machine.is_called(&held.name)
-            };
-            machine
-                .credentials
-                .iter()
-                .filter(is_manual)
-                .any(|held| !is_node(&held))
-        })
-        .peekable();
-    if manual.peek().is_some() {
-        let titles = manual.map(|machine| printable(&machine.title())).join(", ");
-        complain!(
-            "these have API tokens or certificates; give them the new ca.pem, and renew their certificates: {titles}"
-        );
-    }
+    name_other_clients(&node, &tokens, &machines)?;
     complain!(
         "the switch ends all open invitations and all certificates of the old CA; HTTP and S3 clients need the new ca.pem"
     );
     Ok(missed)
+}
+
+/// Names the machines with credentials for programs that never learn of a CA by themselves.
+fn name_other_clients(node: &Node, tokens: &[TokenView], machines: &[MachineView]) -> anyhow::Result<()> {
+    let certificates: Vec<CertificateView> = credentials::optional_list(node, "/certificates")?;
+    let is_api = |token: &TokenView| !token.mount && !token.has_contact_key && token.scope != "backup";
+    let is_client = |found: &CertificateView| found.role.as_deref() != Some("node");
+    let needs_help = |held: &CredentialView| {
+        held.kind == "admin-token"
+            || tokens.iter().any(|token| token.id == held.id && is_api(token))
+            || certificates
+                .iter()
+                .any(|found| found.key == held.id && is_client(found))
+    };
+    let named = machines
+        .iter()
+        .filter(|machine| machine.credentials.iter().any(needs_help));
+    let titles = named.map(|machine| printable(&machine.title())).join(", ");
+    if !titles.is_empty() {
+        complain!(
+            "these have API tokens or certificates; give them the new ca.pem, and renew their certificates: {titles}"
+        );
+    }
+    Ok(())
 }
 
 /// Whether `token` is that of a worker which fetches a new CA by itself. Of several machines that share a
