@@ -391,7 +391,7 @@ mod tests {
     #[test]
     fn plan_has_only_the_machines_credentials() {
         let token = |id: &str, name: &str| json!({"id": id, "name": name, "scope": "write", "directory": "", "created": ""});
-        let mount = |location: &str, token| json!({"session": "1", "location": location, "opened": "", "silent_s": 0, "locked_files": 0, "token": token});
+        let mount = |location: &str, token| json!({"session": location, "location": location, "opened": "", "silent_s": 0, "locked_files": 0, "token": token});
         let member = |slot: u16, host: &str| json!({"slot": slot, "incarnation": "", "grpc_address": format!("{host}:1"), "http_address": "", "voter": true});
         let by = |host: &str| json!([{"kind": "node", "id": "", "name": host}]);
         let inventory = Inventory {
