@@ -98,7 +98,7 @@ signal() { kill -$1 -- -$(cat load.pid); }
 check() { [ "$(sql 'pragma integrity_check')" = ok ]; }
 "#;
 
-/// The machines, by their port on the switch.
+/// The machines, in the order of their ports on the switch, which count from 1.
 const NAMES: [&str; 3] = ["nodes", "a", "b"];
 const NODES: usize = 0;
 /// The number of transactions that shows that a load is running.
@@ -165,14 +165,14 @@ impl Site {
 
     fn begin(&self, outage: Outage, machine: usize) {
         match outage {
-            Outage::CutLink => self.run(NODES, &format!("ip link set port{machine} nomaster")),
+            Outage::CutLink => self.run(NODES, &format!("ip link set port{} nomaster", machine + 1)),
             Outage::FrozenMount => self.run(machine, "signal_mount STOP"),
         };
     }
 
     fn end(&self, outage: Outage, machine: usize) {
         match outage {
-            Outage::CutLink => self.run(NODES, &format!("ip link set port{machine} master switch")),
+            Outage::CutLink => self.run(NODES, &format!("ip link set port{} master switch", machine + 1)),
             Outage::FrozenMount => self.run(machine, "signal_mount CONT"),
         };
     }
