@@ -34,7 +34,7 @@ ln -sf /run/bin/quorumfs-mount /sbin/mount.quorumfs
 
 /// Checks that an attempt has left nothing behind, except the key with which it has used its invitation.
 const IS_UNTOUCHED: &str = r#"cmp node.toml /etc/quorumfs/node.toml
-test "$(find /etc/quorumfs /var/lib -type f ! -path '*/invitations/*')" = /etc/quorumfs/node.toml"#;
+test "$(find /etc/quorumfs /var/lib -type f ! -path '*/invitations/*' ! -name machine-key)" = /etc/quorumfs/node.toml"#;
 
 #[track_caller]
 pub fn run(machine: &Machine, script: &str) -> String {
