@@ -105,8 +105,11 @@ class Machine:
         self.root, upper, work = (scratch / name / part for part in ("root", "upper", "work"))
         for directory in (self.root, upper, work):
             directory.mkdir(parents=True)
-        # Whiteouts hide the host's files in these directories.
-        for hidden in ("home", "srv", "mnt", "media"):
+        for parent in ("var", "var/lib"):
+            (upper / parent).mkdir()
+            (upper / parent).chmod(0o755)
+        # Whiteouts hide the host's files in these directories. Other tests write to the last one meanwhile.
+        for hidden in ("home", "srv", "mnt", "media", "var/lib/quorumfs-mount"):
             call("mknod", upper / hidden, "c", "0", "0")
         call("mount", "-t", "overlay", "-o", f"lowerdir=/,upperdir={upper},workdir={work}", "overlay", self.root)
         call("chroot", self.root, "sh", "-ec", PREPARE, "-", name)
