@@ -273,10 +273,15 @@ fn completion_works_on_full_disks() {
     let upload = create(&s3, "new/key", &[]);
     let parts = part(&s3, &upload, 1, &vec![7; PART_BYTES]) + &part(&s3, &upload, 2, b"end");
     let filler = fs::File::create(cluster.data_directory(1).join("filler")).expect("create");
-    let mut size = 400 << 20;
+    // This is less than new changes need in the log, and more than a completion needs. Filling until the node
+    // notices would take the rest too, because it checks its disk only now and then.
+    const LEFT_BYTES: u64 = 20 << 20;
+    let mut size = 0;
     wait_for("the disk is full", HANG, || {
-        size += 4 << 20;
-        nix::fcntl::posix_fallocate(&filler, 0, size).expect("leave the node its reserve");
+        let space = nix::sys::statvfs::fstatvfs(&filler).expect("statvfs");
+        size += (space.blocks_available() * space.fragment_size()).saturating_sub(LEFT_BYTES);
+        let length = size.try_into().expect("a small disk");
+        nix::fcntl::posix_fallocate(&filler, 0, length).expect("leave the node its reserve");
         s3.put("/bucket/probe", "").status == 507
     });
     complete(&s3, &upload, &[], &parts).expect(&[200]);
