@@ -325,7 +325,7 @@ impl Judge<'_> {
         let (mut idle, mut owner) = (Vec::new(), None);
         self.soon(RECOVERY_LIMIT, || {
             let ledger = self.ledger();
-            // A writer's first record may have been under way before.
+            // A writer's first record may have been in flight before.
             let writes = |name: &str, at: usize| {
                 let start = format!("{name} {} ", WORKERS[at]);
                 ledger[from..]
