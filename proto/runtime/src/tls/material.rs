@@ -105,7 +105,24 @@ pub struct Material {
     reason = "ring has no post-quantum key exchange, but aws-lc is a much larger C build"
 )]
 pub fn crypto_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    let mut provider = rustls::crypto::ring::default_provider();
+    if !has_fast_aes() {
+        let is_aes = |name: Option<&str>| name.is_some_and(|name| name.contains("AES"));
+        provider
+            .cipher_suites
+            .sort_by_key(|suite| is_aes(suite.suite().as_str()));
+    }
+    provider
+}
+
+/// Whether the CPU has the instructions for AES-GCM. Without them, ChaCha20 is four times as fast.
+fn has_fast_aes() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    return is_x86_feature_detected!("aes") && is_x86_feature_detected!("pclmulqdq");
+    #[cfg(target_arch = "aarch64")]
+    return std::arch::is_aarch64_feature_detected!("aes");
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    false
 }
 
 /// Sets the default cryptography provider of this process. reqwest needs one to build any client, even for
@@ -172,6 +189,8 @@ impl Material {
                 // This resolver has no certificates, so every handshake fails.
                 None => server.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())),
             };
+            // ChaCha20 is then used if either side lacks the instructions.
+            server.ignore_client_order = !has_fast_aes();
             server.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
             anyhow::Ok(Arc::new(server))
         };
