@@ -15,7 +15,6 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -27,6 +26,7 @@ use quick_cache::sync::Cache;
 use quorumfs_proto::ChunkId;
 use quorumfs_proto::chunk::blocks_match;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
+use quorumfs_runtime::file_reads::{Source, read_from, start_reading};
 use quorumfs_wire::GetChunkResponse;
 
 use crate::interface::ChunkPart;
@@ -74,10 +74,10 @@ impl ChunkFiles {
         }
         reads.sort_by(|a, b| a.place.path.as_os_str().cmp(b.place.path.as_os_str()));
         // The first pass hands all cache misses to the disk, which then works on them concurrently.
-        read_pending(&mut reads, MayWait::None);
+        read_pending(&mut reads, Source::PageCache);
         if reads.iter().any(PartRead::is_pending) {
             let reading = quorumfs_runtime::blocking(move || {
-                read_pending(&mut reads, MayWait::Disk);
+                read_pending(&mut reads, Source::Disk);
                 reads
             });
             reads = reading.await.unwrap_or_default();
@@ -127,14 +127,14 @@ impl PartRead {
 
 /// Tries each pending read. Adjacent reads from one file open it once, because opening costs more than
 /// reading a block.
-fn read_pending(reads: &mut [PartRead], may_wait: MayWait) {
+fn read_pending(reads: &mut [PartRead], source: Source) {
     for of_file in reads.chunk_by_mut(|a, b| a.place.path.as_os_str() == b.place.path.as_os_str()) {
         let mut file = None;
         for read in of_file.iter_mut().filter(|read| read.is_pending()) {
             read.result = match file.get_or_insert_with(|| read.place.open()) {
                 Ok(file) => read
                     .place
-                    .read_from(file, read.part, may_wait)
+                    .read_from(file, read.part, source)
                     .map_err(|error| error.kind()),
                 Err(error) => Err(error.kind()),
             };
@@ -149,15 +149,6 @@ struct ChunkFile {
     position: u64,
     length: u32,
     block_crcs: Vec<u32>,
-}
-
-/// Whether a read may wait for the disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MayWait {
-    /// Reads only from the page cache.
-    None,
-    /// May wait for the disk, and so needs a blocking thread.
-    Disk,
 }
 
 impl ChunkFile {
@@ -181,36 +172,20 @@ impl ChunkFile {
     async fn read(&self, part: ChunkPart) -> io::Result<Bytes> {
         let (position, bytes) = self.blocks(part)?;
         let file = self.open()?;
-        let mut payload = Vec::with_capacity(bytes);
-        match fill(&file, &mut payload, bytes, position, MayWait::None) {
+        let payload = match read_blocks(Source::PageCache, &file, position, bytes) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let reading = quorumfs_runtime::blocking(move || {
-                    fill(&file, &mut payload, bytes, position, MayWait::Disk).map(|()| payload)
-                });
-                payload = reading.await??;
+                quorumfs_runtime::blocking(move || read_blocks(Source::Disk, &file, position, bytes))
+                    .await??
             }
             read => read?,
-        }
+        };
         self.verified(payload, part)
     }
 
-    /// Reads `part` from `file`, which is the file at this location. A read that may not wait leaves the disk
-    /// working on it.
-    fn read_from(&self, file: &File, part: ChunkPart, may_wait: MayWait) -> io::Result<Bytes> {
+    /// Reads `part` from `file`, which is the file at this location.
+    fn read_from(&self, file: &File, part: ChunkPart, source: Source) -> io::Result<Bytes> {
         let (position, bytes) = self.blocks(part)?;
-        let mut payload = Vec::with_capacity(bytes);
-        fill(file, &mut payload, bytes, position, may_wait).inspect_err(|_| {
-            // SAFETY: the call touches no memory.
-            unsafe {
-                libc::posix_fadvise(
-                    file.as_raw_fd(),
-                    position as libc::off_t,
-                    bytes as libc::off_t,
-                    libc::POSIX_FADV_WILLNEED,
-                )
-            };
-        })?;
-        self.verified(payload, part)
+        self.verified(read_blocks(source, file, position, bytes)?, part)
     }
 
     /// Returns the position in the file and the size of the blocks that contain a range.
@@ -245,42 +220,13 @@ impl ChunkFile {
     }
 }
 
-/// Reads from `position` until `bytes` is `length` bytes long. The caller must have reserved that capacity.
-///
-/// # Errors
-/// [`io::ErrorKind::WouldBlock`] if the rest is not in memory and the read may not wait; `bytes` has what was
-/// read.
-fn fill(file: &File, bytes: &mut Vec<u8>, length: usize, position: u64, may_wait: MayWait) -> io::Result<()> {
-    let flags = match may_wait {
-        MayWait::None => libc::RWF_NOWAIT,
-        MayWait::Disk => 0,
-    };
-    while bytes.len() < length {
-        let at = position + bytes.len() as u64;
-        let missing = length - bytes.len();
-        let spare = &mut bytes.spare_capacity_mut()[..missing];
-        let part = libc::iovec {
-            iov_base: spare.as_mut_ptr().cast(),
-            iov_len: spare.len(),
-        };
-        // SAFETY: the kernel writes at most `iov_len` bytes to the spare capacity, which is borrowed for the
-        // call.
-        let read = unsafe { libc::preadv2(file.as_raw_fd(), &part, 1, at as libc::off_t, flags) };
-        match usize::try_from(read) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            // SAFETY: the kernel has written this many bytes of the spare capacity.
-            Ok(read) => unsafe { bytes.set_len(bytes.len() + read) },
-            Err(_) => match io::Error::last_os_error() {
-                error if error.kind() == io::ErrorKind::Interrupted => {}
-                // The filesystem cannot tell what is in memory.
-                error if may_wait == MayWait::None && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                    return Err(io::ErrorKind::WouldBlock.into());
-                }
-                error => return Err(error),
-            },
-        }
+/// Reads `bytes` at `position`. If they are not in the page cache, the disk reads them and nothing else, even
+/// if the call does not wait for that.
+fn read_blocks(source: Source, file: &File, position: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    if source == Source::PageCache {
+        start_reading(file, position..position + bytes as u64);
     }
-    Ok(())
+    read_from(source, file, position, bytes)
 }
 
 #[cfg(test)]

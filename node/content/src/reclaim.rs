@@ -2,19 +2,22 @@
 //! flushed, and only then are holes punched. A segment without a live record is unlinked; `rewrite` empties
 //! sparse ones.
 //!
+//! A record whose header is about to be punched out gets no mark, because the hole serves as one. On a hard
+//! disk, the marks of a large file would take twice as long as reading it.
+//!
 //! Small records in the active segment are not punched out until it is sealed, unless the disk is short of
 //! space: each hole delays the appends and flushes of its file, and most often the whole segment is soon dead
 //! or sparse.
 //!
 //! Discarding allocates no space, so a full disk can be emptied.
 //!
-//! After a crash a discarded chunk may reappear if its mark had not been flushed, but never without its
-//! bytes; the caller that decides which chunks are dead finds it again. A chunk whose mark was flushed and
-//! whose hole was not yet punched stays discarded, and its space is freed when the store is opened, or with
-//! its segment.
+//! After a crash a discarded chunk may reappear if its mark or its hole had not been flushed, but never
+//! without its bytes: [`super::scan`] verifies a record that has a hole. The caller that decides which chunks
+//! are dead finds it again. A chunk whose mark was flushed and whose hole was not yet punched stays
+//! discarded, and its space is freed when the store is opened, or with its segment.
 //!
-//! Invariants: no hole is punched under a record whose mark is not on disk. One discard, quarantine or
-//! rewriting runs at a time.
+//! Invariants: no hole is punched under a record that the footer on disk lists as live, or that keeps a
+//! header without a mark. One discard, quarantine or rewriting runs at a time.
 //!
 //! A page that a live record shares is not punched. Payloads below 64 KiB count as small, and are also
 //! punched when the store is quiet. The disk is short of space if four segments do not fit.
@@ -30,8 +33,8 @@ use quorumfs_proto::{ChunkId, Sha256};
 
 use super::error::{ContentError, cannot};
 use super::index::Removed;
-use super::record::{PAGE_ALIGNED_FROM_BYTES, Table};
-use super::segment::{Sealing, Segment, holes, punch};
+use super::record::PAGE_ALIGNED_FROM_BYTES;
+use super::segment::{Sealing, Segment, holes, is_in_hole, punch};
 use super::store::ContentStore;
 
 /// The result of [`ContentStore::quarantine`].
@@ -49,21 +52,13 @@ pub enum Quarantined {
 struct Marked {
     segment: Arc<Segment>,
     file: Arc<File>,
-    table: Table,
     sealing: Sealing,
-    positions: Vec<u32>,
-}
-
-impl Marked {
-    /// Splits the positions into two lists: records whose space is freed now, and records that wait until the
-    /// segment is sealed.
-    fn split(&self, short_of_space: bool) -> (Vec<u32>, Vec<u32>) {
-        let frees_all = self.sealing == Sealing::Sealed || short_of_space;
-        let is_large = |index: usize| self.table.entries[index].length >= PAGE_ALIGNED_FROM_BYTES;
-        self.positions
-            .iter()
-            .partition(|position| frees_all || self.table.find(**position).is_some_and(is_large))
-    }
+    /// The ranges to free now.
+    holes: Vec<(u64, u64)>,
+    /// The records without a mark, whose headers are in `holes`.
+    unmarked: Vec<u32>,
+    /// The records whose space is freed when the segment is sealed.
+    waiting: Vec<u32>,
 }
 
 impl ContentStore {
@@ -141,7 +136,7 @@ impl ContentStore {
     pub(super) fn punch_waiting(&self, segment: &Segment) -> Result<u64, ContentError> {
         let file = self.file(segment)?;
         let table = segment.table(&file)?;
-        self.punch_all(segment, &file, &table, &segment.take_unpunched())
+        self.punch_all(segment, &file, &holes(&table, &segment.take_unpunched()))
     }
 
     /// Completes opening, after the index has been rebuilt: frees records that a later one supersedes, and
@@ -171,6 +166,7 @@ impl ContentStore {
     }
 
     fn mark_and_free(&self, removed: Vec<Removed>) -> Result<u64, ContentError> {
+        let short_of_space = self.writer.is_short_of_space()?;
         let mut failure = None;
         let mut marked = Vec::new();
         for Removed { segment, positions } in removed {
@@ -178,23 +174,22 @@ impl ContentStore {
             if segment.live_records() == 0 && segment.is_sealed() {
                 continue;
             }
-            match self.mark(segment, positions) {
+            match self.mark(segment, &positions, short_of_space) {
                 Ok(records) => marked.push(records),
                 Err(error @ ContentError::Fatal { .. }) => return Err(error),
                 Err(error) => failure = Some(error),
             }
         }
         self.sync()?;
-        let short_of_space = self.writer.is_short_of_space()?;
         let mut freed_bytes = 0;
         for marked in marked {
-            let (now, later) = marked.split(short_of_space);
-            marked.segment.punch_later(&later);
-            match self.punch_all(&marked.segment, &marked.file, &marked.table, &now) {
+            match self.free(&marked) {
                 Ok(bytes) => freed_bytes += bytes,
+                Err(error @ ContentError::Fatal { .. }) => return Err(error),
                 Err(error) => failure = Some(error),
             }
         }
+        self.sync()?;
         freed_bytes += self.remove_empty_segments()?.freed_bytes;
         if short_of_space && freed_bytes > 0 {
             self.writer.disk.note_freed();
@@ -202,35 +197,73 @@ impl ContentStore {
         failure.map_or(Ok(freed_bytes), Err)
     }
 
-    /// Marks records dead. If the segment is sealed, the marks are on disk when this returns; else after the
-    /// next group flush.
-    fn mark(&self, segment: Arc<Segment>, positions: Vec<u32>) -> Result<Marked, ContentError> {
+    /// Marks records dead, and decides which of their space is freed now.
+    fn mark(
+        &self,
+        segment: Arc<Segment>,
+        positions: &[u32],
+        short_of_space: bool,
+    ) -> Result<Marked, ContentError> {
         let file = self.file(&segment)?;
-        let (table, sealing) = segment.mark_dead(&file, &positions)?;
-        match sealing {
-            Sealing::Sealed => self.writer.fault.flush(&file, &segment.path)?,
-            Sealing::Open => self.writer.count_change(),
-        }
-        Ok(Marked {
+        let (table, sealing) = segment.list_dead(&file, positions)?;
+        let frees_all = sealing == Sealing::Sealed || short_of_space;
+        let is_large = |index: usize| table.entries[index].length >= PAGE_ALIGNED_FROM_BYTES;
+        let (now, waiting): (Vec<u32>, _) = positions
+            .iter()
+            .partition(|position| frees_all || table.find(**position).is_some_and(is_large));
+        let holes = holes(&table, &now);
+        let (unmarked, kept): (_, Vec<u32>) = positions
+            .iter()
+            .partition(|position| is_in_hole(&holes, **position));
+        segment.mark_dead(&file, &kept)?;
+        let marked = Marked {
             segment,
             file,
-            table,
             sealing,
-            positions,
-        })
+            holes,
+            unmarked,
+            waiting,
+        };
+        self.flush_marks(&marked)?;
+        Ok(marked)
     }
 
-    /// Frees the space of the dead records at `positions` (ascending, in units); returns the number of bytes.
-    fn punch_all(
-        &self,
-        segment: &Segment,
-        file: &File,
-        table: &Table,
-        positions: &[u32],
-    ) -> Result<u64, ContentError> {
+    /// Puts the changes of a sealed segment on disk. Those of an open one are there after the next group
+    /// flush.
+    fn flush_marks(&self, marked: &Marked) -> Result<(), ContentError> {
+        match marked.sealing {
+            Sealing::Sealed => self.writer.fault.flush(&marked.file, &marked.segment.path)?,
+            Sealing::Open => self.writer.count_change(),
+        }
+        Ok(())
+    }
+
+    /// Frees the space of records whose marks are on disk; returns the number of bytes.
+    fn free(&self, marked: &Marked) -> Result<u64, ContentError> {
+        let Marked {
+            segment,
+            file,
+            holes,
+            unmarked,
+            ..
+        } = marked;
+        segment.punch_later(&marked.waiting);
+        let freed = self.punch_all(segment, file, holes);
+        if !unmarked.is_empty() {
+            // The filesystem may be unable to punch holes.
+            if freed.as_ref().ok() != Some(&holes.iter().map(|(from, to)| to - from).sum()) {
+                segment.mark_dead(file, unmarked)?;
+            }
+            self.flush_marks(marked)?;
+        }
+        freed
+    }
+
+    /// Frees the ranges `holes`; returns the number of bytes.
+    fn punch_all(&self, segment: &Segment, file: &File, holes: &[(u64, u64)]) -> Result<u64, ContentError> {
         let mut freed_bytes = 0;
         let mut result = Ok(());
-        for (from, to) in holes(table, positions) {
+        for &(from, to) in holes {
             self.writer.fault.count_step();
             match within_quota(|| punch(file, from, to)) {
                 Ok(bytes) => freed_bytes += bytes,

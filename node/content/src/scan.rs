@@ -5,7 +5,7 @@
 //! skipped. Records above the segment's highest flushed watermark are not known to be on disk, so the
 //! payloads of the live ones are verified. Those that match are written again and flushed, because a failed
 //! flush leaves pages marked clean in the page cache, and another flush alone would not write them. Then the
-//! segment is sealed.
+//! segment is sealed. A record with a hole is verified too, because a crash may have interrupted its discard.
 //!
 //! A record that does not match is *torn*. It may also have been acknowledged and then corrupted or misread,
 //! so it is quarantined. Its segment is scanned at every opening until the record is intact or discarded.
@@ -186,6 +186,8 @@ pub struct Readable {
     pub unreadable_pages: u64,
     /// The offset from which the file was not read, because too many pages before it are unreadable.
     pub gave_up_at: Option<u64>,
+    /// See [`data_ranges`].
+    data: Vec<Range<u64>>,
 }
 
 impl Readable {
@@ -200,7 +202,10 @@ impl Readable {
         let mut table = Table::default();
         for header in &self.records {
             // The payload of a dead record is not verified: it may be gone.
-            if header.mark == Mark::Live && header.layout.end() > watermark {
+            let end = header.layout.end();
+            let data = self.data.get(self.data.partition_point(|data| data.end < end));
+            let has_hole = data.is_none_or(|data| data.start > header.layout.position);
+            if header.mark == Mark::Live && (end > watermark || has_hole) {
                 verify(header.layout)?;
             }
             table.push(Entry::new(header.id, header.layout), header.mark);
@@ -253,6 +258,7 @@ pub fn readable_records(
         records,
         unreadable_pages: window.unreadable_pages,
         gave_up_at,
+        data: window.data,
     })
 }
 

@@ -251,9 +251,9 @@ impl Segment {
         }
     }
 
-    /// Marks the records at `positions` (in units) dead in place. Returns the new table and whether the
-    /// segment is sealed. The marks are not durable yet.
-    pub fn mark_dead(&self, file: &File, positions: &[u32]) -> Result<(Table, Sealing), ContentError> {
+    /// Lists the records at `positions` (in units) as dead, in the table or the footer. Returns the new table
+    /// and whether the segment is sealed. The change is not durable yet.
+    pub fn list_dead(&self, file: &File, positions: &[u32]) -> Result<(Table, Sealing), ContentError> {
         let failed = cannot("mark discarded chunks in", &self.path);
         let mut state = self.state.lock();
         let (mut table, footer) = match &mut *state {
@@ -264,8 +264,6 @@ impl Segment {
             let Some(index) = table.find(*position) else {
                 continue;
             };
-            let at = table.entries[index].layout().position;
-            within_quota(|| file.write_all_at(&DEAD_MARK, at)).map_err(failed)?;
             if let Some(footer) = &footer {
                 within_quota(|| file.write_all_at(&[DEAD_STATE], footer.state_at(index))).map_err(failed)?;
             }
@@ -276,6 +274,13 @@ impl Segment {
             return Ok((table, Sealing::Open));
         }
         Ok((table, Sealing::Sealed))
+    }
+
+    /// Marks the records at `positions` (in units) dead in their headers. The marks are not durable yet.
+    pub fn mark_dead(&self, file: &File, positions: &[u32]) -> Result<(), ContentError> {
+        let mark = |position: &u32| file.write_all_at(&DEAD_MARK, u64::from(*position) * UNIT_BYTES);
+        let marked = within_quota(|| positions.iter().try_for_each(mark));
+        marked.map_err(cannot("mark discarded chunks in", &self.path))
     }
 
     /// Returns the table, from memory or from the file.
@@ -303,22 +308,6 @@ pub fn read_exact_at(file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
     #[cfg(test)]
     super::tests::bad_sectors::check(file, at, bytes.len() as u64)?;
     file.read_exact_at(bytes, at)
-}
-
-/// Reads exactly `bytes` at `at` from the page cache. Fails if any are not there, or if the filesystem cannot
-/// tell.
-pub fn read_cached_at(file: &File, bytes: &mut [u8], at: u64) -> io::Result<()> {
-    let part = libc::iovec {
-        iov_base: bytes.as_mut_ptr().cast(),
-        iov_len: bytes.len(),
-    };
-    // SAFETY: the kernel writes at most `iov_len` bytes to `bytes`, which is borrowed for the call.
-    let read = unsafe { libc::preadv2(file.as_raw_fd(), &part, 1, at as libc::off_t, libc::RWF_NOWAIT) };
-    if usize::try_from(read) == Ok(bytes.len()) {
-        Ok(())
-    } else {
-        Err(io::ErrorKind::WouldBlock.into())
-    }
 }
 
 /// Reads a sealed segment's table.
@@ -445,6 +434,13 @@ pub fn punch_leftovers(file: &File, table: &Table) -> io::Result<()> {
         punch(file, from, to)?;
     }
     Ok(())
+}
+
+/// Whether the header at `position` (in units) begins in one of `holes`, which are ascending.
+pub fn is_in_hole(holes: &[(u64, u64)], position: u32) -> bool {
+    let at = u64::from(position) * UNIT_BYTES;
+    let hole = holes.get(holes.partition_point(|(_, to)| *to <= at));
+    hole.is_some_and(|(from, _)| *from <= at)
 }
 
 /// Returns the ranges that become free when the records at `newly_dead` (ascending positions, in units) are

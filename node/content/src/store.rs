@@ -8,7 +8,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,6 +20,7 @@ use quorumfs_blocks::disk::Disk;
 use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::measure::HistogramSnapshot;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
+use quorumfs_runtime::file_reads::{Source, read_from, start_reading};
 
 use super::error::{ContentError, Stopped, cannot};
 use super::fault::Fault;
@@ -28,9 +29,9 @@ use super::io_thread::IoThread;
 use super::options::{ContentOptions, Unlisted};
 use super::quarantine::{Unreadable, quarantine_directory, quarantined_files};
 use super::read_only::{inspect_segment, open_for_marks};
-use super::record::{Mark, RecordHeader, SEGMENT_HEADER_BYTES};
+use super::record::{Mark, PAGE_ALIGNED_FROM_BYTES, RecordHeader, SEGMENT_HEADER_BYTES};
 use super::scan::{Condition, has_intact_header, open_segment};
-use super::segment::{Segment, drop_cached, parse_file_name, read_cached_at};
+use super::segment::{Segment, drop_cached, parse_file_name};
 use super::writer::{Appended, OpenSegment, SegmentWriter, Space};
 
 /// Only the daemon's user may access the directory: it has the data of all files.
@@ -325,8 +326,7 @@ impl ContentStore {
         self.writer.fault.check_readable().ok()?;
         let (place, segment) = self.index.get(id)?;
         let file = self.files.get(&segment.sequence)?;
-        let read = |bytes: &mut [u8], at| read_cached_at(&file, bytes, at);
-        let (_, range) = read_blocks(id, &segment, &read, place, offset, length).ok()?;
+        let (_, range) = read_blocks(id, &segment, (Source::PageCache, &file), place, offset, length).ok()?;
         Some(range)
     }
 
@@ -356,7 +356,10 @@ impl ContentStore {
         place: RecordLocation,
     ) -> Result<(Sha256, u32), ContentError> {
         let layout = place.layout();
-        drop_cached(&*self.file(segment)?, layout.position, layout.record_bytes());
+        let file = self.file(segment)?;
+        drop_cached(&file, layout.position, layout.record_bytes());
+        // Readahead would fetch the next records, which their own check then drops.
+        start_reading(&file, layout.position..layout.end());
         let (sha256, range) = self.read_record(id, segment, place, 0, place.length)?;
         let payload = range.into_parts().1;
         if Sha256::of(&payload) != sha256 {
@@ -373,7 +376,7 @@ impl ContentStore {
     pub fn differs(&self, id: ChunkId, sha256: Sha256, length: u32) -> bool {
         let found = self.with_place(id, |segment, place| {
             let file = self.file(segment)?;
-            read_header(id, segment, &|bytes, at| file.read_exact_at(bytes, at), place)
+            read_header(id, segment, (Source::Disk, &file), place)
         });
         found.is_ok_and(|(header, _)| (header.sha256, header.layout.length) != (sha256, length))
     }
@@ -382,8 +385,8 @@ impl ContentStore {
     pub fn place(&self, id: ChunkId) -> Result<ChunkPlace, ContentError> {
         self.with_place(id, |segment, place| {
             let file = self.file(segment)?;
-            let (header, block_crcs) =
-                read_header(id, segment, &|bytes, at| file.read_exact_at(bytes, at), place)?;
+            start_reading(&file, place.layout().position..place.layout().payload_at());
+            let (header, block_crcs) = read_header(id, segment, (Source::Disk, &file), place)?;
             let path = std::path::absolute(&segment.path).map_err(cannot("find", &segment.path))?;
             Ok(ChunkPlace {
                 path,
@@ -542,14 +545,7 @@ impl ContentStore {
         length: u32,
     ) -> Result<(Sha256, ChunkRange), ContentError> {
         let file = self.file(segment)?;
-        read_blocks(
-            id,
-            segment,
-            &|bytes, at| file.read_exact_at(bytes, at),
-            place,
-            offset,
-            length,
-        )
+        read_blocks(id, segment, (Source::Disk, &file), place, offset, length)
     }
 
     /// Returns the file of `segment`, for reading and for marks.
@@ -642,8 +638,8 @@ fn list_segments(directory: &Path) -> Result<Vec<Listed>, ContentError> {
     Ok(segments)
 }
 
-/// Fills a buffer from a position in a segment's file.
-type ReadAt<'a> = &'a dyn Fn(&mut [u8], u64) -> io::Result<()>;
+/// A segment's file, and whether a read of it may wait.
+type ReadAt<'a> = (Source, &'a File);
 
 /// Returns the digest that the writer of the chunk computed, and the blocks that contain the range.
 fn read_blocks(
@@ -661,15 +657,24 @@ fn read_blocks(
             held: place.length,
         });
     }
-    let (header, mut block_crcs) = read_header(id, segment, read, place)?;
     let first_block = offset / BLOCK_BYTES;
     let end = offset.saturating_add(length).min(place.length);
     let end_block = end.div_ceil(BLOCK_BYTES);
     let begin = first_block * BLOCK_BYTES;
     let end = (end_block * BLOCK_BYTES).clamp(begin, place.length);
-    let mut payload = vec![0; (end - begin) as usize];
-    let at = header.layout.payload_at() + u64::from(begin);
-    read_exact(id, segment, read, &mut payload, at)?;
+    let layout = place.layout();
+    let at = layout.payload_at() + u64::from(begin);
+    if let (Source::Disk, file) = read
+        && place.length >= PAGE_ALIGNED_FROM_BYTES
+    {
+        // Readahead would fetch chunks that other nodes serve. Small records keep it, because it fetches many
+        // of them with one request to the disk.
+        start_reading(file, layout.position..layout.payload_at());
+        start_reading(file, at..at + u64::from(end - begin));
+    }
+    // The payload comes first, because it is the more likely to miss the page cache.
+    let payload = read_exact(id, segment, read, at, (end - begin) as usize)?;
+    let (header, mut block_crcs) = read_header(id, segment, read, place)?;
     block_crcs.truncate(end_block as usize);
     block_crcs.drain(..first_block.min(end_block) as usize);
     let range =
@@ -688,8 +693,7 @@ fn read_header(
     place: RecordLocation,
 ) -> Result<(RecordHeader, Vec<u32>), ContentError> {
     let layout = place.layout();
-    let mut head = vec![0; layout.head_bytes()];
-    read_exact(id, segment, read, &mut head, layout.position)?;
+    let head = read_exact(id, segment, read, layout.position, layout.head_bytes())?;
     RecordHeader::decode(&head, segment.salt, layout.position)
         .filter(|(header, _)| header.id == id && header.layout == layout && header.mark == Mark::Live)
         .ok_or(ContentError::Corrupt {
@@ -701,11 +705,11 @@ fn read_header(
 fn read_exact(
     id: ChunkId,
     segment: &Segment,
-    read: ReadAt<'_>,
-    bytes: &mut [u8],
+    (source, file): ReadAt<'_>,
     at: u64,
-) -> Result<(), ContentError> {
-    read(bytes, at).map_err(|source| match source.kind() {
+    length: usize,
+) -> Result<Vec<u8>, ContentError> {
+    read_from(source, file, at, length).map_err(|source| match source.kind() {
         io::ErrorKind::UnexpectedEof => ContentError::Corrupt {
             id,
             what: "its segment is truncated",

@@ -376,6 +376,7 @@ async fn holes_are_punched_at_the_next_opening_if_a_crash_came_before() {
         let (store, _) = open(folder.path());
         let (place, segment) = store.index.get(id(1)).unwrap();
         let file = store.file(&segment).unwrap();
+        segment.list_dead(&file, &[place.position_units]).unwrap();
         segment.mark_dead(&file, &[place.position_units]).unwrap();
     }
     let before = disk_bytes(folder.path());
