@@ -11,7 +11,8 @@
 //! window. An attempt ends if its stream breaks, or if nothing arrives from the node for
 //! [`ATTEMPT_SILENCE_MS_MAX`].
 //!
-//! A reader abandons a holder that is eight times slower than another.
+//! A sequential reader stays with one holder for a while ([`crate::runs`]). A reader abandons a holder that
+//! is eight times slower than another.
 //!
 //! A batch tries the same sources as a single read. Each node is asked for the ranges that the nodes before
 //! it did not deliver. With placement groups, a node may hold few of the ranges, so the batch is split among
@@ -29,7 +30,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use quorumfs_flow::{LinkMeter, Window};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
-use quorumfs_proto::{ChunkId, ChunkRange, FsError};
+use quorumfs_proto::{ChunkRange, FsError};
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
 use quorumfs_wire::{ChunkStatus, DiscoverRequest, GetChunkRequest, GetChunkResponse, Ticket};
 use tokio::time::timeout;
@@ -40,6 +41,7 @@ use crate::cluster::Cluster;
 use crate::connector::{Backoff, Connector, Purpose, check_every};
 use crate::disk_cache::{DiskCache, entry_for};
 use crate::interface::ChunkPart;
+use crate::runs::Runs;
 use crate::sources::Health;
 
 /// Maximum time without data from a node before the next node is tried. With one of three nodes stopped, one
@@ -73,6 +75,7 @@ pub(crate) struct ChunkReader {
     cluster: Arc<Cluster>,
     window: Window,
     readers: Mutex<HashMap<String, Arc<NodeReader>>>,
+    runs: Mutex<Runs>,
     files: ChunkFiles,
     disk: Option<Arc<DiskCache>>,
 }
@@ -130,6 +133,7 @@ impl ChunkReader {
             cluster,
             window: Window::new(WINDOW_BYTES_MIN, bytes_in_flight_max),
             readers: Mutex::new(HashMap::new()),
+            runs: Mutex::default(),
             files: ChunkFiles::new(),
             disk,
         }
@@ -177,7 +181,7 @@ impl ChunkReader {
         let mut unanswered_rounds = 0;
         loop {
             let mut round = Round::default();
-            let readers = self.readers_in_order(id, unanswered_rounds);
+            let readers = self.readers_in_order(&[part], unanswered_rounds);
             for (place, reader) in readers.iter().enumerate() {
                 round.nodes += 1;
                 let fetched = tokio::select! {
@@ -233,12 +237,13 @@ impl ChunkReader {
         }
     }
 
-    /// Returns the nodes to try for chunk `id`, best first. With placement groups, these are its holders and
-    /// a few other nodes, each of which searches the whole cluster; `extra` raises their number.
-    fn readers_in_order(&self, id: ChunkId, extra: usize) -> Vec<Arc<NodeReader>> {
-        let mut readers = self.readers_by_health();
+    /// Returns the nodes to try for `parts`, which is not empty, best first. With placement groups, these are
+    /// the holders of the first part and a few other nodes, each of which searches the whole cluster; `extra`
+    /// raises their number.
+    fn readers_in_order(&self, parts: &[ChunkPart], extra: usize) -> Vec<Arc<NodeReader>> {
+        let mut readers = self.readers_for_run(parts);
         let holders = self.cluster.nodes(|nodes| {
-            let holders = nodes.holders_of(id);
+            let holders = nodes.holders_of(parts[0].chunk);
             if nodes.uses_groups() {
                 readers.sort_by_cached_key(|reader| {
                     (
@@ -261,6 +266,22 @@ impl ChunkReader {
                 reader.is_outpaced(&all),
                 !holders.contains(&reader.address),
             )
+        });
+        readers
+    }
+
+    /// Returns all nodes in the order of the run that `parts` continue.
+    fn readers_for_run(&self, parts: &[ChunkPart]) -> Vec<Arc<NodeReader>> {
+        let mut readers = self.readers_by_health();
+        let mut runs = self.runs.lock();
+        let order = runs.order(parts, || {
+            readers.iter().map(|reader| reader.address.clone()).collect()
+        });
+        readers.sort_by_key(|reader| {
+            order
+                .iter()
+                .take_while(|address| **address != reader.address)
+                .count()
         });
         readers
     }
@@ -346,15 +367,16 @@ impl ChunkReader {
                 *bytes = disk.read(*part).await;
             }
         }
-        let Some(first) = missing(batch).first().map(|(part, _)| part.chunk) else {
+        let parts = Vec::from_iter(missing(batch).iter().map(|(part, _)| *part));
+        if parts.is_empty() {
             return permit.complete();
-        };
-        let bytes = missing(batch).iter().map(|(part, _)| part.length as usize).sum();
+        }
+        let bytes = parts.iter().map(|part| part.length as usize).sum();
         let transfer = self.cluster.downloads.begin(bytes);
         if self.cluster.nodes(|nodes| nodes.uses_groups()) {
-            self.read_from_holders(batch).await;
+            self.read_from_holders(self.readers_for_run(&parts), batch).await;
         } else {
-            let readers = self.readers_in_order(first, 0);
+            let readers = self.readers_in_order(&parts, 0);
             for (at, reader) in readers.iter().enumerate() {
                 self.read_from(reader, &readers[at + 1..], batch).await;
             }
@@ -365,9 +387,8 @@ impl ChunkReader {
         }
     }
 
-    /// Requests each missing range of `batch` from its best holder.
-    async fn read_from_holders(&self, batch: &mut [Wanted]) {
-        let all = self.readers_by_health();
+    /// Requests each missing range of `batch` from its first holder among `all`.
+    async fn read_from_holders(&self, all: Vec<Arc<NodeReader>>, batch: &mut [Wanted]) {
         let mut readers = all.clone();
         readers.sort_by_cached_key(|reader| (reader.has_failed(), reader.is_outpaced(&all)));
         let mut shares = Vec::from_iter(readers.iter().map(|_| Vec::new()));

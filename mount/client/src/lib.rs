@@ -71,6 +71,7 @@ mod remembered;
 mod renewal;
 mod reserve;
 mod retired;
+mod runs;
 mod session;
 mod sources;
 mod stand_ins;
