@@ -25,6 +25,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use futures::future::{FutureExt as _, try_join_all};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use parking_lot::Mutex;
 use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::query::ExtentsPage;
@@ -39,7 +40,7 @@ use crate::handles::{InodeState, OpenFile, SharedInode};
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::metadata::Metadata;
 use crate::mount::Mount;
-use crate::readahead::{FETCH_BYTES, Pattern, ReadaheadLimits};
+use crate::readahead::{Budget, FETCH_BYTES, Observation, Pattern, ReadaheadLimits};
 use crate::state::buffer::{self, DirtyPart, Scope};
 use crate::write_back::WriteBack;
 use crate::{Cluster, OpenInode, Put};
@@ -96,6 +97,8 @@ pub(crate) struct Reads<C: Cluster> {
     committer: Arc<Committer<C>>,
     metadata: Arc<Metadata<C>>,
     readahead_permits: Semaphore,
+    /// Locked after the readahead state of a handle.
+    readahead_budget: Mutex<Budget>,
 }
 
 impl<C: Cluster> Reads<C> {
@@ -110,6 +113,7 @@ impl<C: Cluster> Reads<C> {
             committer,
             metadata,
             readahead_permits: Semaphore::new(READAHEAD_FETCHES_MAX),
+            readahead_budget: Mutex::new(Budget::of_cache(mount.options.cache_bytes)),
             mount,
         }
     }
@@ -125,8 +129,11 @@ impl<C: Cluster> Reads<C> {
         reader: Reader,
     ) -> Result<Bytes, FsError> {
         let range = offset..offset.saturating_add(u64::from(length)).min(FILE_BYTES_MAX);
-        let pattern = self.observe(file, offset, length, ReadaheadLimits::default());
-
+        let Observation { pattern, behind, .. } =
+            self.observe(file, offset, length, ReadaheadLimits::default());
+        if !is_direct && !behind.is_empty() {
+            self.release_delivered(&file.open_inode, &behind);
+        }
         if is_direct {
             // Another mount may have written since. Under a lease, this is a cache hit.
             let newest = self.metadata.attributes(file.open_inode.inode).await?;
@@ -194,7 +201,7 @@ impl<C: Cluster> Reads<C> {
         ahead: ReadaheadLimits,
     ) -> Result<Bytes, FsError> {
         let range = offset..offset.saturating_add(u64::from(length)).min(FILE_BYTES_MAX);
-        let pattern = self.observe(file, offset, length, ahead);
+        let pattern = self.observe(file, offset, length, ahead).pattern;
         let mut retries = Retries::default();
         loop {
             let mut view = self.view(&file.open_inode, range.clone()).await?;
@@ -214,19 +221,32 @@ impl<C: Cluster> Reads<C> {
         }
     }
 
-    /// Records a read, starts the readahead that it calls for, and returns the pattern of its reader.
+    /// Records a read, and starts the readahead that it calls for.
     fn observe(
         self: &Arc<Self>,
         file: &OpenFile<Put<C>>,
         offset: u64,
         length: u32,
         ahead: ReadaheadLimits,
-    ) -> Pattern {
-        let observation = file.readahead.lock().observe(offset, u64::from(length), ahead);
+    ) -> Observation {
+        let mut readahead = file.readahead.lock();
+        let observation = readahead.observe(offset, length.into(), ahead, &mut self.readahead_budget.lock());
+        drop(readahead);
         if !observation.ahead.is_empty() {
-            self.read_ahead(&file.open_inode, observation.ahead);
+            self.read_ahead(&file.open_inode, observation.ahead.clone());
         }
-        observation.pattern
+        observation
+    }
+
+    /// Removes the chunks in `range` from the cache, because the kernel's page cache has them now. A chunk
+    /// stays if another part of the file may need it.
+    fn release_delivered(&self, open_inode: &OpenInode<C>, range: &Range<u64>) {
+        let extents = extents_of(&open_inode.state.lock(), range).unwrap_or_default();
+        for (extent, used_end) in extents {
+            if extent.length == used_end && extent.file_end() <= range.end {
+                self.mount.chunks.release(extent.chunk);
+            }
+        }
     }
 
     /// Returns a consistent view of `range`: its dirty parts and its extents, with no commit in between.
@@ -568,6 +588,8 @@ impl<C: Cluster> Reads<C> {
                         .for_each_concurrent(CONCURRENT_FETCHES_MAX, fetch)
                         .await;
                 });
+                // Tokio runs the newest task first, and a hard disk must get the requests in order.
+                tokio::task::yield_now().await;
             }
         });
     }

@@ -7,12 +7,13 @@
 //!
 //! Invariants: no range is requested twice while a reader continues; the window begins with one chunk and
 //! doubles up to its limit, or is full immediately if the offset at which the reader will stop is known. The
-//! limit is doubled while a reader in a long sequential run has to wait for its chunks. Only such a reader
-//! benefits, and with doubled windows many slower readers would evict each other's chunks from the cache.
+//! limit is doubled while a reader in a long sequential run has to wait for its chunks. The readers of a
+//! mount share one [`Budget`], so that they do not evict each other's chunks from the cache.
 //!
 //! This module does no I/O and must not know extents, caches or the cluster.
 
 use std::ops::Range;
+use std::sync::{Arc, Weak};
 
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 
@@ -64,6 +65,46 @@ pub struct Observation {
     pub pattern: Pattern,
     /// The range to fetch now in the background; may be empty or extend beyond the end of the file.
     pub ahead: Range<u64>,
+    /// The whole chunks that a sequential reader has just left behind; may be empty.
+    pub behind: Range<u64>,
+}
+
+/// Divides the part of the cache that may hold readahead among the sequential readers of a mount.
+#[derive(Debug)]
+pub struct Budget {
+    chunks: u64,
+    /// The chunks that all readers have requested so far. This serves as the clock.
+    requested: u64,
+    /// The runs that have fetched ahead recently, each with the time of its last request.
+    readers: Vec<(Weak<()>, u64)>,
+}
+
+impl Budget {
+    /// Returns the budget for a cache of `cache_bytes`. Half of the cache is kept for data that is used
+    /// repeatedly, and the rest also holds the chunks that are being read.
+    pub fn of_cache(cache_bytes: u64) -> Budget {
+        Budget {
+            chunks: cache_bytes / 4 / CHUNK,
+            requested: 0,
+            readers: Vec::new(),
+        }
+    }
+
+    /// Returns the largest window for one reader, in chunks.
+    fn share(&self) -> u64 {
+        (self.chunks / self.readers.len().max(1) as u64).max(1)
+    }
+
+    /// Records that `reader` fetches `chunks` ahead. A reader loses its share when its file is closed, or
+    /// when the others have filled the whole cache since its last request.
+    fn record(&mut self, reader: &Arc<()>, chunks: u64) {
+        self.requested += chunks;
+        let reader = Arc::downgrade(reader);
+        let oldest = self.requested.saturating_sub(4 * self.chunks);
+        self.readers
+            .retain(|(other, at)| other.strong_count() > 0 && !other.ptr_eq(&reader) && *at >= oldest);
+        self.readers.push((reader, self.requested));
+    }
 }
 
 /// Limits of the readahead of one reader.
@@ -113,6 +154,10 @@ struct Run {
     fetched_to: u64,
     /// Chunks ahead; 0 until the run is sequential.
     window_chunks: u64,
+    /// The end of the chunks that were reported as left behind.
+    passed_to: u64,
+    /// Identifies the run in the [`Budget`].
+    identity: Arc<()>,
 }
 
 impl Readahead {
@@ -141,7 +186,13 @@ impl Readahead {
     }
 
     /// Observes a read of `length` bytes at `offset`.
-    pub fn observe(&mut self, offset: u64, length: u64, limits: ReadaheadLimits) -> Observation {
+    pub fn observe(
+        &mut self,
+        offset: u64,
+        length: u64,
+        limits: ReadaheadLimits,
+        budget: &mut Budget,
+    ) -> Observation {
         let end = offset.saturating_add(length);
         let is_from_start = self.runs.is_empty() && offset == 0;
         let mut run = match self.runs.iter().rposition(|run| run.is_continued_by(offset..end)) {
@@ -159,7 +210,7 @@ impl Readahead {
         let is_proven = run.window_chunks > 0 || (!is_first && run.bytes >= SEQUENTIAL_BYTES_MIN);
         let observation = if limits.chunks > 0 && (is_from_start || is_long || is_proven) {
             let head_to = if run.began_at == 0 { self.head_to } else { 0 };
-            run.advance_window(end, head_to, limits)
+            run.advance_window(end, head_to, limits, budget)
         } else {
             let is_earned =
                 |bytes: &u32| !is_first && limits.chunks > 0 && u64::from(*bytes) <= 2 * run.bytes;
@@ -169,6 +220,7 @@ impl Readahead {
                     .rfind(is_earned)
                     .map_or(Pattern::ISOLATED, Pattern::Random),
                 ahead: end..end,
+                behind: end..end,
             }
         };
         if self.runs.len() == RUNS_MAX {
@@ -194,16 +246,26 @@ impl Run {
     }
 
     /// Decides what to fetch ahead of a sequential read up to `end`.
-    fn advance_window(&mut self, end: u64, head_to: u64, limits: ReadaheadLimits) -> Observation {
+    fn advance_window(
+        &mut self,
+        end: u64,
+        head_to: u64,
+        limits: ReadaheadLimits,
+        budget: &mut Budget,
+    ) -> Observation {
         // A reader that states its end has chosen a limit that fits its share of the cache.
-        let is_doubled = limits.end.is_none() && self.read_to < self.doubled_to;
-        let chunks_max = limits.chunks * if is_doubled { 2 } else { 1 };
+        let chunks_max = match limits.end {
+            Some(_) => limits.chunks,
+            None if self.read_to < self.doubled_to => budget.share().min(2 * limits.chunks),
+            None => budget.share().min(limits.chunks),
+        };
         let first_chunks = if limits.end.is_some() { limits.chunks } else { 1 };
         self.window_chunks = self.window_chunks.clamp(first_chunks, chunks_max);
         if self.read_to <= head_to && limits.end.is_none() {
             return Observation {
                 pattern: Pattern::Head,
                 ahead: end..end,
+                behind: end..end,
             };
         }
         // Fetch only when half of the window is consumed, so that fetches are batched.
@@ -214,10 +276,14 @@ impl Run {
             self.fetched_to = wanted_to;
             self.window_chunks = (self.window_chunks * 2).min(chunks_max);
             ahead.end = wanted_to.min(limits.end.unwrap_or(u64::MAX)).max(from);
+            budget.record(&self.identity, (ahead.end - from).div_ceil(CHUNK));
         }
+        let passed_from = self.passed_to.max(self.began_at.next_multiple_of(CHUNK));
+        self.passed_to = passed_from.max(end.saturating_sub(REORDER_BYTES_MAX + CHUNK) / CHUNK * CHUNK);
         Observation {
             pattern: Pattern::Sequential,
             ahead,
+            behind: passed_from..self.passed_to,
         }
     }
 }
@@ -226,13 +292,42 @@ impl Run {
 mod tests {
     use super::*;
 
+    impl Readahead {
+        /// Observes a read of the only reader of a mount.
+        fn alone(&mut self, offset: u64, length: u64, limits: ReadaheadLimits) -> Observation {
+            self.observe(offset, length, limits, &mut Budget::of_cache(128 << 20))
+        }
+    }
+
+    #[test]
+    fn readers_share_the_budget() {
+        let mut budget = Budget::of_cache(128 << 20);
+        let mut readers = Vec::from_iter((0..16).map(|_| Readahead::default()));
+        let mut window_after = |readers: &mut [Readahead], chunks: Range<u64>| {
+            let mut window = 0;
+            for offset in chunks.map(|chunk| chunk * CHUNK) {
+                for reader in readers.iter_mut() {
+                    let seen = reader.observe(offset, CHUNK, ReadaheadLimits::default(), &mut budget);
+                    assert!(seen.behind.is_empty() || seen.behind.end < offset);
+                    window = window.max(seen.ahead.end.saturating_sub(offset + CHUNK) / CHUNK);
+                }
+            }
+            window
+        };
+        assert_eq!(window_after(&mut readers, 0..50), 3);
+        assert!(
+            window_after(&mut readers[..1], 50..250) > 8,
+            "the others have paused"
+        );
+    }
+
     #[test]
     fn all_is_fetched_once_and_within_the_window_of_a_sequential_reader() {
         let mut readahead = Readahead::default();
         let mut fetched_to = 0;
         for at in 0..512u64 {
             let read = 128 << 10;
-            let seen = readahead.observe(at * read, read, ReadaheadLimits::default());
+            let seen = readahead.alone(at * read, read, ReadaheadLimits::default());
             assert_eq!(seen.pattern, Pattern::Sequential);
             let end = (at + 1) * read;
             if !seen.ahead.is_empty() {
@@ -255,15 +350,15 @@ mod tests {
             end: Some(12 * CHUNK),
         };
         let mut readahead = Readahead::default();
-        let first = readahead.observe(6 * CHUNK, CHUNK, limits);
+        let first = readahead.alone(6 * CHUNK, CHUNK, limits);
         assert_eq!(first.pattern, Pattern::Sequential);
         assert_eq!(first.ahead, 7 * CHUNK..12 * CHUNK);
         assert!(
-            readahead.observe(7 * CHUNK, CHUNK, limits).ahead.is_empty(),
+            readahead.alone(7 * CHUNK, CHUNK, limits).ahead.is_empty(),
             "nothing twice"
         );
         let end = Some(6 * CHUNK + 4096);
-        let short = Readahead::default().observe(6 * CHUNK, 4096, ReadaheadLimits { chunks: 4, end });
+        let short = Readahead::default().alone(6 * CHUNK, 4096, ReadaheadLimits { chunks: 4, end });
         assert_eq!(short.pattern, Pattern::ISOLATED, "a short part");
     }
 
@@ -272,7 +367,7 @@ mod tests {
         let (mut readahead, mut at) = (Readahead::default(), 0);
         let mut chunks_ahead_max = |chunks: u64, waits: bool| {
             let read = |_| {
-                let seen = readahead.observe(at, CHUNK, ReadaheadLimits::default());
+                let seen = readahead.alone(at, CHUNK, ReadaheadLimits::default());
                 if waits {
                     readahead.note_wait();
                 }
@@ -295,7 +390,7 @@ mod tests {
         for at in [0u64, 2, 1, 4, 3, 6, 7, 5, 9, 8] {
             assert_eq!(
                 readahead
-                    .observe(at * read, read, ReadaheadLimits::default())
+                    .alone(at * read, read, ReadaheadLimits::default())
                     .pattern,
                 Pattern::Sequential,
                 "{at}"
@@ -306,7 +401,7 @@ mod tests {
     #[test]
     fn fetches_grow_with_the_run() {
         let mut readahead = Readahead::default();
-        let mut read = |at| readahead.observe(at, 4096, ReadaheadLimits::default());
+        let mut read = |at| readahead.alone(at, 4096, ReadaheadLimits::default());
         for at in [70u64, 3, 900, 900, 900] {
             assert_eq!(read(at * CHUNK).pattern, Pattern::ISOLATED);
         }
@@ -327,10 +422,10 @@ mod tests {
         let (mut readahead, length) = (Readahead::default(), 128 << 10);
         for step in 0..100 {
             for start in [1000 * CHUNK, 2000 * CHUNK] {
-                let seen = readahead.observe(start + step * length, length, ReadaheadLimits::default());
+                let seen = readahead.alone(start + step * length, length, ReadaheadLimits::default());
                 assert_eq!(seen.pattern == Pattern::Sequential, step >= 3);
             }
-            let stray = readahead.observe((1 + step) * CHUNK, 4096, ReadaheadLimits::default());
+            let stray = readahead.alone((1 + step) * CHUNK, 4096, ReadaheadLimits::default());
             assert_eq!(stray.pattern, Pattern::ISOLATED);
         }
     }

@@ -192,6 +192,12 @@ impl ChunkCache {
         }
     }
 
+    /// Removes the entry that a sequential reader has fetched for `chunk`.
+    pub(crate) fn release(&self, chunk: ChunkId) {
+        // A fetch in progress belongs to another reader.
+        self.entries.remove_if(&Key::Chunk(chunk, Span::Whole), |_| true);
+    }
+
     /// Returns the bytes `range` of `chunk`, from the cache or from one `fetch(offset, length)`. No byte
     /// outside `bounds` is fetched. Unless `pattern` is random, they must begin with the chunk.
     ///
