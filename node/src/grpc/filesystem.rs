@@ -171,7 +171,7 @@ impl FileSystem for FileSystemService {
             None,
             move |request| chunks::get(client.clone(), request),
         );
-        Ok(Response::new(while_valid(caller, responses)))
+        Ok(wire::chunk_stream::response(while_valid(caller, responses)))
     }
 
     async fn discover(&self, request: Request<wire::DiscoverRequest>) -> Rpc<wire::DiscoverResponse> {

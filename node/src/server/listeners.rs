@@ -133,6 +133,7 @@ pub async fn serve_grpc(
 ) -> anyhow::Result<()> {
     let mut server = Server::builder()
         .layer(quorumfs_wire::chunk_stream::server_layer())
+        .layer(quorumfs_wire::chunk_stream::response_layer())
         .tcp_nodelay(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

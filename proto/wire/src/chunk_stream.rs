@@ -1,5 +1,5 @@
 //! Streams of [`PutChunkRequest`] whose payloads are not copied when they are sent, and only once when they
-//! are received.
+//! are received. The payloads of [`GetChunkResponse`] are sent in the same way.
 //!
 //! tonic's codec copies every message into a buffer of its own, at an address that does not allow a direct
 //! write to the disk. So the body of these streams bypasses the codec, in an extension of the request, and
@@ -18,21 +18,24 @@ use futures::{Stream, StreamExt as _};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Limited, StreamBody};
 use parking_lot::Mutex;
-use prost::Message as _;
+use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorumfs_flow::LinkMeter;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::transport::{self, Endpoint};
-use tonic::{Code, Request, Status, Streaming};
-use tower::util::{MapRequest, MapRequestLayer};
+use tonic::{Code, Request, Response, Status, Streaming};
+use tower::util::{MapRequest, MapRequestLayer, MapResponseLayer};
 
-use crate::PutChunkRequest;
-use crate::calls::with_notices;
+use crate::calls::{ReplyStream, with_notices};
+use crate::{GetChunkResponse, PutChunkRequest};
 
-/// The number of the field `PutChunkRequest.payload`.
-const PAYLOAD_FIELD: u32 = 4;
+/// The numbers of the fields `PutChunkRequest.payload` and `GetChunkResponse.payload`.
+const PUT_PAYLOAD_FIELD: u32 = 4;
+const GET_PAYLOAD_FIELD: u32 = 5;
+/// A shorter payload of a response is copied, which costs less than a frame of its own.
+const COPIED_BYTES_MAX: usize = 16 << 10;
 /// gRPC's prefix of a message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
 const PAGE_BYTES: usize = 4096;
@@ -47,11 +50,12 @@ const DISCOVER: &str = "/quorumfs.v1.FileSystem/Discover";
 const DISCOVER_BYTES_MAX: usize = 4096;
 
 type Rewrite = fn(http::Request<Body>) -> http::Request<Body>;
+type RewriteResponse = fn(http::Response<Body>) -> http::Response<Body>;
 
 /// A channel that can carry the result of [`request`], and every other request.
 pub type Channel = MapRequest<tonic::transport::Channel, Rewrite>;
 
-/// The body of a request while it bypasses tonic's codec. Extensions must be `Clone`.
+/// The body of a request or response while it bypasses tonic's codec. Extensions must be `Clone`.
 #[derive(Clone)]
 struct Detached(Arc<Mutex<Option<Body>>>);
 
@@ -78,11 +82,55 @@ pub fn request(
     chunks: impl Stream<Item = PutChunkRequest> + Send + 'static,
 ) -> Request<stream::Empty<PutChunkRequest>> {
     let mut request = with_notices(stream::empty());
-    detach(
-        request.extensions_mut(),
-        body_of(chunks.flat_map(|chunk| stream::iter(encode(chunk)))),
-    );
+    let parts = chunks.flat_map(|mut chunk| {
+        let payload = std::mem::take(&mut chunk.payload);
+        stream::iter(encode(&chunk, PUT_PAYLOAD_FIELD, payload))
+    });
+    detach(request.extensions_mut(), body_of(parts));
     request
+}
+
+/// Returns a response that sends `responses` on a server with [`response_layer`].
+pub fn response(responses: ReplyStream<GetChunkResponse>) -> Response<ReplyStream<GetChunkResponse>> {
+    let frames = responses
+        .chain(stream::iter([Err(Status::ok(""))]))
+        .flat_map(|response| {
+            stream::iter(match response {
+                Ok(mut response) => {
+                    let is_long = response.payload.len() > COPIED_BYTES_MAX;
+                    let payload = if is_long {
+                        std::mem::take(&mut response.payload)
+                    } else {
+                        Bytes::new()
+                    };
+                    Vec::from_iter(
+                        encode(&response, GET_PAYLOAD_FIELD, payload).map(|part| Ok(Frame::data(part))),
+                    )
+                }
+                // Trailers end the body.
+                Err(status) => {
+                    let mut trailers = http::HeaderMap::new();
+                    vec![
+                        status
+                            .add_header(&mut trailers)
+                            .map(|()| Frame::trailers(trailers)),
+                    ]
+                }
+            })
+        });
+    let mut response = Response::new(stream::empty().boxed());
+    detach(response.extensions_mut(), Body::new(StreamBody::new(frames)));
+    response
+}
+
+/// Returns the server layer that sends the body of a [`response`].
+pub fn response_layer() -> MapResponseLayer<RewriteResponse> {
+    MapResponseLayer::new(|mut response| {
+        if let Some(body) = take_detached(response.extensions_mut()) {
+            *response.body_mut() = body;
+        }
+        response
+    })
 }
 
 /// Returns the server layer that lets [`receive`] read chunk streams without tonic's codec. It also limits
@@ -117,16 +165,20 @@ fn body_of(parts: impl Stream<Item = Bytes> + Send + 'static) -> Body {
     ))
 }
 
-/// Returns the bytes of the message before its payload, and the payload if there is one.
-fn encode(mut chunk: PutChunkRequest) -> impl Iterator<Item = Bytes> {
-    let length = chunk.encoded_len();
-    let payload = Some(std::mem::take(&mut chunk.payload)).filter(|payload| !payload.is_empty());
+/// Encodes `message` with `payload` as its `field`. Returns the bytes before the payload, and the payload if
+/// there is one.
+fn encode<M: Message>(message: &M, field: u32, payload: Bytes) -> impl Iterator<Item = Bytes> + use<M> {
+    let payload = Some(payload).filter(|payload| !payload.is_empty());
+    let payload_bytes = payload
+        .as_ref()
+        .map_or(0, |payload| prost::encoding::bytes::encoded_len(field, payload));
+    let length = message.encoded_len() + payload_bytes;
     let mut head = Vec::with_capacity(PREFIX_BYTES + length - payload.as_ref().map_or(0, Bytes::len));
     head.put_u8(0);
     head.put_u32(length as u32);
-    chunk.encode(&mut head).expect("a vector grows as needed");
+    message.encode(&mut head).expect("a vector grows as needed");
     if let Some(payload) = &payload {
-        encode_key(PAYLOAD_FIELD, WireType::LengthDelimited, &mut head);
+        encode_key(field, WireType::LengthDelimited, &mut head);
         encode_varint(payload.len() as u64, &mut head);
     }
     std::iter::once(head.into()).chain(payload)
