@@ -36,6 +36,15 @@ pub enum RecallScope {
     IdleWrites(Vec<InodeNumber>),
 }
 
+impl InodeNumber {
+    /// Returns the key under which a session may cache that this file has no locks. If a real inode ever has
+    /// that number, the two merely share their recalls.
+    #[must_use]
+    pub fn of_locks(self) -> InodeNumber {
+        InodeNumber(self.in_present().0 ^ (1 << (crate::snapshot::INODE_BITS - 1)))
+    }
+}
+
 /// The period between two evictions of a session. A change that arrives in a later tenure than the one in
 /// which it was made is *late*: other sessions may have worked on the same inodes in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use futures::future::OptionFuture;
 use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope, Tenure};
 use quorumfs_proto::{
-    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, Timestamp, limits,
+    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, Reply, SessionId, Timestamp, limits,
 };
 use quorumfs_wire::calls::with_notices;
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
@@ -208,6 +208,9 @@ pub(crate) struct Decision {
 impl Decision {
     fn new(call: &[u8], response: &mut CallResponse, lease: Option<u64>, sends: u32) -> Decision {
         let value = decode(&response.reply);
+        let recalls_locks = response.lease.as_ref().is_some_and(|grant| grant.recalls_locks);
+        let lease =
+            lease.filter(|_| recalls_locks || !matches!(value, ClientResponse::Reply(Ok(Reply::Locks(_)))));
         Decision {
             is_unknown_call: older_nodes::is_unknown_call(call, &value, response.level),
             reply: Covered {

@@ -207,8 +207,8 @@ impl<C: Cluster> FileLocks<C> {
         loop {
             let state = self.certain_state(&file).await?;
             let lock = lock_of(&state, wanted);
-            // Samba tests for locks before each write, and no other mount can have locked a file that it does
-            // not know.
+            // Samba tests for locks before each read and write. No other mount can have locked a file that it
+            // does not know, and the absence of locks on other files is cached.
             if state.decider == Decider::Mount || self.mount.leases.is_private(inode) {
                 return Ok(state.held().first_conflict(&lock));
             }

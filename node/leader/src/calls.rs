@@ -28,6 +28,7 @@ use quorumfs_proto::command::Condition;
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
+use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::snapshot::{SnapshotAction, UnfinishedMount};
 use quorumfs_proto::{
     ClientResponse, Command, FsError, InodeNumber, Name, Operation, OperationResult, Query, Refusal, Reply,
@@ -139,9 +140,12 @@ impl LeaderCalls {
             let reply = self.write_path.reject(mutation.request, error).await;
             // A retry gets the outcome of its first execution, whose recalls may still be open.
             if let ClientResponse::Outcome(Ok(outcome)) = &reply {
-                leases
-                    .settle(session, &ShownInodes::by_outcome(outcome), outcome.index)
-                    .await;
+                for shown in [
+                    ShownInodes::by_outcome(outcome),
+                    ShownInodes::These(mutation.command.changed_locks()),
+                ] {
+                    leases.settle(session, &shown, outcome.index).await;
+                }
             }
             return Ok((reply, None));
         }
@@ -209,6 +213,7 @@ impl LeaderCalls {
         let late = leases.begin_late_removal(&self.context.view(), session, command);
         let mut late = late.map_err(Refusal::unavailable)?;
         let named = ShownInodes::by_refusal(command);
+        let locks = command.changed_locks();
         let holding = self.holding(&self.context.view(), request);
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
@@ -239,6 +244,9 @@ impl LeaderCalls {
         // commit in time.
         if !(admission == Admission::First && shown.are_among(&deferred)) {
             leases.settle(session, &shown, as_of).await;
+        }
+        if !locks.is_empty() {
+            leases.settle(session, &ShownInodes::These(locks), as_of).await;
         }
         debug!(target: "requests", "answered: no other session caches the previous state");
         // A rejected command may name inodes that do not exist yet, and that will be created outside the
@@ -481,13 +489,19 @@ impl LeaderCalls {
                 return Box::pin(self.prefetch(session, guesses, token, call, request)).await;
             }
             Query::Attributes { inode } => self.leases.wait_for_late_removal(*inode).await,
+            Query::ReadDirectory { inode, .. } if call.is_some() => {
+                let view = self.context.view();
+                if token.is_none_or(|token| view.check_query(token, query).is_ok()) {
+                    self.leases.grant_names(session, *inode, view.index());
+                }
+            }
             Query::Identify { .. } => Box::pin(self.recall_reachable(session, token)).await,
             _ => {}
         }
         let mut _needed = None;
         let mut is_leased = self.leases.revealed_through() <= self.context.view().index()
             && call.as_mut().is_some_and(|call| call.skip_confirmation(request));
-        let (mut answer, as_of, shown) = loop {
+        let (mut answer, as_of, mut shown) = loop {
             // A retry always waits for the barrier, so that it sees the changes that the query was waiting
             // for.
             if !std::mem::take(&mut is_leased) {
@@ -542,7 +556,16 @@ impl LeaderCalls {
                 self.leases.locks_changed(&[(decider, *inode)]);
             }
         }
-
+        match (query, &answer) {
+            (Query::Lookup { parent, .. }, Ok(_)) if call.is_some() => {
+                self.leases.grant_names(session, *parent, as_of)
+            }
+            // Only the absence of locks is cached.
+            (_, Ok(Reply::Locks(file))) if *file != FileLocks::default() => {
+                shown = ShownInodes::These(Vec::new())
+            }
+            _ => {}
+        }
         let grant = call.map(|call| self.leases.grant(&call, &shown, as_of, None));
         Ok((ClientResponse::Reply(answer), grant))
     }

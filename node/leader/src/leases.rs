@@ -45,7 +45,7 @@ use quorumfs_consensus::Observer;
 /// Limits of the lease table.
 const OPTIONS: LeaseOptions = LeaseOptions {
     length: Duration::from_millis(LEASE_MS as u64),
-    // About 130 MiB on the leader when all are in use.
+    // About 145 MiB on the leader when all are in use.
     grants_max: 2 << 20,
     // One second of changes at the highest rate.
     changes_max: 32 << 10,
@@ -343,6 +343,14 @@ impl Leases {
         self.grant_with(call, as_of, offer, |table, now| matches!(shown, ShownInodes::These(inodes) if table.grant(call.session, inodes, as_of, now)))
     }
 
+    /// See [`LeaseTable::grant_names`].
+    pub fn grant_names(&self, session: SessionId, directory: InodeNumber, as_of: u64) {
+        self.state
+            .lock()
+            .table
+            .grant_names(session, directory, as_of, self.now());
+    }
+
     /// Like [`Leases::grant`], for the `replies` to guesses. Removes from them whatever cannot be leased
     /// immediately.
     pub fn grant_guesses(
@@ -442,6 +450,7 @@ impl Leases {
             term: call.term,
             as_of,
             covers,
+            recalls_locks: true,
             ..LeaseGrant::default()
         };
         if has_lease && let Some(offer) = offer {

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use quorumfs_proto::InodeNumber;
+use quorumfs_proto::{InodeNumber, Name};
 
 use crate::Map;
 
@@ -55,11 +55,49 @@ impl RecentChanges {
     /// Whether the state at `index` is known to include the last change of `inode`. False if the record does
     /// not reach back that far.
     pub fn is_current(&self, inode: InodeNumber, index: u64) -> bool {
-        index >= self.floor
-            && self
-                .last
-                .get(&inode.leased_as())
-                .is_none_or(|last| *last <= index)
+        self.last_change(inode) <= index
+    }
+
+    /// Returns the index after which `inode` has not changed.
+    fn last_change(&self, inode: InodeNumber) -> u64 {
+        self.floor
+            .max(self.last.get(&inode.leased_as()).copied().unwrap_or(0))
+    }
+
+    /// Begins a record of the names that change in `directory` from now on.
+    pub fn watch_names(&self, directory: InodeNumber) -> ChangedNames {
+        ChangedNames {
+            complete_after: self.last_change(directory),
+            names: Vec::new(),
+        }
+    }
+}
+
+/// The names that recalls have changed in a directory while a listing of it was in flight. The listing is
+/// still valid for all other names.
+#[derive(Clone, Debug)]
+#[cfg_attr(feature = "comparable", derive(PartialEq, Eq, Hash))]
+pub struct ChangedNames {
+    complete_after: u64,
+    names: Vec<(u64, Name)>,
+}
+
+impl ChangedNames {
+    /// Records that the entry at `index` changed `name`.
+    pub fn record(&mut self, index: u64, name: &Name) {
+        self.names.push((index, name.clone()));
+    }
+
+    /// Returns the number of recorded changes.
+    pub fn count(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Returns the names that have changed after `index`, or `None` if the record does not reach back that
+    /// far.
+    pub fn after(self, index: u64) -> Option<Vec<Name>> {
+        let later = self.names.into_iter().filter(|(at, _)| *at > index);
+        (self.complete_after <= index).then(|| later.map(|(_, name)| name).collect())
     }
 }
 

@@ -20,6 +20,9 @@
 //! This lets a leader skip the quorum check for a query that was sent under a valid lease: no newer leader
 //! can have revealed a change by then. Such a response does not extend the lease.
 //!
+//! The fact that a file has no locks is leased like an inode of its own
+//! ([`quorumfs_proto::InodeNumber::of_locks`]), which lock commands change.
+//!
 //! A session that changes a directory or a file may get a *write lease* on it, which lets it briefly defer
 //! further changes ([`table::LeaseTable::grant_write`]). A write lease is recorded in the log, and lasts
 //! until it is returned or its holder is evicted.

@@ -22,6 +22,9 @@ impl ShownInodes {
         if let Some(Reply::Keys(page)) = answer {
             inodes.extend(page.shown().map(InodeNumber::leased_as));
         }
+        if let Query::Locks { inode } = query {
+            inodes.push(inode.of_locks());
+        }
         inodes.dedup();
         ShownInodes::These(inodes)
     }

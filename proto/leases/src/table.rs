@@ -3,8 +3,9 @@
 //! A node keeps one table. While it does not lead, the table only records changes.
 //!
 //! Invariants:
-//! - A lease on an inode is granted only for a state that shows the inode's last change; every later change
-//!   is announced to its holder, unless the holder made the change itself.
+//! - A lease is granted for a state only if every later change of the inode is announced to its holder,
+//!   unless the holder made the change itself. So the state shows the last change, or the session has held
+//!   the lease since.
 //! - While a recall is open, no other session gets a response that shows the change.
 //! - While a session has a write lease on an inode, no other session has a lease on it ([`writes`]).
 //! - The deadline of a session is extended only while none of its recalls has been open for the length of a
@@ -33,13 +34,13 @@ use writes::Writes;
 pub struct LeaseOptions {
     /// The length of a lease.
     pub length: Duration,
-    /// Maximum number of leases of all sessions together; about 64 bytes each.
+    /// Maximum number of leases of all sessions together; about 72 bytes each.
     pub grants_max: usize,
     /// Maximum number of remembered changes. It should exceed the number that are applied while one response
     /// is pending.
     pub changes_max: usize,
-    /// An inode that is recalled this many times within [`LeaseOptions::contended_for`] is not leased for
-    /// that duration. Calls on it then cost one round trip each, but never wait for another session.
+    /// An inode that is recalled this many times within [`LeaseOptions::contended_for`] gets no new leases
+    /// for that duration, except through [`LeaseTable::grant_names`].
     pub contended_recalls: u32,
     /// See [`LeaseOptions::contended_recalls`].
     pub contended_for: Duration,
@@ -59,7 +60,20 @@ struct Grant {
     /// The value of `next_recall` when the lease was last granted. Recalls with lower numbers predate this
     /// grant.
     before_recall: u64,
+    /// The holder has been told of all changes after this index.
+    held_since: u64,
     standing: Standing,
+}
+
+/// Why a session gets a lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// A reply shows the inode.
+    Reply,
+    /// The session uses the entries of the directory.
+    Names,
+    /// The session only expects to need the inode.
+    Guess,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -272,7 +286,14 @@ impl LeaseTable {
     /// Grants `session` leases on `inodes`, for a response with the state at index `as_of`. Returns true if
     /// all were granted.
     pub fn grant(&mut self, session: SessionId, inodes: &[InodeNumber], as_of: u64, now: Time) -> bool {
-        self.add_grants(session, inodes, as_of, false, now)
+        self.add_grants(session, inodes, as_of, Need::Reply, now)
+    }
+
+    /// Grants a lease on a `directory` whose entries `session` uses, even if it is contended. A recall takes
+    /// only the changed names, so the lease still pays. A listing gets it before it is read, so that changes
+    /// in the meantime do not cost it all other entries.
+    pub fn grant_names(&mut self, session: SessionId, directory: InodeNumber, as_of: u64, now: Time) {
+        self.add_grants(session, &[directory.leased_as()], as_of, Need::Names, now);
     }
 
     fn add_grants(
@@ -280,7 +301,7 @@ impl LeaseTable {
         session: SessionId,
         inodes: &[InodeNumber],
         as_of: u64,
-        is_guess: bool,
+        need: Need,
         now: Time,
     ) -> bool {
         self.end_if_expired(session, now);
@@ -300,12 +321,18 @@ impl LeaseTable {
             session,
             epoch: holder.epoch,
             before_recall: self.next_recall,
+            held_since: as_of,
             standing: Standing::Spare,
         };
         let (mut all, valid_from) = (true, holder.valid_from);
         for inode in inodes {
-            if self.contention.denies_lease(&self.options, *inode, session, now)
-                || !self.changes.is_current(*inode, as_of)
+            let held = self.grants.get(inode).into_iter().flatten().find(|known| {
+                known.session == session && known.epoch >= valid_from && !known.standing.has_yielded()
+            });
+            let held_since = held.map(|held| held.held_since);
+            let is_new = held.is_none() && need != Need::Names;
+            if (is_new && self.contention.denies_lease(&self.options, *inode, session, now))
+                || !(held_since.is_some_and(|since| since <= as_of) || self.changes.is_current(*inode, as_of))
                 || self.writes.holder(*inode).is_some_and(|holder| holder != session)
             {
                 all = false;
@@ -316,13 +343,18 @@ impl LeaseTable {
             } else {
                 Standing::Spare
             };
-            let grant = Grant { standing, ..grant };
+            let held_since = held_since.unwrap_or(as_of).min(as_of);
+            let grant = Grant {
+                standing,
+                held_since,
+                ..grant
+            };
             let grants = self.grants.entry(*inode).or_default();
             match grants.iter_mut().find(|known| known.session == session) {
                 Some(known) => {
                     let is_void = known.epoch < valid_from;
                     holder.grants += usize::from(is_void);
-                    let shows_use = !is_void && known.standing.shows_use(is_guess, now);
+                    let shows_use = !is_void && known.standing.shows_use(need == Need::Guess, now);
                     let standing = if shows_use { Standing::Firm } else { standing };
                     *known = Grant { standing, ..grant };
                 }
@@ -603,7 +635,7 @@ impl LeaseTable {
 
 fn is_valid(sessions: &Map<SessionId, Session>, grant: &Grant, now: Time) -> bool {
     let holder = sessions.get(&grant.session);
-    !matches!(grant.standing, Standing::Yielded { .. })
+    !grant.standing.has_yielded()
         && holder.is_some_and(|holder| grant.epoch >= holder.valid_from && holder.until > now)
 }
 

@@ -230,6 +230,22 @@ impl Command {
         std::iter::once(None).chain(stated).zip(&self.operations)
     }
 
+    /// Returns [`InodeNumber::of_locks`] for each file that the command may lock.
+    pub fn changed_locks(&self) -> Vec<InodeNumber> {
+        let mut files = Vec::new();
+        for operation in &self.operations {
+            match operation {
+                Operation::Locks { inode, .. } => files.push(*inode),
+                Operation::ReclaimLocks { inodes, .. } => files.extend(inodes),
+                Operation::ReclaimSharedLocks { files: shared, .. } => {
+                    files.extend(shared.iter().map(|(inode, _)| inode))
+                }
+                _ => {}
+            }
+        }
+        files.into_iter().map(InodeNumber::of_locks).collect()
+    }
+
     /// Whether the command contains a deferred operation.
     pub fn is_deferred(&self) -> bool {
         self.with_deferred().any(|(held, _)| held.is_some())

@@ -8,8 +8,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use quorumfs_leases::changes::ChangedNames;
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
@@ -22,6 +23,9 @@ const MISS_DISTANCE_MAX: u64 = 16;
 /// Each pass over a directory, and each refused page, doubles the misses that the next one takes, up to this
 /// many times. A few files may simply keep changing.
 const PASSES_MAX: u32 = 4;
+
+/// Maximum number of changes that may overtake a listing.
+const OVERTAKING_CHANGES_MAX: usize = 1024;
 
 /// The cached state of a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +44,10 @@ pub struct KnownNames {
     /// The range of cookies whose names are all known. The start is exclusive, and the end inclusive.
     listed: (u64, u64),
     bytes: usize,
-    /// The last cache hit since [`KnownNames::take_use`].
+    /// When an application last listed the directory, or found a name in it.
     used_at: Option<Instant>,
+    /// The changes since a listing was requested, until it arrives.
+    overtaking: Option<ChangedNames>,
     paging: Paging,
 }
 
@@ -71,12 +77,48 @@ impl KnownNames {
 
     /// Returns about how much memory the names take.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.overtaking.as_ref().map_or(0, ChangedNames::count) * NAME_OVERHEAD_BYTES
     }
 
-    /// Returns the time of the last cache hit, if there was one since the previous call.
-    pub fn take_use(&mut self) -> Option<Instant> {
-        self.used_at.take()
+    pub fn note_use(&mut self) {
+        self.used_at = Some(Instant::now());
+    }
+
+    /// Whether the names were used within `time`, or a listing is in flight.
+    pub fn is_used_within(&self, time: Duration) -> bool {
+        self.used_at.is_some_and(|at| at.elapsed() < time) || self.overtaking.is_some()
+    }
+
+    /// Starts to record the changes that overtake a listing, unless an earlier listing has done so.
+    pub fn begin_listing(&mut self, changed: ChangedNames) {
+        self.overtaking.get_or_insert(changed);
+    }
+
+    /// Returns the changes since [`KnownNames::begin_listing`], if they are all known.
+    pub fn take_overtaking(&mut self) -> Option<ChangedNames> {
+        self.overtaking.take()
+    }
+
+    /// Forgets the `names` that another session changed at `index`.
+    pub fn recall(&mut self, index: u64, names: &[Name]) {
+        for name in names {
+            self.set(name, NameState::Unknown);
+            if let Some(overtaking) = &mut self.overtaking {
+                overtaking.record(index, name);
+            }
+        }
+        self.overtaking
+            .take_if(|changed| changed.count() > OVERTAKING_CHANGES_MAX);
+    }
+
+    /// Whether the first name after the cookie `after` has changed since it was listed.
+    pub fn is_changed_after(&self, after: u64) -> bool {
+        (self.listed.0..self.listed.1).contains(&after)
+            && self
+                .names
+                .range(cookies(after, self.listed.1))
+                .next()
+                .is_some_and(|(_, state)| *state == NameState::Unknown)
     }
 
     /// Returns what is known of `name`. Only a name that exists counts as a use: the lookup before each
@@ -84,7 +126,7 @@ impl KnownNames {
     pub fn get(&mut self, name: &Name) -> NameState {
         let state = self.peek(name);
         if matches!(state, NameState::Present(..)) {
-            self.used_at = Some(Instant::now());
+            self.note_use();
         }
         state
     }
@@ -224,7 +266,7 @@ impl KnownNames {
         }
         let is_known = page.end || !page.entries.is_empty();
         if is_known {
-            self.used_at = Some(Instant::now());
+            self.note_use();
         }
         is_known.then_some(page)
     }

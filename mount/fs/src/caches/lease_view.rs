@@ -1,24 +1,26 @@
-//! The attributes, extras and directory entries that the mount caches under its leases. This module does no
-//! I/O.
+//! The attributes, extras, directory entries and absent locks that the mount caches under its leases. This
+//! module does no I/O.
 //!
 //! When another session changes a cached inode, the leader waits until the mount has invalidated it
 //! ([`LeaseView::recall`]). The mount's own changes are applied from their outcomes.
 //!
 //! Invariants:
 //! - A cached entry is the newest state of its inode, apart from this mount's commands in flight. Replies and
-//!   recalls carry log indices, and a reply that predates a known change is not cached.
+//!   recalls carry log indices, and a reply that predates a known change is not cached. A listing loses only
+//!   the names that have changed.
 //! - The cache is cleared when a new lease begins, because other sessions may have changed anything in
 //!   between.
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quick_cache::UnitWeighter;
 use quick_cache::unsync::Cache;
 use quorumfs_leases::changes::RecentChanges;
 use quorumfs_proto::extras::{Extras, InodeExtras};
 use quorumfs_proto::lease::{ChangedInode, OtherNames};
+use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::query::DirectoryPage;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query, Reply};
 
@@ -36,6 +38,11 @@ const CHANGES_MAX: usize = 16 << 10;
 /// A directory does not yield for this long after a use. That covers an application which lists it every
 /// second.
 const IN_USE_FOR: Duration = Duration::from_secs(2);
+/// A directory whose names change is released this long after its last use. Until then, each change waits
+/// for this mount.
+const KEPT_WHILE_CHANGING: Duration = Duration::from_millis(500);
+/// Maximum number of files that are known to have no locks.
+const UNLOCKED_MAX: usize = 4 << 10;
 
 /// The number of a lease of this session.
 pub type LeaseNumber = u64;
@@ -45,6 +52,8 @@ pub struct LeaseView {
     lease: LeaseNumber,
     attributes: Cache<InodeNumber, Attributes>,
     extras: ExtrasCache,
+    /// [`InodeNumber::of_locks`] of the files without locks.
+    unlocked: Cache<InodeNumber, ()>,
     directories: HashMap<InodeNumber, KnownNames>,
     names_bytes: usize,
     /// Changes made by any session.
@@ -62,6 +71,7 @@ impl Default for LeaseView {
             lease: 0,
             attributes: super::by_inode(ATTRIBUTES_MAX, UnitWeighter),
             extras: ExtrasCache::default(),
+            unlocked: Cache::new(UNLOCKED_MAX),
             directories: HashMap::new(),
             names_bytes: 0,
             changes: RecentChanges::new(CHANGES_MAX, 0),
@@ -77,6 +87,7 @@ impl LeaseView {
         self.clears += 1;
         self.attributes = super::by_inode(ATTRIBUTES_MAX, UnitWeighter);
         self.extras = ExtrasCache::default();
+        self.unlocked.clear();
         self.forget_directories();
     }
 
@@ -144,6 +155,10 @@ impl LeaseView {
             Query::GetXattr { inode, .. } | Query::ListXattrs { inode } | Query::ReadLink { inode } => {
                 self.extras.get(self.attributes.get(inode)?)?.answer(query)
             }
+            Query::Locks { inode } => self
+                .unlocked
+                .get(&inode.of_locks())
+                .map(|()| Ok(Reply::Locks(FileLocks::default()))),
             _ => None,
         }
     }
@@ -240,6 +255,7 @@ impl LeaseView {
             (Query::Lookup { parent, name }, Ok(Reply::Attributes(found))) => {
                 self.keep_attributes(as_of, found);
                 self.keep_name(*parent, as_of, name, NameState::Present(found.inode, found.kind));
+                self.with_names(*parent, false, KnownNames::note_use);
             }
             (Query::Lookup { parent, name }, Err(FsError::NotFound)) => {
                 self.keep_name(*parent, as_of, name, NameState::Absent);
@@ -249,6 +265,11 @@ impl LeaseView {
                 self.keep_page(as_of, *inode, *after, page)
             }
             (_, Ok(Reply::Attributes(attributes))) => self.keep_attributes(as_of, attributes),
+            (Query::Locks { inode }, Ok(Reply::Locks(locks)))
+                if *locks == FileLocks::default() && self.changes.is_current(inode.of_locks(), as_of) =>
+            {
+                self.unlocked.insert(inode.of_locks(), ())
+            }
             _ => {}
         }
     }
@@ -257,9 +278,39 @@ impl LeaseView {
     pub fn keep_page(&mut self, as_of: u64, directory: InodeNumber, after: u64, page: &DirectoryPage) {
         let attributes = page.entries.iter().filter_map(|entry| entry.attributes.as_ref());
         attributes.for_each(|attributes| self.keep_attributes(as_of, attributes));
-        if self.changes.is_current(directory, as_of) {
-            self.with_names(directory, true, |names| names.add_page(after, page));
+        let is_current = self.changes.is_current(directory, as_of);
+        self.with_names(directory, is_current, |names| {
+            let changed = names.take_overtaking().and_then(|changed| changed.after(as_of));
+            if is_current || changed.is_some() {
+                names.add_page(after, page);
+                changed
+                    .iter()
+                    .flatten()
+                    .for_each(|name| names.set(name, NameState::Unknown));
+            }
+        });
+    }
+
+    /// Prepares for a query of the entries of `directory` that follow the cookie `after`. Returns whether the
+    /// cache has them, apart from some names that have changed.
+    pub fn begin_listing(&mut self, lease: LeaseNumber, directory: InodeNumber, after: u64) -> bool {
+        let changed = self.changes.watch_names(directory);
+        let mut is_cached = false;
+        if self.switch_to(lease) {
+            self.with_names(directory, true, |names| {
+                names.begin_listing(changed);
+                is_cached = names.is_changed_after(after);
+            });
         }
+        is_cached
+    }
+
+    /// Ends the listing of [`LeaseView::begin_listing`], even if it has failed.
+    pub fn end_listing(&mut self, directory: InodeNumber) {
+        self.with_names(directory, false, |names| {
+            names.take_overtaking();
+            names.note_use();
+        });
     }
 
     fn keep_attributes(&mut self, as_of: u64, attributes: &Attributes) {
@@ -281,6 +332,8 @@ impl LeaseView {
         for attributes in touched {
             let inode = attributes.inode;
             self.changes.record(inode, index);
+            // A listing in flight may lack this change, whose names are not known here.
+            self.with_names(inode, false, |names| drop(names.take_overtaking()));
             if !self.changes.is_current(inode, index) {
                 // A later change is known already.
                 continue;
@@ -291,6 +344,12 @@ impl LeaseView {
                 self.forget_attributes(inode);
             }
         }
+    }
+
+    /// Records that this mount has changed the locks with this `key` at `index`.
+    pub fn locks_changed(&mut self, index: u64, key: InodeNumber) {
+        self.changes.record(key, index);
+        self.unlocked.remove(&key);
     }
 
     /// Caches a name that this mount changed at `index`. Without a `lease`, it is invalidated instead.
@@ -331,6 +390,7 @@ impl LeaseView {
 
     pub fn forget(&mut self, inode: InodeNumber) {
         self.forget_attributes(inode);
+        self.unlocked.remove(&inode);
         if let Some(names) = self.directories.remove(&inode) {
             self.names_bytes -= names.bytes();
         }
@@ -347,7 +407,7 @@ impl LeaseView {
     }
 
     /// Invalidates the inodes that another session changed at `index`. Returns the directories that were
-    /// evicted entirely, because they were unused since the previous change. The leader need not recall those
+    /// evicted entirely, because they were not in use. The leader need not recall those
     /// again.
     ///
     /// A directory with `updated` attributes stays, and these replace its cached ones.
@@ -368,12 +428,14 @@ impl LeaseView {
             self.recalls.record(inode, index);
             let update = updated.iter().find(|update| update.inode == inode);
             // A recall without names is mostly another session's request to yield, which it does not repeat.
-            let counts = |used_at: Instant| !recalled.names.is_empty() || used_at.elapsed() < IN_USE_FOR;
+            let kept_for = if recalled.names.is_empty() {
+                IN_USE_FOR
+            } else {
+                KEPT_WHILE_CHANGING
+            };
+            let is_in_use = |names: &KnownNames| names.is_used_within(kept_for) || update.is_some();
             let is_kept = recalled.other_names == OtherNames::Kept
-                && self
-                    .directories
-                    .get_mut(&inode)
-                    .is_some_and(|names| names.take_use().is_some_and(counts) || update.is_some());
+                && self.directories.get(&inode).is_some_and(is_in_use);
             if is_kept {
                 // Only cached attributes prove that the recall is not older than the lease, so that later
                 // changes are recalled too.
@@ -385,10 +447,7 @@ impl LeaseView {
                     }
                     _ => self.forget_attributes(inode),
                 }
-                self.with_names(inode, false, |names| {
-                    let changed = recalled.names.iter();
-                    changed.for_each(|name| names.set(name, NameState::Unknown));
-                });
+                self.with_names(inode, false, |names| names.recall(index, &recalled.names));
             } else {
                 self.forget(inode);
                 if recalled.other_names == OtherNames::Kept {

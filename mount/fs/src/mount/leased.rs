@@ -69,6 +69,7 @@ impl Changing {
             Query::Lookup { parent, name } => {
                 self.inodes.contains(parent) && self.names.contains(&(*parent, name.clone()))
             }
+            Query::Locks { inode } => self.inodes.contains(&inode.of_locks()),
             _ => query.subject().is_none_or(|inode| self.inodes.contains(&inode)),
         }
     }
@@ -364,7 +365,7 @@ impl<'a, C: Cluster> PendingChange<'a, C> {
         let named = names
             .iter()
             .filter_map(|(parent, name)| view.inode_of(*parent, name));
-        let inodes = Vec::from_iter(named.chain(effects.inodes.iter().copied()));
+        let inodes = Vec::from_iter(named.chain(effects.inodes.iter().chain(&effects.locks).copied()));
         changing.names.add(names.iter().cloned());
         changing.inodes.add(inodes.iter().copied());
         if effects.in_created {
@@ -399,6 +400,8 @@ struct Effects {
     names: Vec<(InodeNumber, Name, usize, NameUse)>,
     /// Inodes that are known by number.
     inodes: Vec<InodeNumber>,
+    /// See [`Command::changed_locks`].
+    locks: Vec<InodeNumber>,
     /// The files whose data the command changes, once for each operation.
     written: Vec<InodeNumber>,
     /// Operations that create directories which are empty after the command.
@@ -420,6 +423,7 @@ impl Effects {
     fn of(command: &Command) -> Effects {
         let mut effects = Effects {
             has_piggyback: command.has_piggyback(),
+            locks: command.changed_locks(),
             ..Effects::default()
         };
         for (at, (deferred, operation)) in command.with_deferred().enumerate() {
@@ -467,6 +471,7 @@ impl Effects {
             }
         }
         view.changed(lease, index, &outcome.touched);
+        self.locks.iter().for_each(|key| view.locks_changed(index, *key));
         outcome
             .changed_snapshots()
             .for_each(|leased| view.forget_past(index, leased));

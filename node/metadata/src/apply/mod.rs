@@ -55,6 +55,10 @@ impl RowWriter {
                 effects.changed.push(ChangedInode::without_names(leased));
                 effects.changed_by = None;
             }
+            if let LogBody::Call(mutation) = &entry.body {
+                let locks = mutation.command.changed_locks().into_iter();
+                effects.changed.extend(locks.map(ChangedInode::without_names));
+            }
         }
         Ok(Applied { result, effects })
     }

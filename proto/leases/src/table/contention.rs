@@ -5,9 +5,9 @@
 //!
 //! By default, eight recalls in a second suspend leases for the next second.
 //!
-//! In two cases the lease still pays. A session that alone causes the recalls keeps it. So do two sessions
-//! that take turns at a directory, because each gets the new attributes with the recall
-//! ([`LeaseTable::take_turn`]).
+//! In three cases the lease still pays. A session that alone causes the recalls keeps it. So does a session
+//! that uses the other names in a directory ([`LeaseTable::grant_names`]). So do two sessions that take turns
+//! at a directory, because each gets the new attributes with the recall ([`LeaseTable::take_turn`]).
 
 use quorumfs_proto::{InodeNumber, SessionId};
 
@@ -45,7 +45,7 @@ impl Contention {
         })
     }
 
-    /// Whether `session` gets no read lease on `inode` because it is contended.
+    /// Whether `session` gets no new read lease on `inode` because it is contended.
     pub(super) fn denies_lease(
         &self,
         options: &LeaseOptions,

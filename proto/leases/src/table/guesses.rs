@@ -16,7 +16,7 @@ use std::time::Duration;
 use quorumfs_proto::lease::{ChangedInode, Recall, RecallScope};
 use quorumfs_proto::{InodeNumber, SessionId};
 
-use super::{LeaseTable, is_valid};
+use super::{LeaseTable, Need, is_valid};
 use crate::Time;
 
 /// Whether a read lease yields to a batch of write leases.
@@ -38,6 +38,10 @@ impl Standing {
         Standing::Yielded {
             until_s: until.as_secs().try_into().unwrap_or(u32::MAX),
         }
+    }
+
+    pub(super) fn has_yielded(self) -> bool {
+        matches!(self, Standing::Yielded { .. })
     }
 
     /// Whether a lease that is granted again after this one is firm.
@@ -63,7 +67,7 @@ impl LeaseTable {
                 .flatten()
                 .all(|pending| pending.session == session)
             && !self.writes.is_needed_by_others(inode, session)
-            && self.add_grants(session, &[inode], as_of, true, now)
+            && self.add_grants(session, &[inode], as_of, Need::Guess, now)
     }
 
     /// Whether `session` could get a write lease on `inode` before it changes it, once the other readers have

@@ -21,6 +21,7 @@ use quorumfs_leases_model::holder::SessionLease;
 use quorumfs_leases_model::shown::ShownInodes;
 use quorumfs_leases_model::table::{LeaseOptions, LeaseTable};
 
+mod names;
 mod writes;
 
 const CLIENTS: usize = 2;

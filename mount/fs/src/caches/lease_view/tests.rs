@@ -110,10 +110,11 @@ fn names_are_recalled_one_by_one_while_the_directory_is_used() {
     assert_eq!(view.answer(1, &lookup("a")), Some(found(1)));
     assert!(view.covers_name(1, DIRECTORY, &name("a"), (FILE, FileKind::File)));
     assert!(view.recall(12, &changed(DIRECTORY, &["b"]), &[]).is_empty());
+    std::thread::sleep(KEPT_WHILE_CHANGING);
     assert_eq!(
         view.recall(13, &changed(DIRECTORY, &["c"]), &[]),
         [DIRECTORY],
-        "nothing was used since the last change"
+        "nothing was used for a while"
     );
     assert_eq!(view.answer(1, &lookup("a")), None);
     assert_eq!(view.names_bytes, 0);
@@ -192,4 +193,27 @@ fn names_are_bounded_in_bytes() {
         assert!(view.names_bytes <= NAMES_BYTES_MAX);
     }
     assert_eq!(view.answer(1, &lookup("a")), None, "the directory is removed");
+}
+
+#[test]
+fn overtaken_listing_keeps_other_names() {
+    let empty = DirectoryPage {
+        entries: Vec::new(),
+        end: true,
+    };
+    let mut view = LeaseView::default();
+    assert!(!view.begin_listing(1, DIRECTORY, 0));
+    assert!(view.recall(11, &changed(DIRECTORY, &["a"]), &[]).is_empty());
+    assert!(view.recall(12, &changed(DIRECTORY, &["b"]), &[]).is_empty());
+    view.keep_page(11, DIRECTORY, 0, &empty);
+    assert_eq!(view.answer(1, &lookup("a")), Some(Err(FsError::NotFound)));
+    assert_eq!(view.answer(1, &lookup("b")), None);
+    assert!(view.begin_listing(1, DIRECTORY, 0), "only one name is missing");
+    view.changed(Some(1), 13, &[attributes(DIRECTORY, 13)]);
+    view.keep_page(12, DIRECTORY, 0, &empty);
+    assert_eq!(
+        view.answer(1, &lookup("b")),
+        None,
+        "an own change has overtaken the listing"
+    );
 }
