@@ -132,5 +132,7 @@ pub const CONFLICTS: u32 = 33;
 /// Workers have invitations like mounts, and contact keys (`LogBody::SetContactKey` and the `contact_key`
 /// rows of `meta`).
 pub const MACHINES: u32 = 34;
+/// A deferred `Operation::SetAttributes` may extend a file that has no data.
+pub const SHARES: u32 = 35;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = MACHINES;
+pub const NEWEST: u32 = SHARES;

@@ -17,12 +17,14 @@ pub(crate) mod snapshots;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use quorumfs_client::take_reply;
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryPage, EntryDetail, Reply, TypedQuery};
 use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Outcome, Query};
 
 use self::overlay::Overlay;
+use self::quota::RecentSpace;
 use crate::Cluster;
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
@@ -37,12 +39,14 @@ pub struct Metadata<C: Cluster> {
     mount: Arc<Mount<C>>,
     write_back: Arc<WriteBack<C>>,
     pub(crate) prefetcher: Arc<Prefetcher<C>>,
+    recent_space: Mutex<Option<RecentSpace>>,
 }
 
 impl<C: Cluster> Metadata<C> {
     pub(crate) fn new(mount: Arc<Mount<C>>, write_back: Arc<WriteBack<C>>) -> Self {
         Metadata {
             prefetcher: Arc::new(Prefetcher::new(mount.clone())),
+            recent_space: Mutex::default(),
             write_back,
             mount,
         }
@@ -127,13 +131,23 @@ impl<C: Cluster> Metadata<C> {
         }
         let undecided = self.mount.leases.undecided();
         let mut wanted = None;
+        let mut _listing = None;
         if let Query::ReadDirectory {
-            bytes_max, detail, ..
+            inode,
+            after,
+            bytes_max,
+            detail,
         } = &mut query
-            && self.mount.leases.lease_number().is_some()
+            && let Some(lease) = self.mount.leases.lease_number()
         {
             wanted = Some((*bytes_max as usize, *detail));
-            (*bytes_max, *detail) = (page_bytes, EntryDetail::Attributes);
+            *detail = EntryDetail::Attributes;
+            if !self.mount.leases.lock().view.begin_listing(lease, *inode, *after) {
+                *bytes_max = page_bytes;
+            }
+            _listing = Some(scopeguard::guard(*inode, |inode| {
+                self.mount.leases.lock().view.end_listing(inode)
+            }));
         }
         let ask = || interruptible(self.mount.cluster.query_covered(query.clone()).map(Ok));
         let mut replied = ask().await?;

@@ -62,8 +62,13 @@ impl<C: Cluster> FuseAdapter<C> {
         self.serve(
             call,
             move |fs| async move {
-                // The query comes first because it commits the queue, which helps if the unmount helper is
-                // not installed.
+                if is_root && is_umount_probing(thread).await {
+                    // The commit helps if the unmount helper is not installed.
+                    let committed = fs.write_back().drain_queue();
+                    return Err(tokio::time::timeout(UMOUNT_WAIT, committed)
+                        .await
+                        .map_or(FsError::TimedOut, |()| FsError::NotSupported));
+                }
                 let query = async {
                     if is_root {
                         root.space(&fs, thread).await
@@ -71,11 +76,7 @@ impl<C: Cluster> FuseAdapter<C> {
                         fs.free_space(inode?).await
                     }
                 };
-                let space = unless_umount_waits(thread, Box::pin(query)).await;
-                if is_root && is_umount_probing(thread).await {
-                    return Err(FsError::NotSupported);
-                }
-                space
+                unless_umount_waits(thread, Box::pin(query)).await
             },
             reply_space,
         );

@@ -83,15 +83,18 @@ impl<C: Cluster> Filesystem<C> {
         }
         self.write_back.queue_rewrite(inode);
         let empties = changes.size == Some(0);
+        let resizes = changes.size.is_some();
         let set = Operation::SetAttributes {
             inode: Target::Inode(inode),
             changes,
         };
-        if let Some(attributes) = self
-            .write_back
-            .defer(&set, &[], Deferral::IfAllowed)
-            .and_then(|held| held.attributes_of(inode).cloned())
+        if (!resizes || file.is_some())
+            && let Some(outcome) = self.write_back.defer(&set, &[], Deferral::IfAllowed)
+            && let Some(attributes) = outcome.attributes_of(inode).cloned()
         {
+            if resizes {
+                return Ok(self.pages.present_resized(attributes));
+            }
             return Ok(self.pages.present(attributes).await);
         }
         let requester = match &file {
@@ -335,22 +338,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Returns the space that statfs(2) reports for `inode`.
     pub async fn free_space(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
-        let (space, quotas) = futures::join!(
-            self.metadata.ask(Query::space()),
-            self.metadata.ask(Query::quotas(inode))
-        );
-        let space = space?;
-        let mut room = FreeSpace {
-            capacity_bytes: space.capacity_bytes,
-            free_bytes: space.available_bytes,
-            available_bytes: space.available_bytes,
-            inodes: space.inodes,
-            free_inodes: None,
-        };
-        // A leader that runs an older version does not support this query.
-        let quotas = quotas.unwrap_or_default();
-        quotas.iter().for_each(|quota| room.limit(quota));
-        Ok(room)
+        self.metadata.free_space(inode).await
     }
 }
 

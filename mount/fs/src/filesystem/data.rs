@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use quorumfs_proto::command::{FileRange, Privileges, Target};
+use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges, SetTime, Target};
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, EXTENTS_REPLY_MAX, FILE_BYTES_MAX, INLINE_BYTES_MAX};
 use quorumfs_proto::{FsError, InodeNumber, Operation, OperationResult, Query, Reply};
 
@@ -28,6 +28,7 @@ use crate::kernel::open_flags::{AccessTime, OpenFlags};
 use crate::read::seek::{Sought, find};
 use crate::readahead::ReadaheadLimits;
 use crate::state::buffer::Scope;
+use crate::state::queue::Deferral;
 use crate::write::send::Requester;
 use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
 
@@ -337,6 +338,9 @@ impl<C: Cluster> Filesystem<C> {
             return Err(FsError::NotPermitted);
         }
         let (open_inode, end) = (&file.open_inode, range.end()?);
+        if !how.clears && !how.extends && self.defer_announcement(open_inode, range, privileges).await? {
+            return Ok(());
+        }
         if !how.clears && !self.cluster().checks_allocations() {
             self.require_space(open_inode, range.length).await?;
         }
@@ -360,6 +364,35 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
+    /// Defers FALLOC_FL_KEEP_SIZE beyond the end of a new file, if `range` fits. It reserves nothing there,
+    /// so only the attributes change.
+    async fn defer_announcement(
+        &self,
+        file: &OpenInode<C>,
+        range: FileRange,
+        privileges: Privileges,
+    ) -> Result<bool, FsError> {
+        let is_blank = || {
+            self.write_back
+                .blank_file(&self.mount.leases.lock().queue, file.inode)
+                .is_some()
+        };
+        if self.mount.options.durability != Durability::Fsync || range.offset < file.size() || !is_blank() {
+            return Ok(false);
+        }
+        let changes = AttributeChanges {
+            mtime: Some(SetTime::Now),
+            privileges: Some(privileges),
+            ..AttributeChanges::default()
+        };
+        let touch = Operation::SetAttributes {
+            inode: Target::Inode(file.inode),
+            changes,
+        };
+        Ok(range.length <= self.free_space(file.inode).await?.available_bytes
+            && self.write_back.defer(&touch, &[], Deferral::IfAllowed).is_some())
+    }
+
     /// Implements copy_file_range(2) by sharing chunks, without moving data. The range is clipped to the end
     /// of the source. Returns the number of bytes copied, which may be fewer than requested.
     ///
@@ -376,15 +409,17 @@ impl<C: Cluster> Filesystem<C> {
         if !source.flags.read || !copy.flags.write {
             return Err(FsError::NotPermitted);
         }
-        let left = source.open_inode.size().saturating_sub(range.offset);
-        // For a short range, let the kernel fall back to reading and writing. The data then shares the
-        // command that creates the file, and with `durability=fsync` the write does not wait at all.
+        let size = source.open_inode.size();
+        // For a small file, let the kernel fall back to reading and writing. The data then shares the command
+        // that creates the copy, and with `durability=fsync` the write does not wait at all. The range says
+        // less, because Samba copies large files 1 MiB at a time.
         let written_bytes_max = match self.mount.options.durability {
             Durability::Close => INLINE_BYTES_MAX,
             Durability::Fsync => CHUNK_BYTES_MAX,
         };
         // Data that awaits space can be read, but has no chunks to share.
-        if left.min(range.length) <= u64::from(written_bytes_max)
+        if size <= u64::from(written_bytes_max)
+            || size.saturating_sub(range.offset).min(range.length) <= u64::from(INLINE_BYTES_MAX)
             || source.open_inode.awaiting_space().is_some()
         {
             return Err(FsError::NotSupported);

@@ -1,6 +1,74 @@
 //! The free space that statfs(2) reports, taking directory quotas into account.
+//!
+//! Windows asks for the free space before it copies each file. So that the files still share their commits,
+//! the query does not wait for the write-back queue, and its reply is reused until the queue has moved on.
 
+use std::time::{Duration, Instant};
+
+use quorumfs_proto::query::Space;
 use quorumfs_proto::quota::Quota;
+use quorumfs_proto::{FsError, InodeNumber, Query};
+
+use super::Metadata;
+use crate::Cluster;
+use crate::kernel::interrupt::interruptible;
+
+/// The cluster's last reply about the free space.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RecentSpace {
+    /// The inode whose quotas it includes, and the last entry of the queue that it includes.
+    basis: (InodeNumber, u64),
+    at: Instant,
+    space: FreeSpace,
+}
+
+impl<C: Cluster> Metadata<C> {
+    /// Returns the space that is free for `inode` once the deferred changes are committed.
+    pub(crate) async fn free_space(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
+        let pending = {
+            let queue = &self.mount.leases.lock().queue;
+            // A new inode does not exist in the cluster yet, but the directory of its quota does.
+            let counted_in = match self.write_back.own_quota(queue, inode) {
+                Some(quota) => Some(quota.unwrap_or(self.mount.options.root)),
+                None => (!queue.creates(inode)).then_some(inode),
+            };
+            counted_in
+                .zip(queue.growth())
+                .map(|(inode, growth)| ((inode, queue.decided()), growth))
+        };
+        let Some((basis, growth)) = pending else {
+            let (space, quotas) = futures::join!(self.ask(Query::space()), self.ask(Query::quotas(inode)));
+            return Ok(FreeSpace::of(space?, quotas));
+        };
+        let age_max = Duration::from_millis(self.mount.options.dirty_age_ms);
+        let recent = *self.recent_space.lock();
+        let space = match recent.filter(|recent| recent.basis == basis && recent.at.elapsed() < age_max) {
+            Some(recent) => recent.space,
+            None => {
+                let cluster = &self.mount.cluster;
+                let query = async {
+                    let (space, quotas) =
+                        futures::join!(cluster.ask(Query::space()), cluster.ask(Query::quotas(basis.0)));
+                    Ok(FreeSpace::of(space?, quotas))
+                };
+                let space = interruptible(query).await?;
+                *self.recent_space.lock() = Some(RecentSpace {
+                    basis,
+                    at: Instant::now(),
+                    space,
+                });
+                space
+            }
+        };
+        Ok(FreeSpace {
+            free_bytes: space.free_bytes.saturating_sub(growth.bytes),
+            available_bytes: space.available_bytes.saturating_sub(growth.bytes),
+            inodes: space.inodes + growth.inodes,
+            free_inodes: space.free_inodes.map(|free| free.saturating_sub(growth.inodes)),
+            ..space
+        })
+    }
+}
 
 /// The space of a directory: that of the cluster, reduced to the limits of its quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +86,20 @@ pub struct FreeSpace {
 }
 
 impl FreeSpace {
-    pub(crate) fn limit(&mut self, quota: &Quota) {
+    fn of(space: Space, quotas: Result<Vec<Quota>, FsError>) -> FreeSpace {
+        let mut free = FreeSpace {
+            capacity_bytes: space.capacity_bytes,
+            free_bytes: space.available_bytes,
+            available_bytes: space.available_bytes,
+            inodes: space.inodes,
+            free_inodes: None,
+        };
+        // A leader that runs an older version does not support the query of quotas.
+        quotas.iter().flatten().for_each(|quota| free.limit(quota));
+        free
+    }
+
+    fn limit(&mut self, quota: &Quota) {
         if let Some(limit) = quota.limits.bytes.filter(|limit| *limit < self.capacity_bytes) {
             self.capacity_bytes = limit;
             self.free_bytes = limit.saturating_sub(quota.used.bytes);

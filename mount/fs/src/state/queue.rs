@@ -94,6 +94,8 @@ pub(crate) struct WriteBackQueue<File> {
     /// Other mounts may know the inodes created up to this entry, because of a recall or a new name
     /// elsewhere.
     exposed: u64,
+    /// The last entry that removes or truncates a file.
+    last_freeing: u64,
     inodes: Counted<InodeNumber>,
     names: Counted<(InodeNumber, Name)>,
     /// The inodes whose creation is queued, with the number of that entry.
@@ -130,6 +132,7 @@ impl<File> WriteBackQueue<File> {
             sent: 0,
             overdue: 0,
             exposed: 0,
+            last_freeing: 0,
             inodes: Counted::default(),
             names: Counted::default(),
             created: HashMap::new(),
@@ -184,6 +187,16 @@ impl<File> WriteBackQueue<File> {
 
     pub(crate) fn content_bytes(&self) -> u64 {
         self.content_bytes
+    }
+
+    /// Returns what the entries add to the filesystem. Returns `None` if there are none, or if they may also
+    /// free space, of which only the cluster knows the amount.
+    pub(crate) fn growth(&self) -> Option<Allowance> {
+        let growth = Allowance {
+            bytes: self.content_bytes,
+            inodes: self.created.len() as u64,
+        };
+        (!self.is_empty() && self.last_freeing <= self.decided).then_some(growth)
     }
 
     pub(crate) fn decided(&self) -> u64 {
@@ -305,6 +318,9 @@ impl<File> WriteBackQueue<File> {
         );
         debug_assert!(at > self.last_at, "the times of changes go back");
         self.last_at = at;
+        if change.removed.is_some() {
+            self.last_freeing = self.last() + 1;
+        }
         self.inodes.add(change.inodes.iter().copied());
         self.names.add(change.names.iter().cloned());
         if let Some((inode, quota)) = change.created {
@@ -363,6 +379,7 @@ impl<File> WriteBackQueue<File> {
         debug_assert!(self.appending.is_empty(), "a truncation overtakes an append");
         let is_private = self.is_private(inode);
         self.rewrite = Some(Rewrite { inode, is_private });
+        self.last_freeing = self.last() + 1;
         self.add_appending(inode, file, 0);
     }
 

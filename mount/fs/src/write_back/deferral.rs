@@ -88,8 +88,8 @@ impl<C: Cluster> WriteBack<C> {
                 queue.creates(inode) || (is_safe_late && (has_queued_data || queue.changes(inode)))
             }
             (Durability::Fsync, _) => true,
-            (Durability::Close, Operation::SetAttributes { inode, .. }) => {
-                self.mount.leases.lock().queue.is_private(inode.number()?)
+            (Durability::Close, Operation::SetAttributes { inode, changes }) => {
+                changes.size.is_none() && self.mount.leases.lock().queue.is_private(inode.number()?)
             }
             (Durability::Close, _) => how == Deferral::UntilClose,
         };
@@ -126,6 +126,12 @@ impl<C: Cluster> WriteBack<C> {
         {
             return None;
         }
+        let extended = match operation {
+            Operation::SetAttributes { inode, changes } if changes.size.is_some() => {
+                Some(self.blank_file(queue, inode.number()?)?)
+            }
+            _ => None,
+        };
         let now = queue.next_time(now);
         let known = Known {
             view,
@@ -152,6 +158,19 @@ impl<C: Cluster> WriteBack<C> {
             // after the entry, where they would otherwise override the new attributes.
             open_inode.state.lock().attributes_set(changes);
         }
+        if let Some((file, version)) =
+            extended.zip(change.predicted.first().map(|after| after.content_version))
+        {
+            // Reading the zeros must not need the cluster, which does not know the file yet.
+            file.state
+                .lock()
+                .extents
+                .store(version, 0..FILE_BYTES_MAX, Vec::new());
+            self.mount
+                .open
+                .page_versions
+                .changed_here(file.inode, version - 1, version);
+        }
         queue.based_on(view);
         queue.append_change(change, now, how);
         let last = queue.last();
@@ -164,8 +183,28 @@ impl<C: Cluster> WriteBack<C> {
         Some(outcome)
     }
 
+    /// Returns the open file `inode` if it has neither data nor locks, and its creation is still queued.
+    /// Windows announces the length of each file that it copies. No application can rely on that being
+    /// durable, because the file itself is not.
+    pub(crate) fn blank_file(
+        &self,
+        queue: &WriteBackQueue<OpenInode<C>>,
+        inode: InodeNumber,
+    ) -> Option<OpenInode<C>> {
+        let file = self.mount.open.find(inode)?;
+        let is_blank = {
+            let state = file.state.lock();
+            state.is_clean() && state.pending().may_defer() && state.base.frozen().is_none()
+        };
+        (is_blank && queue.creates(inode) && !self.mount.lock_table.is_locked(inode)).then_some(file)
+    }
+
     /// Returns the quota of `inode`, if only this mount can change the inode now.
-    fn own_quota(&self, queue: &WriteBackQueue<OpenInode<C>>, inode: InodeNumber) -> Option<Quota> {
+    pub(crate) fn own_quota(
+        &self,
+        queue: &WriteBackQueue<OpenInode<C>>,
+        inode: InodeNumber,
+    ) -> Option<Quota> {
         let private = queue.quota_of_private(inode);
         private.or_else(|| Some(self.mount.cluster.write_lease(inode)?.quota))
     }

@@ -9,6 +9,7 @@ use quorumfs_proto::command::{NewInode, NewKind, RenameMode, SeenState, Target};
 use quorumfs_proto::conflict::Seen;
 use quorumfs_proto::extras::{Extras, XATTRS_MAX};
 use quorumfs_proto::lease::WriteTerms;
+use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::name::CAPABILITY;
 use quorumfs_proto::rules::attributes::stamp;
 use quorumfs_proto::rules::xattrs::{Access, AclDigest, acl, apply_inheritance, inheritance};
@@ -478,6 +479,15 @@ impl Rows for Prediction<'_> {
             Accounting::NewName(name) if !name.is_of_snapshots() => Ok(()),
             Accounting::CountsIn { inode, .. } if !self.found.contains(&inode) => self.require_own(inode),
             Accounting::LastName(..) | Accounting::CountsIn { .. } => Ok(()),
+            Accounting::Resized(inode, size) if self.known.terms.level >= level::SHARES => {
+                let file = self.change(inode)?;
+                if size <= file.size || size > FILE_BYTES_MAX || file.has_capability {
+                    return Err(Unknown);
+                }
+                file.size = size;
+                file.content_version += 1;
+                Ok(())
+            }
             _ => Err(Unknown),
         }
     }

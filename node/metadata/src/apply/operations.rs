@@ -247,6 +247,14 @@ fn operate_deferred(
         Operation::SetXattr { .. } | Operation::RemoveXattr { .. } if transaction.level() >= level::TEAMS => {
         }
         Operation::SetAttributes { changes, .. } if changes.size.is_none() => {}
+        // After an eviction, the new size could cut off what another client has written.
+        Operation::SetAttributes { inode, changes } if transaction.level() >= level::SHARES => {
+            let inode = transaction.number(*inode)?;
+            let file = &transaction.inode(inode)?.attributes;
+            if file.allocated_bytes > 0 || changes.size <= Some(file.size) {
+                return Err(FsError::Stale.into());
+            }
+        }
         Operation::Unlink { .. } | Operation::RemoveDirectory { .. } | Operation::Rename { .. } => {
             let expected = [Some(deferred.inode), deferred.other];
             for ((parent, name, _), expected) in operation.signature().names().zip(expected) {
