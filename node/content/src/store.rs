@@ -117,6 +117,8 @@ pub struct ContentStore {
     /// See [`ContentStore::take_torn`].
     torn: Mutex<Vec<ChunkId>>,
     files: Cache<u32, Arc<File>>,
+    /// Held while a long read is handed to the disk. Interleaved with others, it would make a hard disk seek.
+    long_reads: Mutex<()>,
     io_thread: IoThread,
 }
 
@@ -253,6 +255,7 @@ impl ContentStore {
             reclaim: Mutex::new(()),
             torn: Mutex::new(Vec::from_iter(torn.into_iter().map(|(id, _)| id))),
             files: Cache::new(crate::options::open_files_max()),
+            long_reads: Mutex::new(()),
             io_thread,
         };
         if !is_read_only {
@@ -545,6 +548,15 @@ impl ContentStore {
         length: u32,
     ) -> Result<(Sha256, ChunkRange), ContentError> {
         let file = self.file(segment)?;
+        // Readahead would fetch chunks that other nodes serve. Small records keep it, because it fetches many
+        // of them with one request to the disk.
+        if place.length >= PAGE_ALIGNED_FROM_BYTES {
+            let layout = place.layout();
+            let at = |offset: u32| layout.payload_at() + u64::from(offset.min(place.length));
+            let _in_order = (length >= PAGE_ALIGNED_FROM_BYTES).then(|| self.long_reads.lock());
+            start_reading(&file, layout.position..layout.payload_at());
+            start_reading(&file, at(offset)..at(offset.saturating_add(length)));
+        }
         read_blocks(id, segment, (Source::Disk, &file), place, offset, length)
     }
 
@@ -662,16 +674,7 @@ fn read_blocks(
     let end_block = end.div_ceil(BLOCK_BYTES);
     let begin = first_block * BLOCK_BYTES;
     let end = (end_block * BLOCK_BYTES).clamp(begin, place.length);
-    let layout = place.layout();
-    let at = layout.payload_at() + u64::from(begin);
-    if let (Source::Disk, file) = read
-        && place.length >= PAGE_ALIGNED_FROM_BYTES
-    {
-        // Readahead would fetch chunks that other nodes serve. Small records keep it, because it fetches many
-        // of them with one request to the disk.
-        start_reading(file, layout.position..layout.payload_at());
-        start_reading(file, at..at + u64::from(end - begin));
-    }
+    let at = place.layout().payload_at() + u64::from(begin);
     // The payload comes first, because it is the more likely to miss the page cache.
     let payload = read_exact(id, segment, read, at, (end - begin) as usize)?;
     let (header, mut block_crcs) = read_header(id, segment, read, place)?;
