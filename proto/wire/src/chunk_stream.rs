@@ -306,6 +306,11 @@ mod tests {
         ]
     }
 
+    fn encoded(mut chunk: PutChunkRequest) -> impl Iterator<Item = Bytes> {
+        let payload = std::mem::take(&mut chunk.payload);
+        encode(&chunk, PUT_PAYLOAD_FIELD, payload)
+    }
+
     fn decoded(bytes: &[u8], frame_bytes: usize) -> Result<Vec<PutChunkRequest>, Code> {
         let frames = Vec::from_iter(bytes.chunks(frame_bytes).map(Bytes::copy_from_slice));
         block_on(decode(body_of(stream::iter(frames)), LinkMeter::default()).try_collect())
@@ -314,7 +319,7 @@ mod tests {
 
     #[test]
     fn chunks_arrive_whole_in_frames_of_any_size_and_whole_pages_are_aligned() {
-        let bytes = Vec::from_iter(chunks().into_iter().flat_map(encode).flatten());
+        let bytes = Vec::from_iter(chunks().into_iter().flat_map(encoded).flatten());
         for frame_bytes in [1, 3, 1_000, 1 << 20] {
             let received = decoded(&bytes, frame_bytes).unwrap();
             assert_eq!(received, chunks());
@@ -331,7 +336,7 @@ mod tests {
             ordinary.extend(chunk.encode_to_vec());
         }
         assert_eq!(decoded(&ordinary, 100), Ok(chunks()));
-        let body = body_of(stream::iter(chunks().into_iter().flat_map(encode)));
+        let body = body_of(stream::iter(chunks().into_iter().flat_map(encoded)));
         let decoder = tonic_prost::ProstDecoder::<PutChunkRequest>::default();
         let received: Vec<_> =
             block_on(Streaming::new_request(decoder, body, None, None).try_collect()).unwrap();
@@ -342,14 +347,14 @@ mod tests {
     fn a_payload_is_sent_without_a_copy() {
         let chunk = chunk(PAGE_BYTES);
         assert_eq!(
-            encode(chunk.clone()).last().unwrap().as_ptr(),
+            encoded(chunk.clone()).last().unwrap().as_ptr(),
             chunk.payload.as_ptr()
         );
     }
 
     #[test]
     fn truncated_compressed_oversized_and_malformed_messages_are_rejected() {
-        let whole = Vec::from_iter(encode(chunk(100)).flatten());
+        let whole = Vec::from_iter(encoded(chunk(100)).flatten());
         for length in 1..whole.len() {
             assert_eq!(decoded(&whole[..length], 7), Err(Code::Internal));
         }
