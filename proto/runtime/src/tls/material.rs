@@ -100,13 +100,17 @@ pub struct Material {
     pub refusal: Option<rustls::Error>,
 }
 
+pub fn crypto_provider() -> CryptoProvider {
+    provider_for(has_fast_aes())
+}
+
 #[expect(
     deprecated,
     reason = "ring has no post-quantum key exchange, but aws-lc is a much larger C build"
 )]
-pub fn crypto_provider() -> CryptoProvider {
+fn provider_for(has_fast_aes: bool) -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
-    if !has_fast_aes() {
+    if !has_fast_aes {
         let is_aes = |name: Option<&str>| name.is_some_and(|name| name.contains("AES"));
         provider
             .cipher_suites
@@ -134,7 +138,11 @@ pub fn install_crypto_provider() {
 
 impl Material {
     pub fn of(texts: Texts) -> anyhow::Result<Material> {
-        let provider = Arc::new(crypto_provider());
+        Material::for_cpu(texts, has_fast_aes())
+    }
+
+    pub(super) fn for_cpu(texts: Texts, has_fast_aes: bool) -> anyhow::Result<Material> {
+        let provider = Arc::new(provider_for(has_fast_aes));
         let mut authorities = RootCertStore::empty();
         // During a CA rotation, the file contains both CAs.
         let mut ends_unix_s = i64::MIN;
@@ -190,7 +198,7 @@ impl Material {
                 None => server.with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new())),
             };
             // ChaCha20 is then used if either side lacks the instructions.
-            server.ignore_client_order = !has_fast_aes();
+            server.ignore_client_order = !has_fast_aes;
             server.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
             anyhow::Ok(Arc::new(server))
         };

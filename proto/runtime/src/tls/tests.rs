@@ -1,4 +1,4 @@
-//! Reloading of changed TLS files, and the handshake timeout.
+//! Reloading of changed TLS files, the handshake timeout, and the choice of the cipher.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use rcgen::{CertificateParams, KeyPair, SanType, date_time_ymd};
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::tls::material::{Material, Texts};
 use crate::tls::{Certificates, DAY_S, IdentityFiles, TlsFiles, ending, now_unix_s};
 
 /// Writes a self-signed certificate and its key.
 fn write(folder: &Path, role: &str, last_year: i32) {
     let key = KeyPair::generate().unwrap();
-    let mut certificate = CertificateParams::default();
+    let mut certificate = CertificateParams::new(["node".to_owned()]).unwrap();
     certificate
         .subject_alt_names
         .push(SanType::URI(role.try_into().unwrap()));
@@ -22,17 +24,20 @@ fn write(folder: &Path, role: &str, last_year: i32) {
     std::fs::copy(folder.join("own"), folder.join("ca")).unwrap();
 }
 
-fn first(folder: &Path) -> Arc<Certificates> {
+fn first_files(folder: &Path) -> TlsFiles {
     write(folder, "a:node", 3000);
     let identity = Some(IdentityFiles {
         certificate: folder.join("own"),
         key: folder.join("key"),
     });
-    Certificates::read(&TlsFiles {
+    TlsFiles {
         authority: folder.join("ca"),
         identity,
-    })
-    .unwrap()
+    }
+}
+
+fn first(folder: &Path) -> Arc<Certificates> {
+    Certificates::read(&first_files(folder)).unwrap()
 }
 
 #[test]
@@ -81,4 +86,23 @@ async fn a_peer_that_is_silent_in_the_handshake_is_given_up() {
     let ended =
         tokio::time::timeout(Duration::from_secs(60), certificates.connect("127.0.0.1", stream)).await;
     assert!(ended.expect("the handshake has an end").is_err());
+}
+
+#[tokio::test]
+async fn aes_needs_both_cpus() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = first_files(folder.path());
+    for cpus in [[true, true], [true, false], [false, true], [false, false]] {
+        let [client, server] =
+            cpus.map(|has_aes| Material::for_cpu(Texts::read(&files).unwrap(), has_aes).unwrap());
+        let (near, far) = tokio::io::duplex(64 << 10);
+        let (connected, _accepted) = tokio::try_join!(
+            TlsConnector::from(client.client).connect("node".try_into().unwrap(), near),
+            TlsAcceptor::from(server.grpc).accept(far)
+        )
+        .unwrap();
+        let suite = connected.get_ref().1.negotiated_cipher_suite().unwrap().suite();
+        let cipher = if cpus == [true, true] { "AES" } else { "CHACHA20" };
+        assert!(suite.as_str().unwrap().contains(cipher), "{cpus:?}: {suite:?}");
+    }
 }
