@@ -457,3 +457,61 @@ fn unflushed_segment_is_not_sealed() {
         assert_served(&store, chunk);
     }
 }
+
+#[test]
+fn half_punched_holes_revive_nothing_empty() {
+    const PAGE_BYTES: usize = 4096;
+    let chunks = Vec::from_iter((0..6).map(|counter| chunk(counter, 70_000)));
+    // The last discarded record has a dead neighbour, and the first has none.
+    let dead = [1, 3, 4].map(id);
+    for is_sealed in [false, true] {
+        let original = tempfile::tempdir().unwrap();
+        let (store, _) = open(original.path());
+        for chunk in &chunks {
+            store.append(chunk).unwrap();
+            store.sync().unwrap();
+        }
+        if is_sealed {
+            store.seal().unwrap();
+        }
+        let segment = &segment_files(original.path())[0];
+        let end = find(segment, &chunks[5].payload()[..64]) as usize + 70_000;
+        let before = std::fs::read(segment).unwrap();
+        store.discard(&permit(&dead)).unwrap();
+        let after = std::fs::read(segment).unwrap();
+        let mut torn_records = 0;
+        for (cut, punches_front) in (0..end)
+            .step_by(7 * PAGE_BYTES)
+            .flat_map(|cut| [(cut, false), (cut, true)])
+        {
+            // The copy lacks the footer, and the holes on one side of the cut.
+            let folder = tempfile::tempdir().unwrap();
+            let copy = File::create(folder.path().join(segment.file_name().unwrap())).unwrap();
+            for at in (0..end).step_by(PAGE_BYTES) {
+                let page = at..(at + PAGE_BYTES).min(end.next_multiple_of(64));
+                if after[page.clone()].iter().any(|byte| *byte != 0) {
+                    copy.write_all_at(&after[page], at as u64).unwrap();
+                } else if (at < cut) != punches_front {
+                    copy.write_all_at(&before[page], at as u64).unwrap();
+                }
+            }
+            copy.set_len(after.len() as u64).unwrap();
+            // The second opening may read the footer that the first has written.
+            for _ in 0..2 {
+                let (store, report) = open(folder.path());
+                torn_records += report.torn_records;
+                for chunk in &chunks {
+                    let is_held = store.holds(chunk.id());
+                    let context = format!("{is_sealed}, {cut}, {punches_front}, {}: {report:?}", chunk.id());
+                    assert!(is_held || dead.contains(&chunk.id()), "{context}");
+                    let is_served = store.read_whole(chunk.id()).is_ok_and(|read| read == *chunk);
+                    assert_eq!(is_served, is_held, "{context}");
+                }
+                if cut == 0 && !punches_front {
+                    assert_eq!((report.chunks, report.torn_records), (3, 0));
+                }
+            }
+        }
+        assert!(torn_records > 0, "no header has outlived its payload");
+    }
+}
