@@ -5,6 +5,7 @@
 #   scripts/bench.sh report [--only NAME...] [--max-minutes N] [--smoke] [--render]
 #
 # `report` also measures MooseFS and CephFS, and writes the results into node/docs/benchmarks.md and README.md.
+# Its parts `hard-disk` and `samba` compare with ext4 instead.
 #
 # All nodes, mounts and the benchmark share this machine, so the results are for comparing builds and do not predict those of
 # three machines. Run it on an idle machine, and alternate between the builds that you compare.

@@ -98,9 +98,9 @@ class Launcher:
         self.start(slot)
         return slot
 
-    def start_cluster(self, count: int) -> None:
+    def start_cluster(self, count: int, *options: object) -> None:
         for _ in range(count):
-            self.add_node("--members", self.members(count))
+            self.add_node("--members", self.members(count), *options)
         self.wait("a writable cluster", lambda: all(self.request(slot, "/status").get("writable") for slot in self.running))
         # A new cluster is writable a moment before it raises its feature level, and refuses this request until then.
         self.wait("the current feature level", lambda: all(self.request(slot, "/snapshots") for slot in self.running))

@@ -3,9 +3,10 @@
 import json
 import math
 import sys
+from collections.abc import Iterable
 from html import escape
 from pathlib import Path
-from typing import NamedTuple, TypedDict
+from typing import NamedTuple, NotRequired, TypedDict
 
 RESULTS = "tests/bench/results.json"
 PAGE = "node/docs/benchmarks.md"
@@ -21,6 +22,8 @@ class Measurement(TypedDict):
     date: str
     machine: str
     rows: dict[str, float]
+    # The same rows on plain ext4, in the parts that have no peers.
+    ext4: NotRequired[dict[str, float]]
 
 
 class Results(TypedDict):
@@ -44,6 +47,8 @@ TITLES = {
     "loopback": "On loopback",
     "links": "On {mbit:g} Mbit/s links",
     "shell": "A source tree, {round_trip_ms:g} ms away",
+    "hard-disk": "On modelled hard disks",
+    "samba": "Through Samba",
 }
 ROWS = {
     "services": [
@@ -105,6 +110,22 @@ ROWS = {
         Row("sqlite_100", "100 SQLite transactions", "s"),
     ],
 }
+# These parts are compared with ext4 instead of the peers, so the chart and the README omit them.
+ROWS_BESIDE_EXT4 = {
+    "hard-disk": [
+        Row("read_s_per_gb", "One cold reader", "disk s per GB"),
+        Row("read_bytes", "The same", "bytes read per byte"),
+        Row("read_bytes_large_readahead", "The same", "with 8 MiB readahead"),
+        Row("scrub_bytes", "One scrub (ext4: one read)", "with 8 MiB readahead"),
+        Row("delete_share", "Deleting a large file", "share of the disk time to read it"),
+    ],
+    "samba": [
+        Row("small_files_per_s", "Copy 4 KiB files in", "per s"),
+        Row("requests_per_file", "The same", "cluster requests per file"),
+        Row("server_copy_MBps", "Server-side copy", "MB/s"),
+    ],
+}
+PARTS = ROWS | ROWS_BESIDE_EXT4
 
 
 class Line(NamedTuple):
@@ -161,6 +182,15 @@ def table(heading: str, lines: list[Line]) -> str:
     return text
 
 
+def ext4_table(part: str, result: Measurement) -> str:
+    text = f"| {TITLES[part]} | QuorumFS | ext4 | Multiple |\n|---|---:|---:|---:|\n"
+    for row in ROWS_BESIDE_EXT4[part]:
+        ours, plain = result["rows"].get(row.key), result["ext4"].get(row.key)
+        cells = [number(value) if value else "–" for value in (ours, plain, ours and plain and ours / plain)]
+        text += f"| {row.label}, {row.unit} | {' | '.join(cells)} |\n"
+    return text
+
+
 def legend(lines: list[Line]) -> str:
     lost, compared = sum(line.is_lost() for line in lines), sum(line.ratio() is not None for line in lines)
     text = "*Ratio* is the speed of QuorumFS divided by that of the faster peer. "
@@ -170,10 +200,10 @@ def legend(lines: list[Line]) -> str:
     return text + "\n"
 
 
-def conditions(results: Results) -> str:
+def conditions(results: Results, parts: Iterable[str]) -> str:
     """Returns a sentence for each group of tables that were measured alike."""
     groups: dict[str, list[str]] = {}
-    for part in filter(results["parts"].get, ROWS):
+    for part in filter(results["parts"].get, parts):
         measured = results["parts"][part]
         versions = ", ".join(f"{NAMES[system]} {result['version']}" for system, result in measured.items())
         dates = " and ".join(sorted({result["date"] for result in measured.values()}))
@@ -251,8 +281,9 @@ def write(root: Path) -> None:
     (root / CHART).write_text(chart(parts))
     image = f"![Speed of QuorumFS relative to MooseFS and CephFS; the tables give the values]({Path(CHART).name})\n"
     tables = [table(part[0].title, part) for part in parts]
-    replace_generated(root / PAGE, [conditions(results), image, legend(lines), *tables])
+    tables += [ext4_table(part, result) for part in ROWS_BESIDE_EXT4 for result in results["parts"].get(part, {}).values()]
+    replace_generated(root / PAGE, [conditions(results, PARTS), image, legend(lines), *tables])
     # The README's selection always includes the worst result.
     worst = min(lines, key=lambda line: line.ratio() or math.inf)
     selection = [with_headline(line, results["settings"]) for line in lines if line.row.headline or line is worst]
-    replace_generated(root / README, [table("Workload", selection), legend(lines) + conditions(results)])
+    replace_generated(root / README, [table("Workload", selection), legend(lines) + conditions(results, ROWS)])

@@ -3,7 +3,8 @@
 
 Each part (services, loopback, links, shell) runs on a fresh three-node cluster of each system, one cluster at a time. The results
 are saved to tests/bench/results.json after each cluster. A part that fails is shown as not measured, and the exit
-status is then 1. lan.py and services.py list the Debian packages that they need.
+status is then 1. The parts hard-disk and samba compare QuorumFS with ext4 instead, and need no peers.
+lan.py, services.py and beside_ext4.py list the Debian packages that they need.
 """
 
 import argparse
@@ -79,11 +80,27 @@ def measure_shell(lan: Lan, settings: Settings) -> dict[str, float]:
     return rows
 
 
+def measure_beside_ext4(part: str, programs: Path, settings: Settings, limit_s: float) -> dict[str, dict[str, float]]:
+    sizes = ["--mib", "16", "--deleted-mib", "128"] if settings == SMOKE else []
+    # `timeout` sends SIGTERM first, which lets the driver clean up.
+    driver = ["timeout", "--foreground", "--kill-after=30", f"{limit_s:.0f}", sys.executable, "-B", str(HERE / "beside_ext4.py")]
+    rows: dict[str, dict[str, float]] = json.loads(subprocess.check_output([*driver, part, "--programs", str(programs), *sizes]))
+    return rows
+
+
+def rounded(rows: dict[str, float]) -> dict[str, float]:
+    return {name: float(f"{value:.4g}") for name, value in rows.items()}
+
+
 def measure_part(part: str, system: str, programs: Path, settings: Settings, limit_s: float) -> page.Measurement:
     if limit_s < PART_S_MIN:
         raise TimeoutError("no time left")
     command = VERSION_COMMANDS.get(system, [str(programs / "quorumfs-node"), "--version"])
     version = re.findall(r"\d+\.\d+\.\d+", subprocess.check_output(command, text=True))[0]
+    date = time.strftime("%Y-%m-%d", time.gmtime())
+    if part in page.ROWS_BESIDE_EXT4:
+        both = measure_beside_ext4(part, programs, settings, limit_s)
+        return {"version": version, "date": date, "machine": describe_machine(), "rows": rounded(both[system]), "ext4": rounded(both["ext4"])}
     work, mbit, distance_ms, mounts = {
         "services": (measure_services, services.FAST_MBIT, 0.0, services.MOUNTS),
         "loopback": (measure_loopback, 0, 0.0, 1),
@@ -93,8 +110,8 @@ def measure_part(part: str, system: str, programs: Path, settings: Settings, lim
     with network(mbit, mount_distance_ms=distance_ms) as lan, time_limit(lan, limit_s):
         start_system(system, programs, lan, NODES, mounts)
         time.sleep(settings.rest_s)
-        rows = {name: float(f"{value:.4g}") for name, value in work(lan, settings).items()}
-    return {"version": version, "date": time.strftime("%Y-%m-%d", time.gmtime()), "machine": describe_machine(), "rows": rows}
+        rows = rounded(work(lan, settings))
+    return {"version": version, "date": date, "machine": describe_machine(), "rows": rows}
 
 
 def describe_machine() -> str:
@@ -113,7 +130,7 @@ def measure_all(arguments: argparse.Namespace, root: Path) -> bool:
         if saved["settings"] != results["settings"]:
             sys.exit("the saved results have other settings; measure everything, without --only")
         results = saved
-    parts = [part for part in page.ROWS if part in arguments.only] or list(page.ROWS)
+    parts = [part for part in page.PARTS if part in arguments.only] or list(page.PARTS)
     systems = [system for system in SYSTEMS if system in arguments.only] or SYSTEMS
     for part in parts:
         kept = (result for system, result in results["parts"].get(part, {}).items() if system not in systems)
@@ -126,6 +143,8 @@ def measure_all(arguments: argparse.Namespace, root: Path) -> bool:
 
     for part in parts:
         for system in systems:
+            if part in page.ROWS_BESIDE_EXT4 and system in page.PEERS:
+                continue
             say(f"{part} on {system}")
             measured = results["parts"].setdefault(part, {})
             measured.pop(system, None)
@@ -136,7 +155,7 @@ def measure_all(arguments: argparse.Namespace, root: Path) -> bool:
             # lan.py reports its failures with sys.exit.
             except (OSError, ValueError, LookupError, subprocess.SubprocessError, SystemExit) as error:
                 say(f"{part} on {system} FAILED: {error}")
-            expected = {row.key for row in page.ROWS[part]} - (NOT_IN_SMOKE if arguments.smoke else set())
+            expected = {row.key for row in page.PARTS[part]} - (NOT_IN_SMOKE if arguments.smoke else set())
             if system not in measured or expected - measured[system]["rows"].keys():
                 incomplete.append(f"--only {part} {system}")
             (root / page.RESULTS).write_text(json.dumps(results, indent=1) + "\n")
@@ -147,8 +166,8 @@ def measure_all(arguments: argparse.Namespace, root: Path) -> bool:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--programs", type=Path, help="directory of quorumfs-node and quorumfs-mount")
-    add("--only", nargs="+", choices=[*SYSTEMS, *page.ROWS], default=[], help="measure these again and keep the rest")
+    add("--programs", type=Path, help="directory of quorumfs, quorumfs-node and quorumfs-mount")
+    add("--only", nargs="+", choices=[*SYSTEMS, *page.PARTS], default=[], help="measure these again and keep the rest")
     add("--max-minutes", type=float, default=60, help="give up the parts that are unfinished after this time (60)")
     add("--smoke", action="store_true", help="try everything at a tiny size, and write below target/bench-smoke")
     add("--render", action="store_true", help="write the pages from the saved results, without measuring")
