@@ -73,6 +73,7 @@ mod deferred {
 /// The disks of a node, and the layout of data on them.
 mod disks {
     mod faults;
+    mod hard_disk;
     mod idle;
     mod layout;
     pub(crate) mod several;
