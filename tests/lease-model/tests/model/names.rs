@@ -67,7 +67,6 @@ enum Step {
     Grant(usize),
     Reply(usize),
     Change(usize),
-    Finish(usize),
     Recall { releases: bool },
     Return,
 }
@@ -137,6 +136,20 @@ impl State {
         }
     }
 
+    /// Acknowledges each change as early as the leader may, which is the worst case for the cache.
+    fn finish_calls(&mut self, without: Rule) {
+        for (index, &fact) in (1..).zip(&self.log) {
+            if self.shown[fact] >= index {
+                continue;
+            }
+            let shown = ShownInodes::These(vec![change_of(fact).inode]);
+            let waits = fact != LOCKS || without != Rule::LocksWait;
+            if !waits || self.table.must_wait(WRITER, &shown, index, NOW).is_none() {
+                self.shown[fact] = index;
+            }
+        }
+    }
+
     fn recall(&mut self, releases: bool) -> Option<()> {
         let recall = self.recalls.pop_front()?;
         let RecallScope::Inodes(inodes) = &recall.scope else {
@@ -194,11 +207,12 @@ impl Model for Protocol {
             steps.extend([false, true].map(|of_locks| Step::Read { of_locks }));
         }
         if state.log.len() < 3 {
-            steps.extend((0..=LOCKS).map(Step::Change));
+            // The names are alike, so it does not matter which changes first.
+            let first = usize::from(!state.log.contains(&1));
+            steps.extend((first..=LOCKS).map(Step::Change));
         }
         steps.extend((0..state.queries.len()).map(Step::Grant));
         steps.extend((0..state.granted.len()).map(Step::Reply));
-        steps.extend((0..state.log.len()).map(Step::Finish));
         steps.extend([false, true].map(|releases| Step::Recall { releases }));
         steps.push(Step::Return);
     }
@@ -226,16 +240,6 @@ impl Model for Protocol {
                     .recalls
                     .extend(recalls.into_iter().map(|(_, recall)| recall));
             }
-            Step::Finish(at) => {
-                let fact = state.log[at];
-                let index = at as u64 + 1;
-                let shown = ShownInodes::These(vec![change_of(fact).inode]);
-                let waits = fact != LOCKS || self.without != Rule::LocksWait;
-                if waits && state.table.must_wait(WRITER, &shown, index, NOW).is_some() {
-                    return None;
-                }
-                state.shown[fact] = state.shown[fact].max(index);
-            }
             Step::Recall { releases } => state.recall(releases)?,
             Step::Return => {
                 let (number, releases) = state.returns.pop_front()?;
@@ -244,6 +248,7 @@ impl Model for Protocol {
                     .returned(READER, number, releases.then_some(DIRECTORY).as_slice());
             }
         }
+        state.finish_calls(self.without);
         Some(state)
     }
 
