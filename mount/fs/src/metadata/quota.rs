@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::{FutureExt as _, join};
+use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::quota::Quota;
 use quorumfs_proto::{FsError, InodeNumber, Query};
@@ -12,20 +14,22 @@ use quorumfs_proto::{FsError, InodeNumber, Query};
 use super::Metadata;
 use crate::Cluster;
 use crate::kernel::interrupt::interruptible;
+use crate::state::queue::Entry;
 
 /// The cluster's last reply about the free space.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RecentSpace {
     /// The inode whose quotas it includes, and the last entry of the queue that it includes.
     basis: (InodeNumber, u64),
     at: Instant,
-    space: FreeSpace,
+    space: Space,
+    quotas: Vec<Quota>,
 }
 
 impl<C: Cluster> Metadata<C> {
     /// Returns the space that is free for `inode` once the deferred changes are committed.
     pub(crate) async fn free_space(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
-        let pending = {
+        let basis = {
             let queue = &self.mount.leases.lock().queue;
             // A new inode does not exist in the cluster yet, but the directory of its quota does.
             let counted_in = match self.write_back.own_quota(queue, inode) {
@@ -33,40 +37,67 @@ impl<C: Cluster> Metadata<C> {
                 None => (!queue.creates(inode)).then_some(inode),
             };
             counted_in
-                .zip(queue.growth())
-                .map(|(inode, growth)| ((inode, queue.decided()), growth))
+                .filter(|_| queue.only_adds())
+                .map(|inode| (inode, queue.decided()))
         };
-        let Some((basis, growth)) = pending else {
+        // A leader that runs an older version does not support the query of quotas.
+        let Some(basis) = basis else {
             let (space, quotas) = futures::join!(self.ask(Query::space()), self.ask(Query::quotas(inode)));
-            return Ok(FreeSpace::of(space?, quotas));
+            return Ok(FreeSpace::of(space?, &quotas.unwrap_or_default()));
         };
         let age_max = Duration::from_millis(self.mount.options.dirty_age_ms);
-        let recent = *self.recent_space.lock();
-        let space = match recent.filter(|recent| recent.basis == basis && recent.at.elapsed() < age_max) {
-            Some(recent) => recent.space,
+        let growth = self.queued_growth();
+        let recent = self.recent_space.lock().clone();
+        let RecentSpace {
+            mut space,
+            mut quotas,
+            ..
+        } = match recent.filter(|recent| recent.basis == basis && recent.at.elapsed() < age_max) {
+            Some(recent) => recent,
             None => {
                 let cluster = &self.mount.cluster;
-                let query = async {
-                    let (space, quotas) =
-                        futures::join!(cluster.ask(Query::space()), cluster.ask(Query::quotas(basis.0)));
-                    Ok(FreeSpace::of(space?, quotas))
-                };
-                let space = interruptible(query).await?;
-                *self.recent_space.lock() = Some(RecentSpace {
+                let queries = join(cluster.ask(Query::space()), cluster.ask(Query::quotas(basis.0)));
+                let (space, quotas) = interruptible(queries.map(Ok)).await?;
+                let reply = RecentSpace {
                     basis,
                     at: Instant::now(),
-                    space,
-                });
-                space
+                    space: space?,
+                    quotas: quotas.unwrap_or_default(),
+                };
+                self.recent_space.lock().insert(reply).clone()
             }
         };
-        Ok(FreeSpace {
-            free_bytes: space.free_bytes.saturating_sub(growth.bytes),
-            available_bytes: space.available_bytes.saturating_sub(growth.bytes),
-            inodes: space.inodes + growth.inodes,
-            free_inodes: space.free_inodes.map(|free| free.saturating_sub(growth.inodes)),
-            ..space
-        })
+        for (innermost, growth) in growth {
+            space.available_bytes = space.available_bytes.saturating_sub(growth.bytes);
+            space.inodes += growth.inodes;
+            for quota in quotas
+                .iter_mut()
+                .skip_while(|quota| Some(quota.directory) != innermost)
+            {
+                quota.used.bytes += growth.bytes;
+                quota.used.inodes += growth.inodes;
+            }
+        }
+        Ok(FreeSpace::of(space, &quotas))
+    }
+
+    /// Returns what each entry of the queue adds, with the innermost quota that counts it.
+    fn queued_growth(&self) -> Vec<(Option<InodeNumber>, Allowance)> {
+        let queue = &self.mount.leases.lock().queue;
+        let growth = queue.entries().iter().filter_map(|(_, entry)| match entry {
+            Entry::Change(change) => Some((change.created?.1, Allowance { bytes: 0, inodes: 1 })),
+            Entry::Content { file, bytes, .. } => {
+                let quota = self.write_back.own_quota(queue, file.inode).flatten();
+                Some((
+                    quota,
+                    Allowance {
+                        bytes: *bytes,
+                        inodes: 0,
+                    },
+                ))
+            }
+        });
+        growth.collect()
     }
 }
 
@@ -86,7 +117,7 @@ pub struct FreeSpace {
 }
 
 impl FreeSpace {
-    fn of(space: Space, quotas: Result<Vec<Quota>, FsError>) -> FreeSpace {
+    fn of(space: Space, quotas: &[Quota]) -> FreeSpace {
         let mut free = FreeSpace {
             capacity_bytes: space.capacity_bytes,
             free_bytes: space.available_bytes,
@@ -94,8 +125,7 @@ impl FreeSpace {
             inodes: space.inodes,
             free_inodes: None,
         };
-        // A leader that runs an older version does not support the query of quotas.
-        quotas.iter().flatten().for_each(|quota| free.limit(quota));
+        quotas.iter().for_each(|quota| free.limit(quota));
         free
     }
 

@@ -189,14 +189,9 @@ impl<File> WriteBackQueue<File> {
         self.content_bytes
     }
 
-    /// Returns what the entries add to the filesystem. Returns `None` if there are none, or if they may also
-    /// free space, of which only the cluster knows the amount.
-    pub(crate) fn growth(&self) -> Option<Allowance> {
-        let growth = Allowance {
-            bytes: self.content_bytes,
-            inodes: self.created.len() as u64,
-        };
-        (!self.is_empty() && self.last_freeing <= self.decided).then_some(growth)
+    /// Whether there are entries, and none frees space, of which only the cluster knows the amount.
+    pub(crate) fn only_adds(&self) -> bool {
+        !self.is_empty() && self.last_freeing <= self.decided
     }
 
     pub(crate) fn decided(&self) -> u64 {
