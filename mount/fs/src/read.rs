@@ -238,13 +238,14 @@ impl<C: Cluster> Reads<C> {
         observation
     }
 
-    /// Removes the chunks in `range` from the cache, because the kernel's page cache has them now. A chunk
-    /// stays if another part of the file may need it.
+    /// Tells the cache that the kernel's page cache has the chunks in `range` now, except those that another
+    /// part of the file may need.
     fn release_delivered(&self, open_inode: &OpenInode<C>, range: &Range<u64>) {
         let extents = extents_of(&open_inode.state.lock(), range).unwrap_or_default();
+        let file_bytes = open_inode.committed_size();
         for (extent, used_end) in extents {
             if extent.length == used_end && extent.file_end() <= range.end {
-                self.mount.chunks.release(extent.chunk);
+                self.mount.chunks.delivered(extent.chunk, file_bytes);
             }
         }
     }

@@ -8,11 +8,13 @@
 //! Chunks are immutable, so entries are never stale. This module must not know files or the network: its
 //! caller passes the fetch.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use quorumfs_api::statistics::CacheStatistics;
@@ -33,6 +35,9 @@ pub const SMALL_FILE_BYTES_MAX: u64 = 256 << 10;
 /// Share of the cache for entries that were used more than once. The rest must hold the readahead of several
 /// readers.
 const HOT_SHARE: f64 = 0.5;
+
+/// Maximum number of cached chunks that the kernel has too.
+const DELIVERED_MAX: usize = 16 << 10;
 
 /// Bytes of one shard: large enough that the largest entry is a small part of it.
 const SHARD_BYTES: u64 = 32 << 20;
@@ -100,6 +105,8 @@ pub struct ChunkCache {
     lookups: AtomicU64,
     fetches: AtomicU64,
     entries: Cache<Key, Entry, ByteWeighter>,
+    /// The chunks that the kernel has too, oldest first.
+    delivered: Mutex<VecDeque<ChunkId>>,
 }
 
 impl ChunkCache {
@@ -114,6 +121,7 @@ impl ChunkCache {
         ChunkCache {
             lookups: AtomicU64::new(0),
             fetches: AtomicU64::new(0),
+            delivered: Mutex::default(),
             entries: Cache::with_options(
                 options,
                 ByteWeighter,
@@ -192,10 +200,23 @@ impl ChunkCache {
         }
     }
 
-    /// Removes the entry that a sequential reader has fetched for `chunk`.
-    pub(crate) fn release(&self, chunk: ChunkId) {
-        // A fetch in progress belongs to another reader.
-        self.entries.remove_if(&Key::Chunk(chunk, Span::Whole), |_| true);
+    /// Records that the kernel has all of `chunk`, which then leaves the cache before other entries. Until
+    /// then it saves a fetch if another mount changes a part of its file, because the kernel drops all pages.
+    /// That does not hold for a file that is larger than the cache, so its chunks leave at once.
+    pub(crate) fn delivered(&self, chunk: ChunkId, file_bytes: u64) {
+        // Unlike `remove`, this spares a fetch in progress, which belongs to another reader.
+        let remove = |chunk| self.entries.remove_if(&Key::Chunk(chunk, Span::Whole), |_| true);
+        let capacity = self.entries.capacity();
+        if file_bytes > capacity {
+            return drop(remove(chunk));
+        }
+        let mut delivered = self.delivered.lock();
+        delivered.push_back(chunk);
+        while (self.bytes() > capacity / 4 * 3 || delivered.len() > DELIVERED_MAX)
+            && let Some(oldest) = delivered.pop_front()
+        {
+            remove(oldest);
+        }
     }
 
     /// Returns the bytes `range` of `chunk`, from the cache or from one `fetch(offset, length)`. No byte
