@@ -330,8 +330,10 @@ impl LeaseTable {
                 known.session == session && known.epoch >= valid_from && !known.standing.has_yielded()
             });
             let held_since = held.map(|held| held.held_since);
-            let is_new = held.is_none() && need != Need::Names;
-            if (is_new && self.contention.denies_lease(&self.options, *inode, session, now))
+            let uses_names = held.is_some() || need == Need::Names;
+            if self
+                .contention
+                .denies_lease(&self.options, *inode, (session, uses_names), now)
                 || !(held_since.is_some_and(|since| since <= as_of) || self.changes.is_current(*inode, as_of))
                 || self.writes.holder(*inode).is_some_and(|holder| holder != session)
             {

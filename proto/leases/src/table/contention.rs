@@ -10,6 +10,7 @@
 //! at a directory, because each gets the new attributes with the recall ([`LeaseTable::take_turn`]).
 
 use quorumfs_proto::{InodeNumber, SessionId};
+use smallvec::SmallVec;
 
 use super::{LeaseOptions, LeaseTable};
 use crate::{Map, Time};
@@ -17,7 +18,10 @@ use crate::{Map, Time};
 /// After this many changes in a row by one session, its partner is assumed to have left the directory.
 const STREAK_MAX: u32 = 3;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// A session counts as a writer of the inode for up to this many conflicts after its last one.
+const WRITER_CONFLICTS_MAX: u32 = 64;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Conflicts {
     /// When the counting began, or when the count last reached a multiple of
     /// [`LeaseOptions::contended_recalls`].
@@ -31,6 +35,8 @@ pub(super) struct Conflicts {
     /// counts.
     partner: Option<SessionId>,
     crowded_until: Time,
+    /// The sessions that have caused the recent conflicts.
+    writers: SmallVec<[SessionId; 2]>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -45,16 +51,20 @@ impl Contention {
         })
     }
 
-    /// Whether `session` gets no new read lease on `inode` because it is contended.
+    /// Whether `session` gets no read lease on `inode` because it is contended. A session that `uses_names`
+    /// in it gets one, unless it is among the writers, which would all wait for each other.
     pub(super) fn denies_lease(
         &self,
         options: &LeaseOptions,
         inode: InodeNumber,
-        session: SessionId,
+        (session, uses_names): (SessionId, bool),
         now: Time,
     ) -> bool {
-        self.is_contended(options, inode, now)
-            && !(self.0[&inode].streak > options.contended_recalls / 2 && self.0[&inode].by == session)
+        self.is_contended(options, inode, now) && {
+            let conflicts = &self.0[&inode];
+            let is_alone = conflicts.streak > options.contended_recalls / 2 && conflicts.by == session;
+            !is_alone && (!uses_names || conflicts.writers.contains(&session))
+        }
     }
 
     /// Counts a recall of the write lease on `inode`, which a call of the session `by` has caused.
@@ -65,7 +75,10 @@ impl Contention {
         by: SessionId,
         now: Time,
     ) {
-        self.count_change(options, inode, by, now).streak = 0;
+        let conflicts = self.count_change(options, inode, by, now);
+        conflicts.streak = 0;
+        // The call may have been a query.
+        conflicts.writers.retain(|writer| *writer != by);
     }
 
     /// Counts a recall of the read leases on `inode`, which a change by the session `by` has caused.
@@ -87,8 +100,9 @@ impl Contention {
             streak: 0,
             partner: None,
             crowded_until: Time::ZERO,
+            writers: SmallVec::new(),
         };
-        let counted = self.0.entry(inode).or_insert(new);
+        let counted = self.0.entry(inode).or_insert_with(|| new.clone());
         if is_over(counted) {
             *counted = new;
         }
@@ -100,6 +114,12 @@ impl Contention {
         (counted.count, counted.by) = (counted.count.saturating_add(1), by);
         if counted.count.is_multiple_of(options.contended_recalls) {
             counted.since = now;
+        }
+        if counted.count.is_multiple_of(WRITER_CONFLICTS_MAX) {
+            counted.writers.clear();
+        }
+        if !counted.writers.contains(&by) {
+            counted.writers.push(by);
         }
         counted
     }
