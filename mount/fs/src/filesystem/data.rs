@@ -410,16 +410,17 @@ impl<C: Cluster> Filesystem<C> {
             return Err(FsError::NotPermitted);
         }
         let size = source.open_inode.size();
-        // For a small file, let the kernel fall back to reading and writing. The data then shares the command
-        // that creates the copy, and with `durability=fsync` the write does not wait at all. The range says
-        // less, because Samba copies large files 1 MiB at a time.
+        // For a small file or small steps, let the kernel fall back to reading and writing. The data then
+        // shares the command that creates the copy, and with `durability=fsync` the write does not wait at
+        // all. Samba copies large files in steps of 1 MiB, which are shared.
         let written_bytes_max = match self.mount.options.durability {
             Durability::Close => INLINE_BYTES_MAX,
             Durability::Fsync => CHUNK_BYTES_MAX,
         };
         // Data that awaits space can be read, but has no chunks to share.
         if size <= u64::from(written_bytes_max)
-            || size.saturating_sub(range.offset).min(range.length) <= u64::from(INLINE_BYTES_MAX)
+            || range.length < u64::from(written_bytes_max)
+            || size.saturating_sub(range.offset) <= u64::from(INLINE_BYTES_MAX)
             || source.open_inode.awaiting_space().is_some()
         {
             return Err(FsError::NotSupported);
