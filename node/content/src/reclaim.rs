@@ -166,7 +166,8 @@ impl ContentStore {
     }
 
     fn mark_and_free(&self, removed: Vec<Removed>) -> Result<u64, ContentError> {
-        let short_of_space = self.writer.is_short_of_space()?;
+        // If the space is unknown, freeing it at once is the safe choice.
+        let short_of_space = self.writer.is_short_of_space().unwrap_or(true);
         let mut failure = None;
         let mut marked = Vec::new();
         for Removed { segment, positions } in removed {
