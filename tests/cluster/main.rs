@@ -151,6 +151,7 @@ mod scaling {
     mod mounts;
     mod prefetch;
     mod scattered;
+    mod shares;
     pub(crate) mod team;
 }
 

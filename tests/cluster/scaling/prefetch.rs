@@ -16,7 +16,7 @@ use crate::scaling::team::{cost, shell_in};
 const REQUESTS_MAX: u64 = 120;
 
 /// Starts one node, and runs `script` on a mount that then ends.
-fn start_with<'a>(sandbox: &'a Sandbox, script: &str) -> Cluster<'a> {
+pub(super) fn start_with<'a>(sandbox: &'a Sandbox, script: &str) -> Cluster<'a> {
     let cluster = Cluster::builder(sandbox).nodes(1).start();
     cluster.wait_feature_level();
     let writer = cluster.mount_by_default();
@@ -39,7 +39,7 @@ fn assert_cost(cluster: &Cluster<'_>, script: &str, limit: u64) {
 }
 
 /// Returns the bytes that the connections of `mount` have received.
-fn received(mount: &Mount) -> u64 {
+pub(super) fn received(mount: &Mount) -> u64 {
     let sockets = shell(&format!("ss -HOtinp | grep pid={},", mount.process_id()));
     let counts = sockets
         .split_whitespace()

@@ -20,21 +20,23 @@ cache directory = /run/samba
 load printers = no
 ";
 
+/// Returns the number of requests that the mount at `point` has sent.
+pub(super) fn requests(run: impl Fn(&str) -> String, point: &str) -> u64 {
+    let text = run(&format!(
+        "getfattr --absolute-names --only-values -n user.quorumfs.statistics {point}"
+    ));
+    let statistics: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    ["queries", "commands", "reads", "prefetches"]
+        .iter()
+        .map(|kind| statistics["requests"][kind].as_u64().expect("a count"))
+        .sum()
+}
+
 /// Returns the number of requests that the mount at `point` sends while `run` runs `script`.
 pub(crate) fn cost(run: impl Fn(&str) -> String, point: &str, script: &str) -> u64 {
-    let requests = || -> u64 {
-        let text = run(&format!(
-            "getfattr --absolute-names --only-values -n user.quorumfs.statistics {point}"
-        ));
-        let statistics: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-        ["queries", "commands", "reads", "prefetches"]
-            .iter()
-            .map(|kind| statistics["requests"][kind].as_u64().expect("a count"))
-            .sum()
-    };
-    let before = requests();
+    let before = requests(&run, point);
     run(script);
-    let count = requests() - before;
+    let count = requests(&run, point) - before;
     eprintln!("{count} requests: {script}");
     count
 }
@@ -100,6 +102,20 @@ fn nas_recipe_works_and_samba_is_cheap() {
     let listing = cost_again(run, "/mnt/shared", &smb("ls saved/*"));
     assert_eq!(run(&smb("ls saved/*")).matches(".txt").count(), 200);
     run("diff -r source /mnt/shared/office/saved");
+
+    run("head -c 8M /dev/urandom >/mnt/shared/office/film; sync /mnt/shared");
+    let sent = || -> u64 {
+        let bytes = run("ss -HOtinp | grep mount.quorumfs | grep -o 'bytes_acked:[0-9]*' | cut -d: -f2");
+        bytes.lines().map(|count| count.parse::<u64>().unwrap()).sum()
+    };
+    let before = sent();
+    run(&(smb("scopy film copy") + "; sync /mnt/shared"));
+    let copying = sent() - before;
+    assert!(
+        (1..1 << 20).contains(&copying),
+        "{copying} bytes sent to copy 8 MiB"
+    );
+    run("cd /mnt/shared/office; cmp film copy");
 
     run(
         r#"curl -fsS --cacert /etc/quorumfs/node-tls/ca.pem -H "Authorization: Bearer $(create_token)" \
