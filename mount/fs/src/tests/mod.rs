@@ -19,6 +19,7 @@ mod ranges;
 mod rejections;
 mod rewrites;
 mod scattered;
+mod shares;
 mod slow_links;
 mod space;
 pub(crate) mod support;

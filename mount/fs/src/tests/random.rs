@@ -12,9 +12,9 @@ use proptest::prelude::*;
 use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges, RenameMode};
 use quorumfs_proto::{FsError, InodeNumber};
 
-use super::support::write_position;
+use super::support::{mount_with, write_position};
 use crate::state::buffer::Scope;
-use crate::{Allocation, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Transfer};
+use crate::{Allocation, Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Transfer};
 use quorumfs_memory::{Connection, MemoryCluster};
 
 const NEW_FILE: NewFile = NewFile {
@@ -54,6 +54,12 @@ enum Step {
         handle: usize,
     },
     Truncate {
+        mount: usize,
+        name: u8,
+        size: u64,
+    },
+    /// Replaces a file, and sets its length through the handle.
+    Announce {
         mount: usize,
         name: u8,
         size: u64,
@@ -133,6 +139,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (handle.clone(), any::<bool>()).prop_map(|(handle, everything)| Step::Background { handle, everything }),
         3 => handle.clone().prop_map(|handle| Step::Close { handle }),
         2 => (mount.clone(), name.clone(), offset.clone()).prop_map(|(mount, name, size)| Step::Truncate { mount, name, size }),
+        3 => (mount.clone(), name.clone(), offset.clone()).prop_map(|(mount, name, size)| Step::Announce { mount, name, size }),
         2 => (mount.clone(), name.clone(), name.clone(), mode)
             .prop_map(|(mount, from, to, mode)| Step::Rename { mount, from, to, mode }),
         1 => (mount.clone(), name.clone(), name.clone()).prop_map(|(mount, from, to)| Step::Link { mount, from, to }),
@@ -176,17 +183,17 @@ fn model_read(bytes: &[u8], offset: u64, length: u32) -> &[u8] {
 }
 
 impl World {
-    fn new() -> World {
+    fn new(durability: Durability) -> World {
         let cluster = MemoryCluster::new();
         let options = FsOptions {
             dirty_bytes_max: 6 << 20,
             cache_bytes: 8 << 20,
             dirty_age_ms: 20,
             lookup_grace_ms: 0,
+            durability,
             ..FsOptions::default()
         };
-        let mounts =
-            [1, 2].map(|session| Filesystem::new(cluster.connect(session), options.clone(), &Arc::default()));
+        let mounts = [1, 2].map(|session| mount_with(&cluster, session, options.clone()));
         World {
             cluster,
             mounts,
@@ -286,6 +293,20 @@ impl World {
                     size
                 );
                 self.files[file].resize(size as usize, 0);
+            }
+            Step::Announce { mount, name, size } => {
+                // The earlier file earns the mount a write lease on the directory.
+                self.open(mount, name, libc::O_CREAT).await;
+                let earlier = self.open.pop().unwrap();
+                self.close(earlier).await;
+                self.mounts[mount].unlink(ROOT, &name_bytes(name)).await.unwrap();
+                self.names.remove(&name);
+                self.open(mount, name, libc::O_CREAT | libc::O_EXCL).await;
+                let (fs, open) = (&self.mounts[mount], self.open.last().unwrap());
+                let inode = fs.known_attributes(open.handle).unwrap().inode;
+                let resized = fs.set_attributes(inode, Some(open.handle), sized(size)).await;
+                assert_eq!(resized.unwrap().size, size);
+                self.files[open.file].resize(size as usize, 0);
             }
             Step::Rename {
                 mount,
@@ -503,10 +524,13 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
-    fn random_operations_of_two_mounts_match_the_model(steps in prop::collection::vec(step(), 1..60)) {
+    fn random_operations_of_two_mounts_match_the_model(
+        steps in prop::collection::vec(step(), 1..60),
+        durability in prop::sample::select(vec![Durability::Close, Durability::Fsync]),
+    ) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let run = async {
-            let mut world = World::new();
+            let mut world = World::new(durability);
             for step in &steps {
                 world.step(step).await;
             }

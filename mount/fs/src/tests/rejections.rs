@@ -63,7 +63,7 @@ pub(super) async fn incident(mount: &Mount) -> String {
     format!("{RECOVERY_DIRECTORY}/{}", entry.name.as_bytes().escape_ascii())
 }
 
-fn has_entries(mount: &Mount) -> bool {
+pub(super) fn has_entries(mount: &Mount) -> bool {
     !mount.leases().lock().queue.is_empty()
 }
 

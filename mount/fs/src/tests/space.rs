@@ -41,7 +41,12 @@ pub(super) async fn limit(cluster: &MemoryCluster, mount: &Mount, bytes: u64) {
     cluster.count_for_quotas();
 }
 
-async fn resize(mount: &Mount, file: InodeNumber, handle: Handle, size: u64) -> Result<(), FsError> {
+pub(super) async fn resize(
+    mount: &Mount,
+    file: InodeNumber,
+    handle: Handle,
+    size: u64,
+) -> Result<(), FsError> {
     let changes = AttributeChanges {
         size: Some(size),
         ..AttributeChanges::default()
