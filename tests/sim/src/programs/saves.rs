@@ -7,13 +7,15 @@ use quorumfs_proto::quota::QuotaLimits;
 use rand::random_bool;
 
 use super::{Program, Work};
-use crate::content::{some_length, unique};
+use crate::content::{some_length, unique, values_in};
 use crate::files::{Mount, Outcome};
 use crate::plan::one_of;
 use crate::processes::killable;
 use crate::time::sleep_ms;
 
 const PATH: &str = "/saves";
+/// Marks a new file whose length is set before it is written, as Windows does.
+const ANNOUNCED: &str = "-announced";
 const QUOTA_BYTES: usize = 400_000;
 
 /// The order of a save's calls after the write.
@@ -41,6 +43,9 @@ impl Saves {
         ]);
         let file = mount.open(new, libc::O_WRONLY | libc::O_EXCL).await?;
         let written = async {
+            if new.ends_with(ANNOUNCED) {
+                file.truncate(length as u64).await?;
+            }
             file.write(value, length).await?;
             if random_bool(0.3) {
                 // The data is committed in the background meanwhile.
@@ -87,8 +92,9 @@ impl Program for Saves {
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             let value = unique();
+            let suffix = if random_bool(0.3) { ANNOUNCED } else { "" };
             let (new, document) = (
-                format!("{PATH}/new-{value}"),
+                format!("{PATH}/new-{value}{suffix}"),
                 format!("{PATH}/document-{}", mount.number),
             );
             let saved = killable(self.save(mount, (&new, &document), value).boxed_local()).await;
@@ -114,7 +120,14 @@ impl Program for Saves {
     fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             for name in mount.list(PATH).await? {
-                let found = mount.read(&format!("{PATH}/{name}")).await?;
+                let path = format!("{PATH}/{name}");
+                let bytes = mount.with_file(&path, libc::O_RDONLY, async |file| file.bytes().await);
+                let bytes = bytes.await?;
+                // A save that was cut short may leave its zeros, but never in the document.
+                if name.ends_with(ANNOUNCED) && bytes.iter().all(|byte| *byte == 0) {
+                    continue;
+                }
+                let found = values_in(&path, &bytes);
                 assert!(
                     found.len() == 1 || name.starts_with("new-"),
                     "P1: {PATH}/{name} was replaced by a file with {found:?}"
