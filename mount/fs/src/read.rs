@@ -560,39 +560,49 @@ impl<C: Cluster> Reads<C> {
             return;
         }
         let (reads, open_inode) = (Arc::clone(self), Arc::clone(open_inode));
+        // One task starts all fetches, because a hard disk must get the requests in order.
         quorumfs_runtime::spawn(async move {
-            for cell in cells(&range) {
+            let (reads, open_inode, range) = (&reads, &open_inode, &range);
+            let with_extents = |cell| async move {
                 // With very many extents, readahead does not pay.
-                let Ok(Some(mut extents)) = reads.cell_extents(&open_inode, &cell).await else {
-                    return;
-                };
-                let is_gathered = reads.is_gathered(&open_inode, &extents);
-                let (reads, open_inode, range) = (Arc::clone(&reads), Arc::clone(&open_inode), range.clone());
-                quorumfs_runtime::spawn(async move {
-                    if is_gathered {
-                        return reads
-                            .ahead(reads.gather(&open_inode, clipped(&extents, &cell)))
-                            .await;
-                    }
-                    let mut chunks = HashSet::new();
-                    extents.retain(|(extent, _)| {
-                        extent.within(range.clone()).is_some() && chunks.insert(extent.chunk)
-                    });
-                    let fetch = |(extent, used_end): (Extent, u32)| {
-                        reads.ahead(reads.fetch(
-                            Extent { length: 1, ..extent },
-                            (extent, used_end),
-                            Pattern::Sequential,
-                        ))
-                    };
-                    stream::iter(extents)
-                        .for_each_concurrent(CONCURRENT_FETCHES_MAX, fetch)
-                        .await;
-                });
-                // Tokio runs the newest task first, and a hard disk must get the requests in order.
-                tokio::task::yield_now().await;
-            }
+                let extents = reads.cell_extents(open_inode, &cell).await.ok()??;
+                Some((cell, extents))
+            };
+            stream::iter(Vec::from_iter(cells(range)))
+                .then(with_extents)
+                .scan((), |(), found| std::future::ready(found))
+                .for_each_concurrent(None, |(cell, extents)| {
+                    reads.fetch_cell_ahead(open_inode, cell, extents, range)
+                })
+                .await;
         });
+    }
+
+    /// Fetches those `extents` of `cell` that lie in `range`, or all of them if they are gathered.
+    async fn fetch_cell_ahead(
+        &self,
+        open_inode: &OpenInode<C>,
+        cell: Range<u64>,
+        mut extents: Vec<(Extent, u32)>,
+        range: &Range<u64>,
+    ) {
+        if self.is_gathered(open_inode, &extents) {
+            return self
+                .ahead(self.gather(open_inode, clipped(&extents, &cell)))
+                .await;
+        }
+        let mut chunks = HashSet::new();
+        extents.retain(|(extent, _)| extent.within(range.clone()).is_some() && chunks.insert(extent.chunk));
+        let fetch = |(extent, used_end): (Extent, u32)| {
+            self.ahead(self.fetch(
+                Extent { length: 1, ..extent },
+                (extent, used_end),
+                Pattern::Sequential,
+            ))
+        };
+        stream::iter(extents)
+            .for_each_concurrent(CONCURRENT_FETCHES_MAX, fetch)
+            .await;
     }
 
     /// Runs one fetch of the readahead.

@@ -384,11 +384,12 @@ impl ContentStore {
         found.is_ok_and(|(header, _)| (header.sha256, header.layout.length) != (sha256, length))
     }
 
-    /// Returns the location of `id`. Verifies the record's header, but not its payload. Blocks on disk I/O.
-    pub fn place(&self, id: ChunkId) -> Result<ChunkPlace, ContentError> {
+    /// Returns the location of `id` for a read of `length` bytes at `offset`. The disk begins that read, so
+    /// that it need not come back for it. Verifies the record's header, but not its payload. Blocks on disk
+    /// I/O.
+    pub fn place(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkPlace, ContentError> {
         self.with_place(id, |segment, place| {
-            let file = self.file(segment)?;
-            start_reading(&file, place.layout().position..place.layout().payload_at());
+            let file = self.prepare_read(segment, place, offset, length)?;
             let (header, block_crcs) = read_header(id, segment, (Source::Disk, &file), place)?;
             let path = std::path::absolute(&segment.path).map_err(cannot("find", &segment.path))?;
             Ok(ChunkPlace {
@@ -547,6 +548,18 @@ impl ContentStore {
         offset: u32,
         length: u32,
     ) -> Result<(Sha256, ChunkRange), ContentError> {
+        let file = self.prepare_read(segment, place, offset, length)?;
+        read_blocks(id, segment, (Source::Disk, &file), place, offset, length)
+    }
+
+    /// Returns the file of `segment`, after the disk has begun to read a range of the record at `place`.
+    fn prepare_read(
+        &self,
+        segment: &Segment,
+        place: RecordLocation,
+        offset: u32,
+        length: u32,
+    ) -> Result<Arc<File>, ContentError> {
         let file = self.file(segment)?;
         // Readahead would fetch chunks that other nodes serve. Small records keep it, because it fetches many
         // of them with one request to the disk.
@@ -557,7 +570,7 @@ impl ContentStore {
             start_reading(&file, layout.position..layout.payload_at());
             start_reading(&file, at(offset)..at(offset.saturating_add(length)));
         }
-        read_blocks(id, segment, (Source::Disk, &file), place, offset, length)
+        Ok(file)
     }
 
     /// Returns the file of `segment`, for reading and for marks.

@@ -185,7 +185,7 @@ async fn read(read_path: &ReadPath, request: &GetChunkRequest) -> GetChunkRespon
     // If the chunk cannot be located, fall through: the read path diagnoses the error and finds another
     // replica.
     if request.accepts_place
-        && let Some(place) = read_path.context.content.place(id).await
+        && let Some(place) = read_path.context.content.place(id, offset, length).await
     {
         return place_response(place);
     }
@@ -404,7 +404,7 @@ fn read_part(content: &ContentStore, part: ChunkPart, shares_locations: bool) ->
     };
     if part.accepts_place
         && shares_locations
-        && let Ok(place) = content.place(id)
+        && let Ok(place) = content.place(id, offset, length)
     {
         return place_response(place);
     }

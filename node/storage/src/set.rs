@@ -363,9 +363,12 @@ impl Disks {
     }
 
     /// Returns the location of `id`, if a mount on this machine may read it from there.
-    pub async fn place(&self, id: ChunkId) -> Option<ChunkPlace> {
+    pub async fn place(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkPlace> {
         let store = Some(self.store_of(id)).filter(|store| store.shares_locations())?;
-        store.read(move |content| content.place(id)).await.ok()
+        store
+            .read(move |content| content.place(id, offset, length))
+            .await
+            .ok()
     }
 
     /// Blocks until all chunks that are here are on disk.

@@ -73,7 +73,7 @@ fn counts(stores: &[Arc<Store>]) -> Vec<u64> {
 }
 
 fn corrupt(store: &Store, id: ChunkId) {
-    let place = store.content.place(id).unwrap();
+    let place = store.content.place(id, 0, 0).unwrap();
     let file = std::fs::File::options().write(true).open(place.path).unwrap();
     file.write_all_at(b"bad", place.position).unwrap();
 }

@@ -350,14 +350,17 @@ async fn a_place_leads_to_the_payload() {
     for (counter, length) in [(1, 5000), (2, 200_000)] {
         let chunk = chunk(counter, length);
         store.append(&chunk).unwrap();
-        let place = store.place(chunk.id()).unwrap();
+        let place = store.place(chunk.id(), 0, 0).unwrap();
         let mut payload = vec![0; place.length as usize];
         let file = std::fs::File::open(&place.path).unwrap();
         file.read_exact_at(&mut payload, place.position).unwrap();
         assert_eq!(payload, *chunk.payload());
         assert_eq!(place.block_crcs, chunk.block_crcs());
     }
-    assert!(matches!(store.place(id(9)), Err(ContentError::NotFound { .. })));
+    assert!(matches!(
+        store.place(id(9), 0, 0),
+        Err(ContentError::NotFound { .. })
+    ));
 }
 
 #[tokio::test]
