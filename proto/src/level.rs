@@ -132,7 +132,8 @@ pub const CONFLICTS: u32 = 33;
 /// Workers have invitations like mounts, and contact keys (`LogBody::SetContactKey` and the `contact_key`
 /// rows of `meta`).
 pub const MACHINES: u32 = 34;
-/// A deferred `Operation::SetAttributes` may extend a file that has no data.
+/// A deferred `Operation::SetAttributes` may extend a file that has no data. The setting `lock_timeout_s`.
+/// The cluster's webhook (`LogBody::SetWebhook` and the row `webhook` of `meta`).
 pub const SHARES: u32 = 35;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = SHARES;

@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::durability::{Durability, WriteBackSettings};
 use crate::level;
 
+const SESSION_TIMEOUT_S: u32 = (crate::limits::SESSION_TIMEOUT_MS / 1000) as u32;
+
 /// Declares [`Setting`], so that no variant can be missing from [`Setting::ALL`]. The comment is the
 /// description that users see.
 macro_rules! settings {
@@ -66,6 +68,13 @@ settings! {
     DeferRewrites { name: "defer_rewrites", values: Values::Switch, default: 0, level: level::REWRITES }
     /// Whether mounts may defer changes of extended attributes.
     DeferXattrs { name: "defer_xattrs", values: Values::Switch, default: 1, level: level::SETTINGS }
+    /// How many seconds the locks of an unresponsive mount last, but at least until its eviction.
+    LockTimeoutS {
+        name: "lock_timeout_s",
+        values: Values::Number { min: *WriteBackSettings::EVICTION_S.start(), max: SESSION_TIMEOUT_S },
+        default: SESSION_TIMEOUT_S,
+        level: level::SHARES,
+    }
 }
 
 impl Setting {
@@ -210,6 +219,7 @@ mod tests {
             ("defer_appends", 0),
             ("defer_rewrites", 0),
             ("defer_xattrs", 1),
+            ("lock_timeout_s", 60),
         ];
         let defined = Setting::ALL.iter().map(|setting| setting.definition());
         assert_eq!(Vec::from_iter(defined.map(|it| (it.name, it.default))), released);

@@ -76,6 +76,7 @@ impl LogCommand {
             | LogBody::NoteMachine { .. }
             | LogBody::FenceMachine { .. }
             | LogBody::SetContactKey { .. }
+            | LogBody::SetWebhook(_)
             | LogBody::ChangeBackupJob { .. }
             | LogBody::SetTokenWithOwner { .. }
             | LogBody::SetToken { .. } => false,
@@ -420,6 +421,10 @@ pub enum LogBody {
         /// The key with which the nodes prove their CAs to the token's holder.
         key: quorumfs_proto::Sha256,
     },
+    /// Replaces or removes the URL to which the nodes send their alerts. It may contain a secret. From
+    /// [`level::SHARES`](crate::level::SHARES) on.
+    #[display("change the webhook")]
+    SetWebhook(Option<String>),
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.

@@ -8,7 +8,7 @@ use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::settings::{ClusterSettings, Setting};
 
 use crate::apply::writer::RowWriter;
-use crate::fault::StorageFault;
+use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
 use crate::tables::rows_of_meta;
 use crate::view::View;
@@ -22,6 +22,8 @@ rows_of_meta! {
     DefersRewrites(b"defers_rewrites", (), bool),
     /// The value of each later setting, by its position.
     SettingValues(b"setting", u64, u32),
+    /// The URL to which the nodes send their alerts, from level 35 on.
+    Webhook(b"webhook", (), String),
 }
 
 impl View {
@@ -37,6 +39,11 @@ impl View {
             }
         }
         Ok(settings)
+    }
+
+    /// Returns the URL to which the nodes send their alerts. Only administrators may see it.
+    pub fn webhook(&self) -> Result<Option<String>, StorageFault> {
+        self.get::<Webhook>(&())
     }
 
     /// Returns the durability of mounts that do not choose one.
@@ -77,6 +84,16 @@ impl RowWriter {
     /// Applies [`quorumfs_proto::Operation::ChangeSetting`].
     pub(crate) fn change_setting(&mut self, setting: Setting, value: u32) {
         self.put::<SettingValues>(&(setting as u64), &value);
+    }
+
+    /// Applies [`crate::LogBody::SetWebhook`].
+    pub(crate) fn set_webhook(&mut self, url: Option<&String>) -> Result<(), Failure> {
+        self.require_level(level::SHARES)?;
+        match url {
+            Some(url) => self.put::<Webhook>(&(), url),
+            None => self.remove_existing::<Webhook>(&()).map(drop)?,
+        }
+        Ok(())
     }
 
     /// Applies [`quorumfs_proto::Operation::SetDurability`].

@@ -146,6 +146,9 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::SetContactKey(id, key) => {
             commit(parts, level::MACHINES, LogBody::SetContactKey { id, key }).await?;
         }
+        AdminRequest::SetWebhook(url) => {
+            commit(parts, level::SHARES, LogBody::SetWebhook(url)).await?;
+        }
     }
     Ok(reply)
 }

@@ -102,6 +102,8 @@ pub enum AdminRequest {
     FenceMachine(Machine, bool),
     /// Replaces the contact key of an API token.
     SetContactKey(TokenId, Sha256),
+    /// Replaces or removes the cluster's webhook.
+    SetWebhook(Option<String>),
 }
 
 impl AdminRequest {

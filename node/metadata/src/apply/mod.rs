@@ -182,6 +182,7 @@ impl RowWriter {
             LogBody::NoteMachine { held, machine } => self.note_machine(*held, machine)?,
             LogBody::FenceMachine { machine, is_fenced } => self.fence_machine(machine, *is_fenced)?,
             LogBody::SetContactKey { id, key } => self.set_contact_key(*id, key)?,
+            LogBody::SetWebhook(url) => self.set_webhook(url.as_ref())?,
             LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {
