@@ -24,6 +24,10 @@ const MISS_DISTANCE_MAX: u64 = 16;
 /// many times. A few files may simply keep changing.
 const PASSES_MAX: u32 = 4;
 
+/// Each change by another session waits for this mount. The names are worth one such wait for this many of
+/// them, because they would have to be fetched again.
+const NAMES_PER_WAIT: usize = 32;
+
 /// Maximum number of changes that may overtake a listing.
 const OVERTAKING_CHANGES_MAX: usize = 1024;
 
@@ -46,6 +50,8 @@ pub struct KnownNames {
     bytes: usize,
     /// When an application last listed the directory, or found a name in it.
     used_at: Option<Instant>,
+    /// The names that other sessions have changed since then.
+    changes_since_use: usize,
     /// The changes since a listing was requested, until it arrives.
     overtaking: Option<ChangedNames>,
     paging: Paging,
@@ -82,11 +88,13 @@ impl KnownNames {
 
     pub fn note_use(&mut self) {
         self.used_at = Some(Instant::now());
+        self.changes_since_use = 0;
     }
 
-    /// Whether the names were used within `time`, or a listing is in flight.
-    pub fn is_used_within(&self, time: Duration) -> bool {
-        self.used_at.is_some_and(|at| at.elapsed() < time) || self.overtaking.is_some()
+    /// Whether a listing is in flight, or the names were used within `time` and are worth another wait.
+    pub fn is_in_use(&self, time: Duration) -> bool {
+        let is_worth_waiting = self.changes_since_use <= self.names.len() / NAMES_PER_WAIT;
+        (is_worth_waiting && self.used_at.is_some_and(|at| at.elapsed() < time)) || self.overtaking.is_some()
     }
 
     /// Starts to record the changes that overtake a listing, unless an earlier listing has done so.
@@ -101,6 +109,7 @@ impl KnownNames {
 
     /// Forgets the `names` that another session changed at `index`.
     pub fn recall(&mut self, index: u64, names: &[Name]) {
+        self.changes_since_use += names.len();
         for name in names {
             self.set(name, NameState::Unknown);
             if let Some(overtaking) = &mut self.overtaking {

@@ -38,8 +38,8 @@ const CHANGES_MAX: usize = 16 << 10;
 /// A directory does not yield for this long after a use. That covers an application which lists it every
 /// second.
 const IN_USE_FOR: Duration = Duration::from_secs(2);
-/// A directory whose names change is released this long after its last use. Until then, each change waits
-/// for this mount.
+/// A directory whose names change is released at most this long after its last use. Until then, each change
+/// waits for this mount.
 const KEPT_WHILE_CHANGING: Duration = Duration::from_millis(500);
 /// Maximum number of files that are known to have no locks.
 const UNLOCKED_MAX: usize = 4 << 10;
@@ -433,7 +433,7 @@ impl LeaseView {
             } else {
                 KEPT_WHILE_CHANGING
             };
-            let is_in_use = |names: &KnownNames| names.is_used_within(kept_for) || update.is_some();
+            let is_in_use = |names: &KnownNames| names.is_in_use(kept_for) || update.is_some();
             let is_kept = recalled.other_names == OtherNames::Kept
                 && self.directories.get(&inode).is_some_and(is_in_use);
             if is_kept {

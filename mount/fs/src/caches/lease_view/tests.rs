@@ -110,11 +110,10 @@ fn names_are_recalled_one_by_one_while_the_directory_is_used() {
     assert_eq!(view.answer(1, &lookup("a")), Some(found(1)));
     assert!(view.covers_name(1, DIRECTORY, &name("a"), (FILE, FileKind::File)));
     assert!(view.recall(12, &changed(DIRECTORY, &["b"]), &[]).is_empty());
-    std::thread::sleep(KEPT_WHILE_CHANGING);
     assert_eq!(
         view.recall(13, &changed(DIRECTORY, &["c"]), &[]),
         [DIRECTORY],
-        "nothing was used for a while"
+        "nothing was used since the last change"
     );
     assert_eq!(view.answer(1, &lookup("a")), None);
     assert_eq!(view.names_bytes, 0);
