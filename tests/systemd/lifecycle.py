@@ -98,7 +98,7 @@ class Lifecycle:
             assert node.run(f"cat {SETTINGS}") == settings, "the upgrade has changed the settings"
             node.run(f"test /proc/{NODE_PROCESS}/exe -ef /usr/bin/quorumfs-node; systemctl is-enabled quorumfs-node")
             self.wait_for_nodes()
-        for unit in (source / "node/package/scripts/quorumfs-node.service", source / "node/cli/package/quorumfs-volumes.service"):
+        for unit in (source / "node/package/scripts/quorumfs-node.service", source / "node/package/cli/quorumfs-volumes.service"):
             assert unit.read_text().strip() in self.b.run(f"systemctl cat {unit.name}"), f"{unit.name} is old"
             self.b.run(f"systemctl is-active {unit.name}; systemctl show {unit.name} | grep -x StartLimitIntervalUSec=0")
         self.desk.install("new")

@@ -72,7 +72,7 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     let program = binary("quorumfs");
     let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
     start_node(&sandbox, a);
-    let settings = workspace_directory().join("node/cli/package/podman.conf");
+    let settings = workspace_directory().join("node/package/cli/podman.conf");
     for machine in [a, b] {
         machine.run_checked(&format!(
             "{ISOLATE} cp '{}' /etc/containers/containers.conf.d",
