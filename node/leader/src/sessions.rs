@@ -8,7 +8,7 @@
 //!
 //! A session ends early if its process has evidently exited: its host closed the connection, no proxy is
 //! involved, and the client did not reconnect within [`RECONNECT_MS_MAX`]. It also ends when its mount token
-//! is revoked or expires.
+//! is revoked or expires. The session of a mount that this leader has evicted expires after `lock_timeout_s`.
 
 mod presence;
 mod restore_tokens;
@@ -23,6 +23,7 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use quorumfs_api::metrics::Origin;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS, SESSION_TIMEOUT_MS};
+use quorumfs_proto::settings::{ClusterSettings, Setting};
 use quorumfs_proto::{InodeNumber, Refusal, SessionId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
@@ -386,6 +387,7 @@ impl SessionTracker {
 
     async fn end_silent_sessions(&self, term: &Term) -> Result<(), Failure> {
         let view = self.context.view();
+        let settings = view.settings()?;
         let mut silences = Vec::new();
         // A clock that has not been compared with the others must not let tokens expire.
         let now = if self.context.stamps.is_compared() {
@@ -405,7 +407,19 @@ impl SessionTracker {
                     now_ms: view.silence_ms(session),
                     carried_ms: term.silences.get(&session).copied().unwrap_or(0),
                 };
-                match silence_action(contacts.get_mut(&session), silence, term.since.elapsed()) {
+                // Only an eviction shows that a mount ignores requests for keep-alives, and makes the cluster
+                // reject its late writes.
+                let timeout_ms = if self.presence.is_absent(session) && is_mount(&view, session)? {
+                    lock_timeout_ms(settings)
+                } else {
+                    SESSION_TIMEOUT_MS
+                };
+                match silence_action(
+                    contacts.get_mut(&session),
+                    silence,
+                    term.since.elapsed(),
+                    timeout_ms,
+                ) {
                     SilenceAction::End(reason) => over.push((session, reason)),
                     SilenceAction::Record(silent_ms) => silences.push((session, silent_ms)),
                     SilenceAction::Ignore => {}
@@ -612,8 +626,20 @@ enum SilenceAction {
     End(&'static str),
 }
 
+/// Returns the timeout for the session of an evicted mount. A closed connection causes an early eviction,
+/// which must not shorten it.
+fn lock_timeout_ms(settings: ClusterSettings) -> u64 {
+    let eviction_s = settings.get(Setting::EvictionS);
+    u64::from(settings.get(Setting::LockTimeoutS).max(eviction_s)) * 1_000
+}
+
 /// Returns the action for a live session; `contact` is `None` if it has not called this leader.
-fn silence_action(contact: Option<&mut Contact>, noted: RecordedSilence, leading: Duration) -> SilenceAction {
+fn silence_action(
+    contact: Option<&mut Contact>,
+    noted: RecordedSilence,
+    leading: Duration,
+    timeout_ms: u64,
+) -> SilenceAction {
     let leading_ms = leading.as_millis() as u64;
     let silent_ms = match contact {
         Some(contact) => {
@@ -624,7 +650,7 @@ fn silence_action(contact: Option<&mut Contact>, noted: RecordedSilence, leading
         }
         None => noted.carried_ms.saturating_add(leading_ms),
     };
-    if silent_ms > SESSION_TIMEOUT_MS && leading_ms >= NEW_LEADER_GRACE_MS {
+    if silent_ms > timeout_ms && leading_ms >= NEW_LEADER_GRACE_MS {
         return SilenceAction::End(SILENT);
     }
     if silent_ms >= noted.now_ms.saturating_add(SILENCE_RECORDED_MS) {

@@ -113,7 +113,7 @@ fn settings_change_atomically() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     cluster.wait_feature_level();
     let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
-    admin("quorumfs settings durability=close eviction-s=30 defer_appends=no defer_xattrs=false | grep '^eviction_s  *30 '
+    admin("quorumfs settings durability=close eviction-s=30 defer_appends=no defer_xattrs=false lock_timeout_s=20 | grep '^eviction_s  *30 '
         fails 'between 3 and 60' quorumfs settings durability=fsync eviction_s=61
         fails 'close or fsync' quorumfs settings durability=1; fails 'true or false' quorumfs settings defer_xattrs=maybe
         fails 'the settings are durability' quorumfs settings colour=red; fails NAME=VALUE quorumfs settings durability");
@@ -122,6 +122,7 @@ fn settings_change_atomically() {
         json!({"durability": "close", "eviction_s": 30, "defer_appends": false, "defer_rewrites": true});
     assert_eq!(shown("/durability"), expected);
     expected["defer_xattrs"] = json!(false);
+    expected["lock_timeout_s"] = json!(20);
     assert_eq!(shown("/settings"), expected);
 }
 

@@ -2,8 +2,10 @@
 //! previous one.
 
 use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::posix::{errno, lock_range, open_to_lock};
 use quorumfs_tests::{Cluster, Mount, Sandbox, shell};
@@ -32,6 +34,50 @@ fn p5_locks_outlast_the_leader_and_end_with_their_mount() {
     }
     drop(files);
     other.unmount();
+}
+
+#[test]
+fn lock_timeout_ends_only_silent_mounts() {
+    let sandbox = Sandbox::light("lock-timeout");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    cluster.wait_feature_level();
+    // Both are shorter than the interval of keep-alives.
+    shell(&cluster.script_in(
+        sandbox.folder(),
+        "quorumfs settings eviction_s=4 lock_timeout_s=4",
+    ));
+    let [idle, silent, other] = [(); 3].map(|()| cluster.mount_by_default());
+    let try_lock = |file: &File| lock_range(file, libc::F_OFD_SETLK, libc::F_WRLCK, 0, 10);
+    let hold = |mount: &Mount, name| {
+        let (held, wanted) = (open_to_lock(&mount.path(name)), open_to_lock(&other.path(name)));
+        try_lock(&held).expect("nobody has it");
+        assert_eq!(errno(try_lock(&wanted)), libc::EAGAIN);
+        (held, wanted)
+    };
+    let kept = hold(&idle, "kept");
+    let taken = hold(&silent, "taken");
+    silent.signal(Signal::SIGSTOP);
+    wait_for("the lock is free", Duration::from_secs(45), || {
+        try_lock(&taken.1).is_ok()
+    });
+    assert_eq!(errno(try_lock(&kept.1)), libc::EAGAIN);
+    silent.signal(Signal::SIGCONT);
+    let late = taken.0.write_all_at(b"late", 0).and_then(|()| taken.0.sync_all());
+    assert_eq!(late.map_err(|error| error.raw_os_error()), Err(Some(libc::EIO)));
+    assert_eq!(fs::read(other.path("taken")).expect("read"), b"");
+
+    let dormant = hold(&silent, "dormant");
+    let ended = || cluster.log(1).matches("session ended").count();
+    assert_eq!(ended(), 1);
+    drop(taken);
+    silent.signal(Signal::SIGSTOP);
+    wait_for("the session has expired again", Duration::from_secs(45), || {
+        ended() == 2
+    });
+    silent.signal(Signal::SIGCONT);
+    dormant.0.write_all_at(b"mine", 0).expect("write");
+    dormant.0.sync_all().expect("the lock was reclaimed");
+    assert_eq!(errno(try_lock(&dormant.1)), libc::EAGAIN);
 }
 
 /// Inserts `ROWS` rows into a database, each in a transaction of its own. The last quarter waits for a file
