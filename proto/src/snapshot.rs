@@ -154,7 +154,7 @@ pub struct Schedule {
     pub hours: u16,
     /// The same for days.
     pub days: u16,
-    /// The IANA time zone for snapshot names and day boundaries. `None` selects the leader's local time zone.
+    /// The IANA time zone for snapshot names and day boundaries. The leader replaces `None` with its own.
     pub time_zone: Option<String>,
 }
 
@@ -242,7 +242,8 @@ pub enum SnapshotAction {
     Delete(Name),
     /// Sets the schedule.
     SetSchedule(Schedule),
-    /// Sets the schedule, unless one was set before.
+    /// Sets the schedule, unless one was set before. From [`level::SHARES`] on, it also gives its time zone
+    /// to a schedule that has none.
     BeginSchedule(Schedule),
     /// Locks a snapshot, or extends its lock. Fails with [`FsError::NotPermitted`] if it is locked until a
     /// later date, and with [`FsError::Range`] if the date has passed or is more than [`LOCK_DAYS_MAX`] days

@@ -119,7 +119,7 @@ pub struct ScheduleView {
     /// Keep a snapshot from the start of each day, for this many days.
     pub days: u16,
     /// The time zone for snapshot names and day boundaries, such as `Europe/Berlin`; null selects the
-    /// leader's system time zone.
+    /// present leader's system time zone, which is then recorded.
     pub time_zone: Option<String>,
 }
 

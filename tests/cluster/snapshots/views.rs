@@ -255,6 +255,32 @@ fn snapshots_come_by_themselves_and_a_full_disk_leaves_the_way_back() {
 }
 
 #[test]
+fn schedule_records_time_zone() {
+    let sandbox = Sandbox::light("snapshots-zone");
+    let builder = Cluster::builder(&sandbox)
+        .nodes(1)
+        .for_faults()
+        .variable(1, "TZ", "Asia/Kolkata");
+    let cluster = builder.arguments(&["--usual-schedule", "true"]).start();
+    let run = |script: &str| shell(&cluster.script_in(sandbox.folder(), script));
+    let wait_zone = |zone: &str| {
+        wait_for("the time zone is recorded", Duration::from_secs(30), || {
+            run("quorumfs snapshot schedule").contains(zone)
+        });
+    };
+    wait_zone("Asia/Kolkata");
+    cluster.kill(1);
+    let mut command = cluster.command(1);
+    command.env("TZ", "Europe/Berlin");
+    cluster.start_node_by(1, command);
+    cluster.wait_ready();
+    wait_zone("Asia/Kolkata");
+    // This leaves the schedule as earlier releases have stored it.
+    run("quorumfs snapshot schedule --days 7 --time-zone ''");
+    wait_zone("7 days, if anything changed.\nTime zone: Europe/Berlin");
+}
+
+#[test]
 fn setting_only_the_time_zone_of_a_new_cluster_keeps_the_usual_schedule() {
     let sandbox = Sandbox::light("snapshots-early");
     let builder = Cluster::builder(&sandbox).nodes(1);

@@ -147,7 +147,7 @@ pub struct ScheduleChanges {
     #[arg(long, value_name = "COUNT")]
     pub days: Option<u16>,
     /// Time zone for snapshot names and day boundaries, such as Europe/Berlin. An empty value selects the
-    /// leader's system time zone.
+    /// present leader's system time zone.
     #[arg(long, value_name = "ZONE")]
     pub time_zone: Option<String>,
     /// Disable automatic snapshots. Existing ones still expire.

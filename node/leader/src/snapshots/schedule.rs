@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use jiff::tz::TimeZone;
 use quorumfs_metadata::{ClockReading, LogBody, ObservedClock, ScheduleState, View, level};
 use quorumfs_planner::gate;
 use quorumfs_proto::Timestamp;
@@ -43,9 +44,8 @@ impl SnapshotKeeper {
                 return Ok(Step::Idle);
             }
         };
-        if self.begins_schedule && self.context.view().schedule()?.is_none() {
-            self.change(SnapshotAction::BeginSchedule(Schedule::USUAL))
-                .await?;
+        if self.begins_schedule {
+            self.begin_schedule().await?;
         }
         if level >= level::SPACE {
             if let Some(_following) = self.context.stamps.return_to_wall_clock(now.observed_s) {
@@ -85,6 +85,26 @@ impl SnapshotKeeper {
             done.expired = Some((minute, ages));
         }
         Ok(Step::Idle)
+    }
+
+    /// Gives the cluster the default schedule if it has none, and this node's time zone if its schedule has
+    /// none. Otherwise the names of snapshots would jump when a node in another time zone takes the lead.
+    async fn begin_schedule(&self) -> anyhow::Result<()> {
+        let known = self.context.view().schedule()?.map(|schedule| schedule.time_zone);
+        if matches!(known, Some(Some(_))) {
+            return Ok(());
+        }
+        // A copied /etc/localtime has no name, and is left to a later leader.
+        let system = TimeZone::try_system().unwrap_or(TimeZone::UTC);
+        let time_zone = system.iana_name().map(String::from);
+        if known.is_none() || (time_zone.is_some() && self.context.feature_level() >= level::SHARES) {
+            let first = Schedule {
+                time_zone,
+                ..Schedule::USUAL
+            };
+            self.change(SnapshotAction::BeginSchedule(first)).await?;
+        }
+        Ok(())
     }
 
     /// Logs the time and the state of the schedule, unless the last record is still good.

@@ -119,6 +119,30 @@ fn a_mount_of_a_new_cluster_manages_only_manual_snapshots() {
 }
 
 #[test]
+fn time_zone_is_recorded_once() {
+    let schedule = |days, zone: Option<&str>| Schedule {
+        days,
+        time_zone: zone.map(String::from),
+        ..Schedule::default()
+    };
+    let mut node = Node::with_sessions(1);
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::SHARES - 1,
+    });
+    as_admin(&mut node, SetSchedule(schedule(7, None))).unwrap();
+    as_admin(&mut node, BeginSchedule(schedule(30, Some("Asia/Tokyo")))).unwrap();
+    assert_eq!(node.view().schedule().unwrap(), Some(schedule(7, None)));
+    node.apply(LogBody::RaiseFeatureLevel { level: level::SHARES });
+    for zone in ["Europe/Berlin", "UTC"] {
+        as_admin(&mut node, BeginSchedule(schedule(30, Some(zone)))).unwrap();
+        assert_eq!(
+            node.view().schedule().unwrap(),
+            Some(schedule(7, Some("Europe/Berlin")))
+        );
+    }
+}
+
+#[test]
 fn mounts_of_an_upgraded_cluster_keep_their_rights_until_the_setting_changes() {
     let mut node = Node::with_sessions(1);
     node.apply(LogBody::RaiseFeatureLevel {

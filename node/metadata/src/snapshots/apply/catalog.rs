@@ -71,7 +71,14 @@ impl RowWriter {
                 OmitAction::Include(directory) => self.include(*directory)?,
                 OmitAction::Purge { path, skips_locked } => return self.purge(path, *skips_locked),
             },
-            SnapshotAction::BeginSchedule(_) if self.contains::<SnapshotSchedule>(&())? => {}
+            SnapshotAction::BeginSchedule(first) if self.contains::<SnapshotSchedule>(&())? => {
+                if self.require_level(level::SHARES).is_ok()
+                    && let Some(mut schedule) = self.get::<SnapshotSchedule>(&())?
+                {
+                    schedule.time_zone = schedule.time_zone.or_else(|| first.time_zone.clone());
+                    self.put::<SnapshotSchedule>(&(), &schedule);
+                }
+            }
             SnapshotAction::SetSchedule(schedule) | SnapshotAction::BeginSchedule(schedule) => {
                 if schedule.count() > Schedule::COUNT_MAX {
                     return Err(FsError::Range.into());
