@@ -197,6 +197,28 @@ pub struct LayoutMember {
     pub maintenance_s: Option<u64>,
 }
 
+/// Returns the name among `zones` that differs from `zone` only in case, unless `zone` is in use itself.
+pub fn other_spelling<'a>(zone: &str, zones: &[&'a str]) -> Option<&'a str> {
+    let similar = zones
+        .iter()
+        .find(|other| other.to_lowercase() == zone.to_lowercase());
+    similar.copied().filter(|_| !zones.contains(&zone))
+}
+
+/// Refuses another spelling of one of `zones`, because the cluster would take one place for two.
+pub fn check_spelling(zone: &str, zones: &[&str]) -> Result<(), String> {
+    other_spelling(zone, zones).map_or(Ok(()), |other| {
+        Err(format!(
+            "the zones {zone} and {other} differ only in case: use {other} for the same place, or choose another name"
+        ))
+    })
+}
+
+/// Refuses `zones` if two of them differ only in case.
+pub fn check_spellings(zones: &[&str]) -> Result<(), String> {
+    (0..zones.len()).try_for_each(|at| check_spelling(zones[at], &zones[..at]))
+}
+
 /// The node that should lead.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -1,10 +1,27 @@
 //! The commands, routes, metrics and dashboard through which an administrator sees and changes the layout.
 
 use quorumfs_tests::browser::Browser;
+use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::healing::ask;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
 use crate::manual::examples::layout_examples;
+
+#[test]
+fn joining_node_gets_known_spelling_of_zone() {
+    let sandbox = Sandbox::light("layout-spelling");
+    let builder = Cluster::builder(&sandbox).nodes(2).founders(1);
+    let cluster = builder
+        .variable(1, "QUORUMFS_ZONE", "attic")
+        .variable(2, "QUORUMFS_ZONE", "Attic")
+        .start();
+    wait_for("the first zone is in effect", HANG, || {
+        ask(&cluster, 1, "/layout")["enabled"] == true
+    });
+    cluster.start_node(2);
+    cluster.wait_status(2, "differs from the layout table");
+    assert_eq!(ask(&cluster, 2, "/layout")["members"][1]["zone"], "attic");
+}
 
 #[test]
 fn the_layout_is_enabled_and_changed_through_a_follower() {
@@ -43,6 +60,8 @@ fn the_layout_is_enabled_and_changed_through_a_follower() {
     ] {
         assert!(shown.contains(part), "{part} is not in {shown}");
     }
+    run("fails 'differ only in case' quorumfs members set 2 --zone Attic
+        quorumfs members set 1 --zone Attic; quorumfs members set 1 --zone attic");
     refused("/layout/rebuild-after", "{}", 400, "missing field");
     refused("/layout/rebuild-after", r#"{"seconds": 0}"#, 400, "nonzero");
     refused("/membership/set", r#"{"slot": 1}"#, 400, "no_change");

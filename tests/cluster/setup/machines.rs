@@ -42,6 +42,26 @@ pub fn run(machine: &Machine, script: &str) -> String {
 }
 
 #[test]
+fn join_refuses_other_spelling_of_zone() {
+    let sandbox = Sandbox::light("setup-zone");
+    let [a, b] = &machines(&sandbox, &programs(), ["a", "b"]);
+    a.run_checked(INSTALL);
+    b.run_checked(INSTALL);
+    run(a, "quorumfs init a --zone attic");
+    wait_for("the zone is in effect", HANG, || {
+        run(a, "quorumfs layout").contains("attic")
+    });
+    let invitation = run(a, "quorumfs invite b 2>/dev/null");
+    std::fs::write(b.home().join("invitation"), invitation).expect("pass the invitation on");
+    run(
+        b,
+        "fails 'differ only in case' quorumfs join --zone Attic <invitation",
+    );
+    run(b, IS_UNTOUCHED);
+    run(b, "quorumfs join --zone attic <invitation");
+}
+
+#[test]
 fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
     const NAMES: [&str; 4] = ["a", "b", "c", "desk"];
     let sandbox = Sandbox::heavy("setup");

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use quorumfs_api::membership::MembershipView;
+use quorumfs_api::membership::{LayoutView, MembershipView, check_spelling};
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::invitation::{self, NodeString, Pasted};
@@ -221,6 +221,17 @@ fn become_node(
                 member.grpc_address,
                 member.slot
             );
+        }
+        if let Some(zone) = &options.zone {
+            let nodes = local_node::client_with(&invitation.http, &invitation.credentials)?;
+            let ask = |address: &String| query::<LayoutView>(&nodes.at(address), "/layout").ok();
+            let members = invitation
+                .http
+                .iter()
+                .find_map(ask)
+                .map_or(Vec::new(), |layout| layout.members);
+            let zones = Vec::from_iter(members.iter().filter_map(|member| member.zone.as_deref()));
+            check_spelling(zone, &zones).map_err(anyhow::Error::msg)?;
         }
     }
     let data = DataDirectory(local.data.0.clone());

@@ -10,6 +10,7 @@ use std::fs::File;
 use std::path::Path;
 
 use parking_lot::Mutex;
+use quorumfs_api::membership::check_spellings;
 use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutTable, Slot};
 
@@ -94,6 +95,9 @@ pub(super) fn first_layout(profiles: &[Option<Profile>]) -> Result<FirstLayout, 
             "node {hashed} has --layout hashed, but node {with_table} does not; give all nodes the same setting"
         ));
     }
+    check_spellings(&Vec::from_iter(
+        members.iter().filter_map(|(_, profile)| profile.zone.as_deref()),
+    ))?;
     let table = LayoutTable {
         members: members
             .iter()
@@ -133,6 +137,20 @@ mod tests {
         };
         let first = first_layout(&Vec::from_iter(nodes.chars().map(profile)))?;
         Ok((Vec::from_iter(first.voters), first.begins_table))
+    }
+
+    #[test]
+    fn zones_have_one_spelling() {
+        let profile = |zone: &str| {
+            Some(Profile {
+                zone: Some(zone.into()),
+                begins_table: true,
+                ..Profile::default()
+            })
+        };
+        assert!(first_layout(&["küche", "hall", "küche"].map(profile)).is_ok());
+        let refusal = first_layout(&["küche", "hall", "KÜCHE"].map(profile)).unwrap_err();
+        assert!(refusal.contains("differ only in case"), "{refusal}");
     }
 
     #[test]

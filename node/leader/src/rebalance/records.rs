@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorumfs_api::membership::{check_spelling, check_spellings, other_spelling};
 use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{LayoutChange, LayoutSettings, LayoutTable, MemberRecord, Participation, Slot};
 use quorumfs_proto::level;
@@ -104,8 +105,9 @@ impl Rebalancer {
                 )));
             }
         }
-        // A new cluster has no replicas to lose.
+        // A new cluster has no replicas to lose, and its zones were checked when it was bootstrapped.
         if !self.changes.awaits_table() {
+            check_spellings(&zones(&members, None)).map_err(ChangeError::Refused)?;
             for slot in members
                 .keys()
                 .filter(|slot| members[slot].is_witness() && has_groups(paused, **slot))
@@ -158,6 +160,9 @@ impl Rebalancer {
         self.edit_record(slot, |table, record| {
             if let Some(zone) = &change.zone {
                 zone.as_deref().map(check_zone).transpose()?;
+                if let Some(name) = zone.as_deref().filter(|_| *zone != record.zone) {
+                    check_spelling(name, &zones(&table.members, Some(slot)))?;
+                }
                 record.zone.clone_from(zone);
             }
             if change.fixed_weight_bytes == Some(Some(0)) && !record.is_witness() {
@@ -180,6 +185,15 @@ impl Rebalancer {
         {
             if table.is_paused() {
                 (record.zone, record.fixed_weight_bytes) = (None, None);
+            }
+            // The node is a member already. It reports that the spelling in its settings has no effect.
+            let known = zones(&table.members, None);
+            if let Some(other) = record
+                .zone
+                .as_deref()
+                .and_then(|zone| other_spelling(zone, &known))
+            {
+                record.zone = Some(other.into());
             }
             return Some((slot, record));
         }
@@ -267,6 +281,12 @@ impl Rebalancer {
             }
         })
     }
+}
+
+/// Returns the named zones of the members, `except` that of one.
+fn zones(members: &BTreeMap<Slot, MemberRecord>, except: Option<Slot>) -> Vec<&str> {
+    let others = members.iter().filter(|(slot, _)| Some(**slot) != except);
+    others.filter_map(|(_, record)| record.zone.as_deref()).collect()
 }
 
 /// Checks that the data keeps two replicas if the member in `slot` becomes a witness.
