@@ -342,6 +342,8 @@ case $part in
     build
     build_all_earlier
     install_missing dockerd:docker.io docker-compose:docker-compose
+    # CTDB does not start without a list of nodes.
+    install_missing ctdbd:ctdb ethtool:ethtool impacket-samrdump:python3-impacket
     nomad=$(command -v nomad) || echo "NOT TESTED: Nomad. Put its program into the PATH"
     end=$((SECONDS + 60 * ${2:-60}))
     while [ $SECONDS -lt $end ]; do
@@ -353,6 +355,7 @@ case $part in
       step "lease model" cargo nextest run --cargo-quiet --workspace --test model --run-ignored all
       moves=10 test_all_packages --seed "$seed" --cuts 20 --delay 30
       test_sync
+      test_packages --scenario share
       # The last release whose CA stayed on one machine.
       previous=458bb50 test_packages
       test_packages --scenario containers --engine docker --moves 10 ${nomad:+--nomad "$nomad"}

@@ -17,6 +17,7 @@ import containers
 import debs
 import drill
 import replacement
+import share
 import syncs
 from lifecycle import Lifecycle
 from machines import ENVIRONMENT, Machine, call, remove_group
@@ -29,6 +30,7 @@ NAMES = {
     "drill": drill.NAMES,
     "containers": containers.NAMES,
     "sync": containers.NAMES,
+    "share": share.NAMES,
 }
 ISOLATE = ("unshare", "--mount", "--net", "--pid", "--kill-child", "--mount-proc")
 PROBE = """
@@ -60,13 +62,15 @@ def parse() -> argparse.Namespace:
 
 def prepare_host(options: argparse.Namespace) -> Path:
     """Returns a new control group. Raises OSError if this host cannot run the machines."""
-    tools = TOOLS + {"drill": drill.TOOLS, "containers": containers.TOOLS[options.engine]}.get(options.scenario, ())
+    tools = TOOLS + {"drill": drill.TOOLS, "share": share.TOOLS, "containers": containers.TOOLS[options.engine]}.get(options.scenario, ())
     if options.scenario == "sync":
         syncs.require_support()
         tools += (*containers.TOOLS["podman"], "pgrep")
     missing = [tool for tool in tools if not shutil.which(tool, path=ENVIRONMENT["PATH"])]
     if not (debs.FRAGMENTS / "postinst-systemd-enable").exists():
         missing.append("libdebhelper-perl")
+    if options.scenario == "share" and not share.CLIENT_LIBRARY.exists():
+        missing.append("python3-impacket")
     if missing:
         raise OSError(f"install {', '.join(missing)}")
     probe = subprocess.run([*ISOLATE, "sh", "-ec", PROBE], env=ENVIRONMENT, capture_output=True, text=True, check=False)
@@ -181,6 +185,15 @@ def test_sync(options: argparse.Namespace, machines: list[Machine]) -> None:
         step(fault, functools.partial(clients.finish_despite, fault))
 
 
+def test_share(machines: list[Machine]) -> None:
+    office = share.Share(machines, SOURCE)
+    step("installation", office.set_up)
+    step("CTDB", office.add_ctdb)
+    for server in office.servers:
+        step(f"power cut of {server.name}", functools.partial(office.cut_power, server))
+        step(f"return of {server.name}", functools.partial(office.restore_power, server))
+
+
 def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
     assert os.getpid() == 1, "--inside is not for users"
     os.umask(0o022)
@@ -196,6 +209,8 @@ def test(options: argparse.Namespace, scratch: Path, groups: Path) -> None:
             test_containers(options, machines)
         elif options.scenario == "sync":
             test_sync(options, machines)
+        elif options.scenario == "share":
+            test_share(machines)
         else:
             test_replacement(machines)
     except Exception:

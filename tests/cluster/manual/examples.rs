@@ -45,7 +45,10 @@ const NOT_RUN: [(&str, &str); 8] = [
         "apt install ./quorumfs_*.deb ./quorumfs-node_*.deb  ",
         "scripts/package.sh check upgrades them",
     ),
-    ("systemctl enable", "there is no systemd in a test"),
+    (
+        "systemctl enable",
+        "it needs systemd; tests/systemd/share.py runs the recipe for CTDB",
+    ),
     (
         "systemctl start quorumfs-node",
         "it needs systemd; the tests in tests/cluster/{disks,setup} restart a node with an empty data directory",

@@ -121,7 +121,12 @@ fn nas_recipe_works_and_samba_is_cheap() {
         r#"curl -fsS --cacert /etc/quorumfs/node-tls/ca.pem -H "Authorization: Bearer $(create_token)" \
         -T hosts https://a:8081/upload/office/trip/plan.txt"#,
     );
-    for file in ["saved/1.txt", "trip/plan.txt"] {
+    // A folder from the old NAS passes on neither the team's group nor its ACL.
+    run("cd /mnt/shared/office; mkdir drafts; setfacl -bk drafts; chown anna: drafts; chmod 00700 drafts");
+    run(&smb(
+        "put hosts drafts/moved.txt; rename drafts/moved.txt moved.txt",
+    ));
+    for file in ["saved/1.txt", "trip/plan.txt", "moved.txt"] {
         let owner = run(&format!(
             "cd /mnt/shared/office; stat -c %U:%G {file}
             fails denied setpriv --reuid guest --regid guest --init-groups cat $PWD/{file}
