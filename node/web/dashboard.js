@@ -1,7 +1,7 @@
 // The dashboard: cluster health, recent events and maintenance actions.
 
 import { html, useEffect, useRef, useState } from './preact.js';
-import { MajorityAdvice, Message, UsageBar, hasMajority } from './health.js';
+import { MajorityAdvice, Message, UsageBar, hasMajority, nameOf } from './health.js';
 import { Disks, MaintenanceDialog, Rebalance, Tags, isLost, survivalFacts } from './layout.js';
 import { Mounts } from './mounts.js';
 import { Dialog, FormDialog } from './widgets.js';
@@ -74,7 +74,7 @@ function Node({ node, member, own, health, onRemove, onMaintain }) {
   const level = !report ? 'bad' : report.not_participating || report.chunks_missing || !report.has_space || report.disks.some(isLost) || isJoining ? 'warn' : 'good';
   const isOwn = node.slot === own;
   return html`<article class=${level}>
-    <h3>Node ${node.slot}${node.leader && report && !report.not_participating && html` <span class="tag lead">leader</span>`}${isJoining && html` <span class="tag">joining</span>`}${member && html`<${Tags} member=${member} />`}${report?.not_participating && html` <span class="tag" title=${report.not_participating}>not participating</span>`}${isOwn && html` <span class="tag">this node</span>`}</h3>
+    <h3>${node.host ? html`${node.host} <span class="soft">node ${node.slot}</span>` : `Node ${node.slot}`}${node.leader && report && !report.not_participating && html` <span class="tag lead">leader</span>`}${isJoining && html` <span class="tag">joining</span>`}${member && html`<${Tags} member=${member} />`}${report?.not_participating && html` <span class="tag" title=${report.not_participating}>not participating</span>`}${isOwn && html` <span class="tag">this node</span>`}</h3>
     <p class="soft">${isOwn ? node.http_address : html`<a href=${`${location.protocol}//${node.http_address}/`}>${node.http_address}</a>`}${member?.zone && html` in zone <bdi>${member.zone}</bdi>`}</p>
     ${report ? html`<${Facts} rows=${[
         ['Data stored', bytes(report.chunk_bytes_held)],
@@ -86,7 +86,7 @@ function Node({ node, member, own, health, onRemove, onMaintain }) {
         ['Version', report.version || 'unknown']]} />
       ${report.disks.length > 1 ? html`<${Disks} disks=${report.disks} />` : html`<${UsageBar} label="Whole disk" space=${report} />`}`
     : html`<p class="bad">Unreachable: <${Message} text=${node.problem ?? 'no response'} /></p>`}
-    ${member && member.state !== 'leaving' && onMaintain && html`<button class="plain" onClick=${() => onMaintain(member)}>${member.maintenance_s ? 'End maintenance' : 'Begin maintenance'}</button>`}
+    ${member && member.state !== 'leaving' && onMaintain && html`<button class="plain" onClick=${() => onMaintain({ ...member, host: node.host })}>${member.maintenance_s ? 'End maintenance' : 'Begin maintenance'}</button>`}
     ${!isOwn && onRemove && html`<button class="plain" onClick=${() => onRemove(node)}>Remove</button>`}</article>`;
 }
 
@@ -147,7 +147,7 @@ const FILE_STATES = {
   damaged: 'Part of the file has no intact replica. Restore the file from a backup.',
 };
 
-function VerifyFile({ onClose }) {
+function VerifyFile({ nodes, onClose }) {
   const [result, setResult] = useState(null);
   const verify = async form => {
     setResult(await post('/repair/verify', { file_path: form.get('path') }));
@@ -159,31 +159,31 @@ function VerifyFile({ onClose }) {
   return html`<${Dialog} title=${result.file_path} onClose=${onClose}>
     <p class=${['degraded', 'damaged'].includes(result.state) && 'bad'}>${FILE_STATES[result.state]}</p>
     <table><thead><tr><th>Node</th><th class="number">Intact</th><th class="number">Corrupt</th><th class="number">Missing</th><th class="number">Repaired</th></tr></thead>
-      <tbody>${result.nodes.map(node => html`<tr><td>${node.slot}${node.error && html` <small><${Message} text=${node.error} /></small>`}</td>
+      <tbody>${result.nodes.map(node => html`<tr><td>${nameOf(nodes?.find(member => member.slot === node.slot) ?? node)}${node.error && html` <small><${Message} text=${node.error} /></small>`}</td>
         ${[node.healthy, node.corrupt, node.missing, node.repaired].map(count => html`<td class="number">${number(count)}</td>`)}</tr>`)}</tbody></table>
     <div class="row end"><button onClick=${onClose}>Close</button></div></${Dialog}>`;
 }
 
-function Actions({ removes, layout, onClose }) {
+function Actions({ nodes, removes, layout, onClose }) {
   const [asks, setAsks] = useState(null), [note, setNote] = useState('');
   const close = () => { setAsks(null); onClose(); };
   const leavesTwo = layout?.enabled && layout.members.filter(member => member.slot !== removes?.slot && member.state !== 'leaving').length === 2;
   const remove = async () => {
     const view = await post('/membership/remove', { slots: [removes.slot] });
-    setNote([view.removal || `node ${removes.slot} was removed`, view.warning].filter(Boolean).map(text => `${capitalized(text)}.`).join(' '));
+    setNote([view.removal || `${nameOf(removes)} was removed`, view.warning].filter(Boolean).map(text => `${capitalized(text)}.`).join(' '));
   };
   return html`<section><h2>Maintenance</h2>
     <div class="row"><button onClick=${() => setAsks('verify')}>Verify a file</button><button onClick=${() => setAsks('sync')}>Check for missing data</button><button onClick=${() => setAsks('audit')}>Audit metadata</button></div>
     <p role="status" class="soft">${note}</p>
-    ${asks === 'verify' && html`<${VerifyFile} onClose=${close} />`}
+    ${asks === 'verify' && html`<${VerifyFile} nodes=${nodes} onClose=${close} />`}
     ${asks === 'sync' && html`<${FormDialog} title="Check for missing data?" verb="Check" onClose=${close}
       action=${async () => { await post('/recovery/sync'); setNote('This node is checking for missing chunks.'); }}>
       <p>This node checks that it has every chunk that it should store, and fetches any that are missing. The check also runs automatically when needed.</p></${FormDialog}>`}
     ${asks === 'audit' && html`<${FormDialog} title="Audit metadata?" verb="Audit" onClose=${close}
       action=${async () => { await call('POST', '/repair/audit'); setNote('The metadata audit has started.'); }}>
       <p>All nodes compute a digest of their metadata. A node whose digest differs from the majority's rebuilds its metadata from its peers.</p></${FormDialog}>`}
-    ${removes && html`<${FormDialog} title=${`Remove node ${removes.slot}?`} verb="Remove" danger action=${remove} onClose=${close}>
-      <p>The other nodes first fetch the replicas that they take over. Node ${removes.slot} then leaves the cluster and can be shut down. A smaller cluster may keep fewer replicas and survive fewer failures.</p>
+    ${removes && html`<${FormDialog} title=${`Remove ${nameOf(removes)}?`} verb="Remove" danger action=${remove} onClose=${close}>
+      <p>The other nodes first fetch the replicas that they take over. ${capitalized(nameOf(removes))} then leaves the cluster and can be shut down. A smaller cluster may keep fewer replicas and survive fewer failures.</p>
       ${leavesTwo && html`<p class="bad">Only two nodes would remain, and they cannot tolerate a failure. To replace a node, add the new one first.</p>`}</${FormDialog}>`}
   </section>`;
 }
@@ -224,7 +224,7 @@ export function Dashboard() {
     ${status.backups && html`<${Backups} jobs=${status.backups} />`}
     <${Mounts} hasLeader=${Boolean(leader && !leader.not_participating)} />
     ${history && html`<div class="columns">${PLOTS.map(plot => html`<${Plot} plot=${plot} history=${history} />`)}</div><${Events} history=${history} />`}
-    <${Actions} removes=${removes} layout=${layout} onClose=${() => setRemoves(null)} />
-    <footer>This is node ${status.node.slot}, version ${status.version}. API: <a href="/status">status</a> · <a href="/nodes">nodes</a> · <a href="/layout">layout</a> · <a href="/health/status">health</a> · <a href="/recovery/status">recovery</a> · <a href="/repair/status">repair</a> · <a href="/metrics">metrics</a> · <a href="/metrics/tradeoffs">trade-offs</a> · <a href="/openapi.json">OpenAPI</a></footer>
+    <${Actions} nodes=${nodes} removes=${removes} layout=${layout} onClose=${() => setRemoves(null)} />
+    <footer>This is ${nameOf(nodes?.find(node => node.slot === status.node.slot) ?? status.node)}, version ${status.version}. API: <a href="/status">status</a> · <a href="/nodes">nodes</a> · <a href="/layout">layout</a> · <a href="/health/status">health</a> · <a href="/recovery/status">recovery</a> · <a href="/repair/status">repair</a> · <a href="/metrics">metrics</a> · <a href="/metrics/tradeoffs">trade-offs</a> · <a href="/openapi.json">OpenAPI</a></footer>
   </main>`;
 }

@@ -7,6 +7,12 @@ import { bytes } from './node.js';
 /** @typedef {{ slot: number, http_address: string, voter: boolean, report: object | null }} Member An element of `GET /nodes`. */
 
 /**
+ * Names a node as the cluster's messages do.
+ * @param {{ slot: number, host?: string | null }} node
+ */
+export const nameOf = ({ slot, host }) => host ? `node ${slot} (${host})` : `node ${slot}`;
+
+/**
  * Whether this node can reach a majority of the voters.
  * @param {Member[]} nodes
  */

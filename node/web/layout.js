@@ -2,7 +2,7 @@
 // Dashboard components for disks, zones and rebalancing. They show the node's figures, and compute none themselves.
 
 import { html } from './preact.js';
-import { Message, UsageBar } from './health.js';
+import { Message, UsageBar, nameOf } from './health.js';
 import { FormDialog } from './widgets.js';
 import { bytes, capitalized, counted, duration, post } from './node.js';
 
@@ -50,13 +50,13 @@ export const survivalFacts = ({ disks, nodes, zone, critical_zones }) => [
   critical_zones.length > 0 && ['Critical zones', critical_zones.join(', ')],
 ];
 
-/** @param {{ member: Member, onClose: () => void }} props */
-export function MaintenanceDialog({ member: { slot, maintenance_s }, onClose }) {
+/** @param {{ member: Member & { host: string | null }, onClose: () => void }} props */
+export function MaintenanceDialog({ member: { slot, host, maintenance_s }, onClose }) {
   /** @param {FormData} form */
   const change = async form => { await post('/membership/maintenance', { slot, seconds: 3600 * Number(form.get('hours')) }); };
-  if (maintenance_s) return html`<${FormDialog} title=${`End the maintenance of node ${slot}?`} verb="End" action=${change} onClose=${onClose}>
+  if (maintenance_s) return html`<${FormDialog} title=${`End the maintenance of ${nameOf({ slot, host })}?`} verb="End" action=${change} onClose=${onClose}>
     <p>It would last for another ${duration(maintenance_s)}. Afterwards, a long absence causes a rebuild of the node's data again.</p></${FormDialog}>`;
-  return html`<${FormDialog} title=${`Maintenance of node ${slot}`} verb="Begin" action=${change} onClose=${onClose}>
+  return html`<${FormDialog} title=${`Maintenance of ${nameOf({ slot, host })}`} verb="Begin" action=${change} onClose=${onClose}>
     <p>During this time, the node's data is not rebuilt on the other nodes while it is away. Its absence still counts as a failure.</p>
     <label class="field">Hours <input name="hours" type="number" min="1" max="8760" defaultValue="24" required /></label></${FormDialog}>`;
 }

@@ -10,6 +10,7 @@ use quorumfs_api::history::Sample;
 use quorumfs_node_cluster::replication::report::MemberState;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_status::history::{SAMPLE_INTERVAL_S, Situation};
+use quorumfs_node_status::members::hosts;
 use quorumfs_node_status::metrics::summary;
 use quorumfs_node_status::notifier::Progress;
 use quorumfs_runtime::wall_clock::unix_ms;
@@ -111,6 +112,7 @@ fn situation(node: &Node, parts: &Components, members: &[MemberState]) -> Situat
         leader: consensus.leader().map(|leader| leader.id.slot),
         term: consensus.term(),
         voters,
+        hosts: hosts(members),
         away: members
             .iter()
             .filter(|member| member.is_unreachable())

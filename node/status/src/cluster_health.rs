@@ -21,7 +21,7 @@ use quorumfs_proto::layout::Slot;
 pub use self::hardware::Hardware;
 pub use self::problem::Alert;
 use self::problem::{Finding, Hope, counted};
-use crate::members::{reports, why_no_report};
+use crate::members::{hosts, reports, why_no_report, with_hosts};
 
 /// Why nothing can be written through a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,6 +86,12 @@ pub struct Assessment {
 
 /// Derives cluster health from `facts`.
 pub fn assess(mut facts: Facts) -> Assessment {
+    let hosts = hosts(&facts.members);
+    let alert = |finding: &Finding<'_>| {
+        let mut alert = finding.alert();
+        alert.text = with_hosts(&alert.text, &hosts);
+        alert
+    };
     let removed = matches!(facts.obstacle, Some(Obstacle::Removed(_)));
     // Such a node's knowledge of the members is not the cluster's.
     if removed || matches!(facts.obstacle, Some(Obstacle::Diverged(_))) {
@@ -102,7 +108,7 @@ pub fn assess(mut facts: Facts) -> Assessment {
         .as_ref()
         .map(|hardware| hardware.survival(working))
         .unwrap_or_default();
-    let mut alerts = Vec::from_iter(facts.reasons().iter().map(Finding::alert));
+    let mut alerts = Vec::from_iter(facts.reasons().iter().map(alert));
     let reasons = Vec::from_iter(alerts.iter().map(|alert| alert.text.clone()));
     let state = match (&facts.obstacle, reasons.is_empty()) {
         (Some(_), _) => ClusterState::Unavailable,
@@ -121,14 +127,14 @@ pub fn assess(mut facts: Facts) -> Assessment {
             .iter()
             .chain(&facts.recovered_files())
             .chain(&facts.backup_problems())
-            .map(Finding::alert),
+            .map(alert),
     );
     let health = ClusterHealth {
         state,
         sentence: format!("{state:?}: {}.", facts.summary(survives.nodes)),
         reasons,
         problems: alerts.iter().map(Alert::problem).collect(),
-        notices: facts.notices(),
+        notices: facts.notices().iter().map(|text| with_hosts(text, &hosts)).collect(),
         may_fail: survives.nodes,
         survives: Some(survives),
         removed,

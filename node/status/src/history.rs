@@ -13,6 +13,8 @@ use quorumfs_api::history::{Event, HistoryReport, Sample, Severity};
 use serde::{Deserialize, Serialize};
 use tracing::debug;
 
+use crate::members::{Hosts, with_hosts};
+
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use quorumfs_runtime::wall_clock::unix_ms;
 
@@ -34,6 +36,8 @@ pub struct Situation {
     pub term: u64,
     /// The members by slot, and whether they vote.
     pub voters: BTreeMap<u16, bool>,
+    /// The hosts of the members.
+    pub hosts: Hosts,
     /// Slots of the members that do not respond.
     pub away: BTreeSet<u16>,
     /// Number of chunks that a member lacks, for those that lack some.
@@ -136,7 +140,9 @@ fn push<Item>(queue: &mut VecDeque<Item>, item: Item, length_max: usize) {
 fn changes(before: &Situation, now: &Situation) -> Vec<(Severity, String)> {
     use Severity::{Error, Info, Warning};
     let mut happened = Vec::new();
-    let mut add = |severity, text: String| happened.push((severity, text));
+    // A removed node is only in the earlier situation.
+    let hosts = Hosts::from_iter(before.hosts.clone().into_iter().chain(now.hosts.clone()));
+    let mut add = |severity, text: String| happened.push((severity, with_hosts(&text, &hosts)));
     match now.leader {
         Some(leader) if (now.leader, now.term) != (before.leader, before.term) => {
             add(

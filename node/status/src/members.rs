@@ -1,4 +1,6 @@
-//! Describes the members and their disks for the REST API.
+//! Describes the members and their disks for the REST API and in messages.
+
+use std::collections::BTreeMap;
 
 use quorumfs_api::nodes::{DiskSummary, NodeSummary, NodeView};
 use quorumfs_node_cluster::replication::report::{MemberReport, MemberState};
@@ -15,11 +17,40 @@ pub(crate) fn why_no_report(member: &MemberState) -> Option<&str> {
     member.report.is_none().then_some(failure)
 }
 
+/// The hosts of the members, by slot.
+pub type Hosts = BTreeMap<u16, String>;
+
+/// Returns the hosts of `members`.
+pub fn hosts(members: &[MemberState]) -> Hosts {
+    let current = members.iter().filter(|member| !member.replaced);
+    current.filter_map(|member| Some((member.id.slot, member.host.clone()?))).collect()
+}
+
+/// Adds the host to the first mention of each node in `text`, as in "node 3 (attic)". The slot stays, because
+/// commands and logs use it, and nodes can share a host. Texts come from components that know only slots,
+/// and from older nodes.
+pub(crate) fn with_hosts(text: &str, hosts: &Hosts) -> String {
+    let mut unnamed = hosts.clone();
+    let mut named = String::new();
+    let mut follows_node = false;
+    for word in text.split_inclusive(' ') {
+        let digits = word.trim_end_matches([' ', ',', ';', ':', '.', ')']);
+        let slot = digits.parse::<u16>().ok().filter(|_| follows_node);
+        match slot.and_then(|slot| unnamed.remove(&slot)) {
+            Some(host) => named += &format!("{digits} ({host}){}", &word[digits.len()..]),
+            None => named += word,
+        }
+        follows_node = word.trim_start_matches('(').eq_ignore_ascii_case("node ");
+    }
+    named
+}
+
 /// Describes a member.
 pub fn node_view(member: &MemberState) -> NodeView {
     NodeView {
         slot: member.id.slot,
         http_address: member.http_address.clone(),
+        host: member.host.clone(),
         voter: member.voter,
         leader: member.leader,
         replaced: member.replaced,
@@ -72,5 +103,24 @@ pub fn disk_summary(disk: wire::MemberDisk) -> DiskSummary {
         available_bytes: disk.available_bytes,
         stored_bytes: disk.stored_bytes,
         errors: disk.errors,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_get_their_hosts() {
+        let hosts = Hosts::from([(1, "attic".into()), (2, "attic".into()), (3, "fd00::3".into())]);
+        for (text, named) in [
+            ("Node 1 joined", "Node 1 (attic) joined"),
+            ("node 2 reaches node 1, but node 1 is late", "node 2 (attic) reaches node 1 (attic), but node 1 is late"),
+            ("node 3: full", "node 3 (fd00::3): full"),
+        ] {
+            assert_eq!(with_hosts(text, &hosts), named);
+        }
+        let others = "node 12, node 1@0f, `quorumfs --node 1 status`, inode 2 and 3 chunks";
+        assert_eq!(with_hosts(others, &hosts), others);
     }
 }

@@ -10,6 +10,8 @@ pub struct NodeView {
     pub slot: u16,
     /// The `host:port` of the node's HTTP service.
     pub http_address: String,
+    /// The name or IP address of the node's machine; null for a loopback address.
+    pub host: Option<String>,
     /// Whether the node is a voter.
     pub voter: bool,
     /// Whether the responding node considers this member the leader.

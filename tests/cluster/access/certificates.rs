@@ -51,7 +51,7 @@ fn certificates_renew_themselves() {
     );
     eventually(
         a,
-        "quorumfs status | grep 'expires within' && grep 'cannot renew' /var/log/quorumfs-node.log",
+        "quorumfs status | grep 'node 1 (a) expires within' && grep 'cannot renew' /var/log/quorumfs-node.log",
     );
     run(a, "chmod 755 /etc/quorumfs/node-tls");
     eventually(a, "quorumfs status");

@@ -16,7 +16,7 @@ use quorumfs_wire as wire;
 
 use super::{HealthMonitor, REQUEST_TIMEOUT};
 use crate::config::Profile;
-use crate::replication::report::{MemberReport, MemberState, decode_disk};
+use crate::replication::report::{MemberReport, MemberState, decode_disk, host_of};
 use crate::replication::rpc;
 use crate::replication::view::IndexProgress;
 use quorumfs_consensus::transport::Purpose;
@@ -224,12 +224,14 @@ impl HealthMonitor {
                 .iter()
                 .any(|(id, result)| id.slot == slot && result.is_ok())
         };
-        let state = |Member { id, addresses }| {
+        let state = |member: Member| {
+            let id = member.id;
             let result = results.get(&id).cloned();
             let report = result.clone().and_then(Result::ok);
             MemberState {
                 id,
-                http_address: addresses.http,
+                host: (!super::is_loopback(&member.addresses.grpc)).then(|| host_of(&member)),
+                http_address: member.addresses.http,
                 voter: voters.contains(&id),
                 leader: leader == Some(id),
                 replaced: report.is_none() && responds(id.slot),

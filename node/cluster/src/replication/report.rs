@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use quorumfs_node_storage::{DiskState, DiskStatus};
 use quorumfs_planner::reports::NodeSpace;
-use quorumfs_proto::NodeId;
 use quorumfs_proto::layout::MemberRecord;
+use quorumfs_proto::{Member, NodeId};
 use quorumfs_wire as wire;
 
 /// A node counts as healing once it has lacked chunks for this long. Chunks in transit are missing only
@@ -22,6 +22,8 @@ pub struct MemberState {
     pub id: NodeId,
     /// The `host:port` of its HTTP service.
     pub http_address: String,
+    /// The name or IP address of its machine; `None` for a loopback address, which tells nothing.
+    pub host: Option<String>,
     /// Whether it is a voter.
     pub voter: bool,
     /// Whether this node considers it the leader.
@@ -50,6 +52,12 @@ impl MemberState {
         let since = self.report.as_ref().and_then(|report| report.catches_up_since);
         self.participates() && since.is_none_or(|since| since.elapsed() > HEALING_AFTER)
     }
+}
+
+/// Returns the host in the gRPC address of `member`, by which its certificate and `quorumfs stolen` name it.
+pub fn host_of(member: &Member) -> String {
+    let host = member.addresses.grpc.rsplit_once(':').map_or("", |(host, _)| host);
+    host.trim_matches(['[', ']']).to_string()
 }
 
 /// What a member has said about itself, and what follows from comparing that with its earlier reports.

@@ -16,6 +16,7 @@ use quorumfs_api::identities::{
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Authority, CertificateRecord, Credentials, Identities, Stage};
 use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_cluster::replication::report::host_of;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::{NodeId, Timestamp};
@@ -25,7 +26,7 @@ use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, view_of, with_tls};
 use super::leader::confirmed_view;
-use super::provenance::{Creator, creators, host_of};
+use super::provenance::{Creator, creators};
 use super::{RequestBody, parts};
 use quorumfs_node_core::identities::rules::{self, IdentityError, refuse};
 use quorumfs_node_core::identities::{certificates, keeper, store, theft};

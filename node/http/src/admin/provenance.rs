@@ -11,8 +11,9 @@ use quorumfs_api::access::CredentialView;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credential, Provenance};
 use quorumfs_node_cluster::administration::AdminRequest;
+use quorumfs_node_cluster::replication::report::host_of;
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_proto::{Member, level};
+use quorumfs_proto::level;
 use quorumfs_runtime::tls::ClientCertificate;
 use quorumfs_runtime::tls::fingerprint;
 use quorumfs_runtime::tls::issue::Subject;
@@ -74,16 +75,6 @@ impl Creator {
         }
         Ok(())
     }
-}
-
-/// Returns the host in the gRPC address of `member`, by which its certificate and `quorumfs stolen` name it.
-pub(super) fn host_of(member: &Member) -> String {
-    let host = member
-        .addresses
-        .grpc
-        .rsplit_once(':')
-        .map_or("", |(host, _)| host);
-    host.trim_matches(['[', ']']).to_string()
 }
 
 /// Describes the links of a chain.
