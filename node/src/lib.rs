@@ -63,7 +63,8 @@
 //! - `membership-promotions`: chooses the voters, and removes members. Also listed as `membership-removals`.
 //! - `metadata-check`: verifies all metadata blocks.
 //! - `metrics-samples`, `metrics-summary`: compute current rates, and log a periodic summary.
-//! - `notifications`: sends changes of health to the webhook, if there is one.
+//! - `notifications`, `cluster-notifications`: send changes of health to the node's and the cluster's
+//!   webhook.
 //! - `own-session`†: opens the session of the HTTP gateway.
 //! - `disks`, `recovery-disks`: watch the node's further disks, and start recovery when one leaves or enters
 //!   service.

@@ -1,11 +1,12 @@
 // The dashboard: cluster health, recent events and maintenance actions.
 
 import { html, useEffect, useRef, useState } from './preact.js';
+import { Alerts } from './alerts.js';
 import { MajorityAdvice, Message, UsageBar, hasMajority, nameOf } from './health.js';
 import { Disks, MaintenanceDialog, Rebalance, Tags, isLost, survivalFacts } from './layout.js';
 import { Mounts } from './mounts.js';
 import { Dialog, FormDialog } from './widgets.js';
-import { bytes, call, capitalized, counted, duration, explained, get, micros, number, post, time } from './node.js';
+import { bytes, call, capitalized, counted, duration, explained, get, micros, number, permitted, post, time } from './node.js';
 
 const REFRESH_MS = 2000, HIDDEN_REFRESH_MS = 10000, HISTORY_MS = 10000;
 /** A node that has not responded within this time is considered hung or unreachable. */
@@ -222,6 +223,7 @@ export function Dashboard() {
           clock?.offset_us != null && ['Clock offset', micros(Math.abs(clock.offset_us)), clock.state === 'skewed']]} />`}</section>
     </div>
     ${status.backups && html`<${Backups} jobs=${status.backups} />`}
+    ${permitted.mayAdminister && html`<${Alerts} />`}
     <${Mounts} hasLeader=${Boolean(leader && !leader.not_participating)} />
     ${history && html`<div class="columns">${PLOTS.map(plot => html`<${Plot} plot=${plot} history=${history} />`)}</div><${Events} history=${history} />`}
     <${Actions} nodes=${nodes} removes=${removes} layout=${layout} onClose=${() => setRemoves(null)} />

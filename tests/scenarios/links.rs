@@ -172,7 +172,10 @@ fn a_slow_follower_delays_no_write_gets_each_chunk_once_and_is_named() {
         || {
             let took = lan.write(0, "file", 1, 48 * MIB).wait();
             let (host, _) = cluster.grpc_address(followers[0]).split_once(':').unwrap();
-            let named = format!("to node {} ({host}), or the disk of node {0}, is slow: ", followers[0]);
+            let named = format!(
+                "to node {} ({host}), or the disk of node {0}, is slow: ",
+                followers[0]
+            );
             wait_for("the status names the link", HANG, || {
                 ask(&cluster, leader, "/status").to_string().contains(&named)
             });

@@ -181,10 +181,10 @@ pub enum Command {
     /// Compare the nodes' metadata. Once a majority agrees, waits about 5 more seconds at most for the other
     /// nodes.
     Audit(AuditArgs),
-    /// Test the notifications that a node sends to its `webhook`.
+    /// Set, show or test the URL to which the nodes send alerts.
     Webhook {
         #[command(subcommand)]
-        action: WebhookAction,
+        action: Option<WebhookAction>,
     },
     /// Check whether this machine is ready to run a node or a mount.
     Doctor,

@@ -30,11 +30,10 @@ use quorumfs_local::output::complain;
 
 use arguments::{Arguments, Command, reject_empty_values};
 use commands::debug::{self, DebugAction};
-use commands::webhook::{self, WebhookAction};
 use commands::{
     audit, backup, bench, completions, disk, doctor, du, durability, get, history, init, invite, join,
     kubernetes, layout, leave, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings,
-    share, snapshot, status, stolen, tls, token, top, verify, volume_plugin,
+    share, snapshot, status, stolen, tls, token, top, verify, volume_plugin, webhook,
 };
 
 const VERSION: &str = quorumfs_macros::version!();
@@ -136,9 +135,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
             );
         }
         Command::Audit(wanted) => return audit::run(&node()?, wanted.last, json),
-        Command::Webhook {
-            action: WebhookAction::Test,
-        } => webhook::test(&node()?, json)?,
+        Command::Webhook { action } => webhook::run(&node()?, action.as_ref(), json)?,
         Command::Doctor => return doctor::run(connection, json),
         Command::Bench(wanted) => bench::run(
             &wanted.directory,

@@ -78,7 +78,8 @@ pub struct HealthMonitor {
     confirmation: Mutex<Option<Confirmation>>,
     committed: Mutex<Committed>,
     bulk: Mutex<bulk::LastTest>,
-    notifier_state: Mutex<Bytes>,
+    /// One state for each of the two receivers that a node can have.
+    notifier_state: Mutex<[Bytes; 2]>,
 }
 
 /// What one peer has sent along with probes and their responses.
@@ -175,9 +176,10 @@ impl HealthMonitor {
         &self.clock
     }
 
-    /// Puts the state of this node's notifier into the responses to probes.
-    pub fn share_notifier_state(&self, state: Bytes) {
-        *self.notifier_state.lock() = state;
+    /// Puts the notifier's state for `receiver`, 0 or 1, into the responses to probes. They carry one state
+    /// after the other.
+    pub fn share_notifier_state(&self, receiver: usize, state: Bytes) {
+        self.notifier_state.lock()[receiver] = state;
     }
 
     /// Returns the states that the healthy peers share.
@@ -281,7 +283,7 @@ impl HealthMonitor {
             views: self.views_for(from, Message::Reply),
             not_leading,
             padding: request.padding,
-            notifier_state: self.notifier_state.lock().clone(),
+            notifier_state: self.notifier_state.lock().concat().into(),
         }
     }
 

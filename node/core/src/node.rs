@@ -73,7 +73,7 @@ pub struct Node {
     invitation: Invitation,
     metrics: Arc<Metrics>,
     history: History,
-    notifier: Option<Arc<Notifier>>,
+    notifier: Notifier,
     tasks: Arc<Tasks>,
     stream_checks: Notify,
     sightings: Arc<Sightings>,
@@ -314,7 +314,8 @@ impl Node {
                         .map(|_| ROTATION_NOTICE.to_string()),
                 )
                 .chain(parts.rebalancer.notices())
-                .chain(self.notifier().and_then(Notifier::notice))
+                .chain(self.notifier().notices())
+                .chain(self.webhook_recommendation())
                 .chain(parts.snapshots.why_paused())
                 .chain(parts.snapshots.why_over_cap())
                 .chain(parts.omissions.purge_obstacle())
@@ -322,9 +323,25 @@ impl Node {
         })
     }
 
-    /// Returns the notifier, if the node has a webhook.
-    pub fn notifier(&self) -> Option<&Notifier> {
-        self.notifier.as_deref()
+    /// Returns the notifier, after telling it of the webhook in this node's metadata.
+    pub fn notifier(&self) -> &Notifier {
+        if let Some(parts) = self.parts()
+            && let Ok(url) = parts.context.view().webhook()
+        {
+            let has_leader = parts.context.consensus.why_not_participating().is_none();
+            self.notifier.adopt(url, has_leader);
+        }
+        &self.notifier
+    }
+
+    /// Recommends a webhook for the cluster while a node's failure could go unreported.
+    fn webhook_recommendation(&self) -> Option<String> {
+        let parts = self.parts()?;
+        if parts.context.others().is_empty() || parts.context.feature_level() < quorumfs_proto::level::SHARES
+        {
+            return None;
+        }
+        self.notifier.lack_of_senders(&parts.health)
     }
 
     /// Returns the input of the notifier.

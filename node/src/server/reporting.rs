@@ -12,7 +12,7 @@ use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_status::history::{SAMPLE_INTERVAL_S, Situation};
 use quorumfs_node_status::members::hosts;
 use quorumfs_node_status::metrics::summary;
-use quorumfs_node_status::notifier::Progress;
+use quorumfs_node_status::notifier::{Progress, Source};
 use quorumfs_runtime::wall_clock::unix_ms;
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire::NodeStatusResponse;
@@ -34,9 +34,15 @@ pub(super) fn start(node: &Arc<Node>, summary_interval: Duration) {
         .worker("history", &weak)
         .now_and_every(Duration::from_secs(POLL_INTERVAL_S))
         .start_with_state(record_history);
-    if node.notifier().is_some() {
-        tasks.worker("notifications", &weak).start_with_state(notify);
+    // Each receiver has its own job, so that one that hangs does not delay the other.
+    if node.notifier().webhook(Source::Node).is_some() {
+        tasks
+            .worker("notifications", &(weak.clone(), Source::Node))
+            .start_with_state(notify);
     }
+    tasks
+        .worker("cluster-notifications", &(weak, Source::Cluster))
+        .start_with_state(notify);
 }
 
 async fn log_summary((node, interval): (Weak<Node>, Duration), totals: &mut [u64; 7]) -> StepResult {
@@ -46,13 +52,16 @@ async fn log_summary((node, interval): (Weak<Node>, Duration), totals: &mut [u64
     Ok(Step::Idle)
 }
 
-async fn notify(node: Weak<Node>, progress: &mut Option<Progress>) -> StepResult {
-    let node = node.upgrade();
-    let Some((node, notifier)) = node.as_ref().and_then(|node| Some((node, node.notifier()?))) else {
+async fn notify((node, source): (Weak<Node>, Source), progress: &mut Option<Progress>) -> StepResult {
+    let Some(node) = node.upgrade() else {
         return Ok(Step::Done);
     };
-    let progress = progress.get_or_insert_with(|| notifier.resume());
-    if !node.is_outside() {
+    let notifier = node.notifier();
+    let monitor = node.parts().map(|parts| &*parts.health);
+    notifier.prepare(source, progress, monitor).await;
+    if let Some(progress) = progress
+        && !node.is_outside()
+    {
         notifier.step(progress, &node.observation()).await;
     }
     Ok(Step::Rest(notifier.tick()))

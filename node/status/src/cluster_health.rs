@@ -134,7 +134,11 @@ pub fn assess(mut facts: Facts) -> Assessment {
         sentence: format!("{state:?}: {}.", facts.summary(survives.nodes)),
         reasons,
         problems: alerts.iter().map(Alert::problem).collect(),
-        notices: facts.notices().iter().map(|text| with_hosts(text, &hosts)).collect(),
+        notices: facts
+            .notices()
+            .iter()
+            .map(|text| with_hosts(text, &hosts))
+            .collect(),
         may_fail: survives.nodes,
         survives: Some(survives),
         removed,

@@ -23,7 +23,9 @@ pub type Hosts = BTreeMap<u16, String>;
 /// Returns the hosts of `members`.
 pub fn hosts(members: &[MemberState]) -> Hosts {
     let current = members.iter().filter(|member| !member.replaced);
-    current.filter_map(|member| Some((member.id.slot, member.host.clone()?))).collect()
+    current
+        .filter_map(|member| Some((member.id.slot, member.host.clone()?)))
+        .collect()
 }
 
 /// Adds the host to the first mention of each node in `text`, as in "node 3 (attic)". The slot stays, because
@@ -115,7 +117,10 @@ mod tests {
         let hosts = Hosts::from([(1, "attic".into()), (2, "attic".into()), (3, "fd00::3".into())]);
         for (text, named) in [
             ("Node 1 joined", "Node 1 (attic) joined"),
-            ("node 2 reaches node 1, but node 1 is late", "node 2 (attic) reaches node 1 (attic), but node 1 is late"),
+            (
+                "node 2 reaches node 1, but node 1 is late",
+                "node 2 (attic) reaches node 1 (attic), but node 1 is late",
+            ),
             ("node 3: full", "node 3 (fd00::3): full"),
         ] {
             assert_eq!(with_hosts(text, &hosts), named);

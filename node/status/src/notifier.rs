@@ -1,5 +1,6 @@
 //! Sends the problems that the [health assessment](super::cluster_health) finds to the administrator's
-//! webhook.
+//! webhooks: the one in the node's settings, and the one in the cluster's metadata. If both have one URL, the
+//! node sends to it once.
 //!
 //! In each tick, [`ledger`] chooses one sender among the nodes with the same URL, [`damping`] decides whether
 //! there is news, and [`message`] delivers it. Nothing here needs a leader or depends on the date.
@@ -11,7 +12,7 @@ mod damping;
 mod ledger;
 mod message;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,11 @@ use quorumfs_node_cluster::health::HealthMonitor;
 
 /// The ledger's file in the data directory.
 const FILE: &str = "notifications.json";
+/// The same for the cluster's webhook.
+const CLUSTER_FILE: &str = "cluster-notifications.json";
+/// The copy of the cluster's URL. After a crash, the metadata may lack the URL until a majority is back, and
+/// it may be unreadable.
+const URL_FILE: &str = "cluster-webhook";
 /// Probes carry the ledger, so their interval sets the pace. By default, a tick is a second.
 const TICKS_PER_PROBE: u32 = 5;
 const TICK_MIN: Duration = Duration::from_millis(100);
@@ -51,19 +57,39 @@ pub struct Observation {
     pub monitor: Option<Arc<HealthMonitor>>,
 }
 
-/// Notifies one receiver.
-pub struct Notifier {
-    webhook: Webhook,
-    slot: u16,
-    address: String,
-    file: PathBuf,
-    tick: Duration,
-    error: Mutex<Option<String>>,
+/// The place in which a webhook is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// The node's settings.
+    Node,
+    /// The cluster's metadata.
+    Cluster,
 }
 
-/// What the notifier keeps between its steps.
+/// Notifies the receivers of a node.
+pub struct Notifier {
+    own: Option<Webhook>,
+    cluster: Mutex<ClusterUrl>,
+    slot: u16,
+    address: String,
+    data: PathBuf,
+    tick: Duration,
+    /// Why messages cannot be delivered, by [`Source`].
+    errors: Mutex<[Option<String>; 2]>,
+}
+
 #[derive(Default)]
+struct ClusterUrl {
+    url: Option<String>,
+    /// Whether the node has had a leader since its start. Until then, [`URL_FILE`] overrules the metadata.
+    has_had_leader: bool,
+    is_unsaved: bool,
+}
+
+/// What the notifier keeps between its steps for one receiver.
 pub struct Progress {
+    source: Source,
+    webhook: Webhook,
     own: Shared,
     damping: Damping,
     ticks: u32,
@@ -72,42 +98,82 @@ pub struct Progress {
 }
 
 impl Notifier {
-    /// Returns the notifier of a node that has the setting.
-    pub fn of(config: &Config) -> Option<Arc<Notifier>> {
-        Some(Arc::new(Notifier {
-            webhook: config.webhook.clone()?,
+    /// Returns the notifier of a node.
+    pub fn of(config: &Config) -> Notifier {
+        Notifier {
+            own: config.webhook.clone(),
+            cluster: Mutex::new(ClusterUrl {
+                url: std::fs::read_to_string(config.data.join(URL_FILE)).ok(),
+                ..ClusterUrl::default()
+            }),
             slot: config.slot,
             address: config.http.clone(),
-            file: config.data.join(FILE),
+            data: config.data.clone(),
             tick: (Duration::from_millis(config.probe_interval_ms) / TICKS_PER_PROBE).max(TICK_MIN),
-            error: Mutex::default(),
-        }))
+            errors: Mutex::default(),
+        }
     }
 
-    /// Returns the receiver's host name.
-    pub fn host(&self) -> &str {
-        self.webhook.host()
+    /// Takes note of the `url` in the node's metadata.
+    pub fn adopt(&self, url: Option<String>, has_leader: bool) {
+        let mut cluster = self.cluster.lock();
+        cluster.has_had_leader |= has_leader;
+        if cluster.url != url && (cluster.has_had_leader || cluster.url.is_none()) {
+            cluster.url = url;
+            cluster.is_unsaved = true;
+        }
     }
 
-    /// Returns a notice for the status while messages cannot be delivered.
-    pub fn notice(&self) -> Option<String> {
-        let error = self.error.lock().clone()?;
-        Some(format!(
-            "{error}; the nodes keep trying. Check it with `quorumfs webhook test`"
-        ))
+    /// Returns the cluster's webhook as it was entered. Only administrators may see it.
+    pub fn cluster_url(&self) -> Option<String> {
+        self.cluster.lock().url.clone()
+    }
+
+    /// Returns the receiver from `source`. The cluster's is omitted if it is also the node's own.
+    pub fn webhook(&self, source: Source) -> Option<Webhook> {
+        match source {
+            Source::Node => self.own.clone(),
+            Source::Cluster => Webhook::from_url(&self.cluster_url()?)
+                .ok()
+                .filter(|webhook| self.own.as_ref().is_none_or(|own| own.url != webhook.url)),
+        }
+    }
+
+    /// Returns a notice for the status about each receiver to which messages cannot be delivered.
+    pub fn notices(&self) -> Vec<String> {
+        let errors = self.errors.lock().clone().into_iter().flatten();
+        errors
+            .map(|error| format!("{error}; the nodes keep trying. Check it with `quorumfs webhook test`"))
+            .collect()
+    }
+
+    /// Returns a notice for the status if fewer than two nodes can send messages.
+    pub fn lack_of_senders(&self, monitor: &HealthMonitor) -> Option<String> {
+        let peers = monitor
+            .notifier_states()
+            .into_iter()
+            .filter(|state| !state.is_empty());
+        let lack = match usize::from(self.own.is_some()) + peers.count() {
+            0 => "no running node can send alerts",
+            1 => "only one running node can send alerts, so its own failure would go unreported",
+            _ => return None,
+        };
+        self.cluster_url()
+            .is_none()
+            .then(|| format!("{lack}; run `quorumfs webhook set URL`"))
     }
 
     /// Sends a test message with the current health.
     ///
     /// # Errors
     /// Why the receiver did not accept it.
-    pub fn test(&self, seen: &Observation) -> BoxFuture<'_, Result<(), String>> {
+    pub fn test<'a>(&self, webhook: &'a Webhook, seen: &Observation) -> BoxFuture<'a, Result<(), String>> {
         let mut changes = Changes::default();
         for alert in &seen.assessment.alerts {
             changes.add(Change::Ongoing, alert.problem());
         }
         let message = self.message(Event::Test, seen, changes);
-        async move { message.send(&self.webhook).await }.boxed()
+        async move { message.send(webhook).await }.boxed()
     }
 
     /// Returns the interval between steps.
@@ -115,28 +181,64 @@ impl Notifier {
         self.tick
     }
 
-    /// Returns the state for the first step.
-    pub fn resume(&self) -> Progress {
-        let mut progress = Progress::default();
-        progress.own.ledger = self.load();
-        // The resolver stores the address, so that a failure that includes the name server can still be
-        // reported.
-        quorumfs_flow::RESOLVER.prefetch(self.host());
-        progress
+    /// Makes `progress` that of the current receiver from `source`, or `None` if there is no receiver.
+    pub async fn prepare(
+        &self,
+        source: Source,
+        progress: &mut Option<Progress>,
+        monitor: Option<&HealthMonitor>,
+    ) {
+        if source == Source::Cluster && std::mem::take(&mut self.cluster.lock().is_unsaved) {
+            let (data, url) = (self.data.clone(), self.cluster_url());
+            write(move || save_url(&data, url.as_deref())).await;
+        }
+        let webhook = self.webhook(source);
+        if webhook.as_ref() == progress.as_ref().map(|progress| &progress.webhook) {
+            return;
+        }
+        self.errors.lock()[source as usize] = None;
+        if let Some(monitor) = monitor {
+            monitor.share_notifier_state(source as usize, Bytes::new());
+        }
+        *progress = webhook.map(|webhook| {
+            // The resolver stores the address, so that a failure that includes the name server can still be
+            // reported.
+            quorumfs_flow::RESOLVER.prefetch(webhook.host());
+            Progress {
+                source,
+                own: Shared {
+                    ledger: self.load(source, &webhook),
+                    ..Shared::default()
+                },
+                webhook,
+                damping: Damping::default(),
+                ticks: 0,
+                calm_ticks: 0,
+            }
+        });
     }
 
     /// Sends the changes in `seen`, once they have lasted.
     pub async fn step(&self, progress: &mut Progress, seen: &Observation) {
+        let source = progress.source;
         let Progress {
+            webhook,
             own,
             damping,
             ticks,
             calm_ticks,
+            ..
         } = progress;
         let (health, version) = (&seen.assessment, own.ledger.version);
         let states = seen.monitor.iter().flat_map(|monitor| monitor.notifier_states());
-        let mut peers =
-            Vec::from_iter(states.filter_map(|state| serde_json::from_slice::<Shared>(&state).ok()));
+        let mut peers = Vec::<Shared>::new();
+        for state in states {
+            peers.extend(
+                serde_json::Deserializer::from_slice(&state)
+                    .into_iter::<Shared>()
+                    .map_while(Result::ok),
+            );
+        }
         peers.retain(|peer| peer.ledger.receiver == own.ledger.receiver);
         own.rank = Rank {
             is_uninformed: !health.is_informed,
@@ -160,7 +262,7 @@ impl Notifier {
             if *ticks >= SETTLE_TICKS / 2
                 && let Some(monitor) = &seen.monitor
             {
-                monitor.share_notifier_state(encode(own));
+                monitor.share_notifier_state(source as usize, encode(own));
             }
         };
         let is_sender = *ticks >= SETTLE_TICKS && own.is_sender(&peers);
@@ -173,13 +275,13 @@ impl Notifier {
         share(own);
         if own.ledger.version != version {
             *calm_ticks = 0;
-            self.save(&own.ledger).await;
+            self.save(source, &own.ledger).await;
         }
         if is_sender
             && *calm_ticks >= 2_u32.saturating_pow(own.ledger.failures).min(RETRY_TICKS_MAX)
             && let Some(message) = own.ledger.unsent.front()
         {
-            let result = message.send(&self.webhook).await;
+            let result = message.send(webhook).await;
             match &result {
                 Ok(()) => info!(summary = message.summary, "a notification was sent"),
                 Err(error) if own.ledger.error.as_ref() == Some(error) => {}
@@ -188,9 +290,9 @@ impl Notifier {
             own.record(result, &peers);
             share(own);
             *calm_ticks = 0;
-            self.save(&own.ledger).await;
+            self.save(source, &own.ledger).await;
         }
-        self.error.lock().clone_from(&own.ledger.error);
+        self.errors.lock()[source as usize].clone_from(&own.ledger.error);
     }
 
     fn message(&self, event: Event, seen: &Observation, changes: Changes) -> Message {
@@ -207,11 +309,11 @@ impl Notifier {
     }
 
     /// Returns the saved ledger, or an empty one if it is corrupt or belongs to another receiver.
-    fn load(&self) -> Ledger {
-        let digest = Sha256::digest(self.webhook.url.as_str().as_bytes());
+    fn load(&self, source: Source, webhook: &Webhook) -> Ledger {
+        let digest = Sha256::digest(webhook.url.as_str().as_bytes());
         let mut empty = Ledger::default();
         empty.receiver = u64::from_le_bytes(std::array::from_fn(|at| digest[at]));
-        let saved = serde_json::from_slice::<Ledger>(&std::fs::read(&self.file).unwrap_or_default());
+        let saved = serde_json::from_slice::<Ledger>(&std::fs::read(self.file(source)).unwrap_or_default());
         saved
             .ok()
             .filter(|saved| saved.receiver == empty.receiver)
@@ -220,15 +322,43 @@ impl Notifier {
 
     /// Saves the ledger if the disk permits. Without the file, a restart of all nodes announces the ongoing
     /// problems again.
-    async fn save(&self, ledger: &Ledger) {
-        let (file, bytes) = (self.file.clone(), encode(ledger));
-        let saving = quorumfs_runtime::blocking(move || {
-            if let Err(error) = atomic_file::replace(&file, &bytes, PRIVATE, Flush::Nothing) {
-                debug!(%error, "cannot save the state of the notifications");
-            }
-        });
-        let _ = tokio::time::timeout(SAVE_TIMEOUT, saving).await;
+    async fn save(&self, source: Source, ledger: &Ledger) {
+        let (file, bytes) = (self.file(source), encode(ledger));
+        write(move || atomic_file::replace(&file, &bytes, PRIVATE, Flush::Nothing)).await;
     }
+
+    fn file(&self, source: Source) -> PathBuf {
+        self.data.join(if source == Source::Node {
+            FILE
+        } else {
+            CLUSTER_FILE
+        })
+    }
+}
+
+/// Replaces or removes the copy of the cluster's URL. Blocking.
+fn save_url(data: &Path, url: Option<&str>) -> std::io::Result<()> {
+    // If the earlier URL is ever set again, it must not get the messages that are unsent now.
+    let _ = std::fs::remove_file(data.join(CLUSTER_FILE));
+    match url {
+        Some(url) => atomic_file::replace(
+            &data.join(URL_FILE),
+            url.as_bytes(),
+            PRIVATE,
+            Flush::ContentsAndName,
+        ),
+        None => std::fs::remove_file(data.join(URL_FILE)),
+    }
+}
+
+/// Runs `change` if the disk permits.
+async fn write(change: impl FnOnce() -> std::io::Result<()> + Send + 'static) {
+    let writing = quorumfs_runtime::blocking(move || {
+        if let Err(error) = change() {
+            debug!(%error, "cannot save the state of the notifications");
+        }
+    });
+    let _ = tokio::time::timeout(SAVE_TIMEOUT, writing).await;
 }
 
 fn encode(value: &impl serde::Serialize) -> Bytes {

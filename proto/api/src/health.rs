@@ -288,8 +288,27 @@ pub struct Health {
 pub struct WebhookTest {
     /// The ID of the node that sent it.
     pub slot: u16,
-    /// The host name of the receiver.
+    /// The host name of the receiver. Two are separated by a comma.
     pub host: String,
+}
+
+/// The webhook to store.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct WebhookRequest {
+    /// An HTTP or HTTPS URL. A prefix of `ntfy+`, `slack+` or `json+` selects the format.
+    pub url: String,
+}
+
+/// The receivers of a node's notifications.
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct WebhookView {
+    /// The cluster's webhook, which is a secret; null if it has none.
+    pub url: Option<String>,
+    /// The host name in `url`.
+    pub host: Option<String>,
+    /// The host name in the responding node's own `webhook` setting; null if it has none.
+    pub own_host: Option<String>,
 }
 
 /// The further failures that the cluster survives now, whichever nodes they hit. Unreachable nodes and

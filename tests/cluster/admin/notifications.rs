@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorumfs_tests::environment::{HANG, binary, wait_for, wait_until};
 use quorumfs_tests::process::ManagedProcess;
-use quorumfs_tests::{Cluster, Sandbox, shell};
+use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
 use serde_json::Value;
 
 /// A problem is announced after 3 s.
@@ -142,6 +142,150 @@ fn each_change_is_sent_once() {
         sandbox.folder(),
         "fails 'node 1 has no webhook' quorumfs webhook test",
     ));
+}
+
+#[test]
+fn one_command_covers_every_node() {
+    let sandbox = Sandbox::light("webhook-cluster");
+    let mut receiver = Receiver::start(&sandbox);
+    let cluster = Cluster::builder(&sandbox)
+        .founders(1)
+        .for_faults()
+        .arguments(&FAST)
+        .start();
+    let run = |script: &str| shell(&cluster.script_in(sandbox.folder(), script));
+    run(&format!("quorumfs webhook set {}", receiver.url("http")));
+    receiver.assert_once("QuorumFS test message");
+    cluster.start_node(2);
+    cluster.start_node(3);
+    cluster.wait_voters(&[1, 2, 3], HANG);
+
+    for slot in cluster.slots() {
+        // On a busy machine, a slow join is reported too.
+        wait_for("the node counts as present", HANG, || {
+            let ledger = fs::read_to_string(cluster.data_directory(slot).join("cluster-notifications.json"));
+            !ledger
+                .unwrap_or_default()
+                .contains(&format!("node {slot} absent"))
+        });
+        cluster.kill(slot);
+        receiver.expect(&format!("New: node {slot} is unreachable"));
+        cluster.start_node(slot);
+        cluster.wait_at_rest();
+    }
+
+    // A node that restarts alone still knows the latest URL.
+    run(&format!("quorumfs webhook set {}", receiver.url("ntfy+http")));
+    wait_for("node 3 has the new URL", HANG, || {
+        fs::read_to_string(cluster.data_directory(3).join("cluster-webhook"))
+            .is_ok_and(|url| url.starts_with("ntfy"))
+    });
+    cluster.kill_all();
+    cluster.start_node(3);
+    assert_eq!(
+        receiver.expect("there is no majority")["title"],
+        "QuorumFS is unavailable"
+    );
+}
+
+#[test]
+fn own_webhooks_stay_without_duplicates() {
+    let sandbox = Sandbox::light("webhook-both");
+    let receiver = Receiver::start(&sandbox);
+    let (url, other_url) = (receiver.url("http"), receiver.url("slack+http") + "/other");
+    let cluster = Cluster::builder(&sandbox)
+        .for_faults()
+        .arguments(&FAST)
+        .variable(2, "QUORUMFS_WEBHOOK", &url)
+        .start();
+    let run = |script: &str| shell(&cluster.script_in(sandbox.folder(), script));
+    let count = |text: &str| {
+        receiver
+            .requests()
+            .iter()
+            .filter(|request| request.to_string().contains(text))
+            .count()
+    };
+    cluster.wait_status(1, "only one running node can send alerts");
+    run(&format!(
+        "quorumfs webhook set {url}; test -z \"$(quorumfs status | grep alerts)\""
+    ));
+    cluster.kill(3);
+    wait_for("the failure is reported", HANG, || {
+        count("New: node 3 is unreachable") > 0
+    });
+    cluster.start_node(3);
+    wait_for("its end is reported", HANG, || {
+        count("Ended: node 3 is unreachable") > 0
+    });
+    assert_eq!(count("New: node 3 is unreachable"), 1);
+
+    // Node 2 now has two receivers, and nobody else is left to tell them.
+    run(&format!("quorumfs webhook set {other_url}"));
+    wait_for("node 2 has the new URL", HANG, || {
+        cluster.http(2).get("/webhook").text().contains("other")
+    });
+    cluster.kill(1);
+    cluster.kill(3);
+    for (format, text) in [("JSON", "no_leader"), ("Slack", "*QuorumFS is unavailable*")] {
+        wait_for(&format!("a message for {format} arrives"), HANG, || {
+            count(text) > 0
+        });
+    }
+}
+
+#[test]
+fn only_administrators_see_the_url() {
+    let sandbox = Sandbox::light("webhook-secret");
+    let receiver = Receiver::start(&sandbox);
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .guarded()
+        .variable(1, "QUORUMFS_LOG", "debug")
+        .start();
+    let script = format!(
+        r#"exec 2>&1; export QUORUMFS_TOKEN_FILE='{}/admin-token' QUORUMFS_BACKUP_STATE=state
+        url={}; echo $url >url
+        fails 'expected one http' quorumfs webhook set $PWD/url
+        echo 404 >status; fails 'is stored, but' quorumfs webhook set $url
+        echo 200 >status; quorumfs webhook set <url | grep 'localhost has accepted'
+        test "$(quorumfs webhook show)" = $url
+        quorumfs token create colleague --scope write | grep ^qfs >token
+        for action in show test remove "set $url"; do QUORUMFS_TOKEN_FILE=token fails admin quorumfs webhook $action; done
+        mkdir shown; quorumfs debug bundle; tar -C shown -xf quorumfs-debug.tar.gz
+        quorumfs backup add vault | quorumfs backup init shown/backup --no-timer; quorumfs backup run vault
+        test -z "$(grep -rl s3cret shown)"
+        quorumfs webhook remove; fails 'has no webhook' quorumfs webhook test"#,
+        cluster.data_directory(1).display(),
+        receiver.url("http")
+    );
+    shell(&cluster.script_in(sandbox.folder(), &script));
+    wait_for("the copy is removed", HANG, || {
+        !cluster.data_directory(1).join("cluster-webhook").exists()
+    });
+    assert!(!cluster.log(1).contains("s3cret"));
+}
+
+#[test]
+fn dashboard_sets_the_webhook() {
+    let sandbox = Sandbox::light("webhook-page");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let receiver = Receiver::start(&sandbox);
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    browser.open(&format!("http://{}/", cluster.http(1).address()));
+    browser.click("Set webhook");
+    browser.fill("URL", &receiver.url("http"));
+    browser.click("Save and test");
+    browser.wait_text("All nodes report problems to localhost.");
+    receiver.assert_once("QuorumFS test message");
+    assert!(!browser.text().contains("s3cret"));
+    browser.picture("webhook");
+    browser.click("Remove webhook");
+    browser.click("Stop the alerts");
+    browser.wait_text("The cluster has no webhook");
+    browser.assert_no_errors();
 }
 
 #[test]

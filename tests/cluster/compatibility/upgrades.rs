@@ -226,6 +226,14 @@ fn assert_features_work(cluster: &Cluster<'_>) {
         let owned = json!({"name": format!("anna-{slot}"), "scope": "write", "owner": "7:8"});
         http.post("/tokens", owned.to_string()).expect(&[201]);
     }
+    // Later features wait for the upgrade of all nodes.
+    for slot in [1, 2] {
+        let refused = cluster.quorumfs(&[slot], &["webhook", "remove"]);
+        assert!(
+            String::from_utf8_lossy(&refused.stderr).contains("upgrade"),
+            "{refused:?}"
+        );
+    }
 }
 
 fn assert_fence_works(cluster: &Cluster<'_>, old: &Mount) {

@@ -85,12 +85,15 @@ fn made_up_requests_are_answered_as_the_document_says() {
     let seed = random.number() % (1 << 32);
     // Removing random members would leave no cluster for the remaining requests.
     // Adding a random path as a disk could write outside the sandbox.
+    // A random webhook would make the node contact other machines.
     run(
         &[
             "--exclude-path",
             "/membership/remove",
             "--exclude-path",
             "/disks/add",
+            "--exclude-operation-id",
+            "put_webhook",
         ],
         seed,
     );

@@ -389,6 +389,9 @@ fn report(plan: &Plan, failures: &[String], left: &[String], to_check: &[String]
     }
     if plan.is_node {
         say!("Its disk has a copy of the files.");
+        say!(
+            "It also knows the URL of your webhook, if you have one: replace that with `quorumfs webhook set`."
+        );
     }
     if plan.has_authority {
         say!(

@@ -1,20 +1,79 @@
-//! `quorumfs webhook test`: makes one node send a test message, over the path that its notifications take.
+//! `quorumfs webhook`: sets, shows, tests and removes the receiver of the cluster's notifications.
 
+use std::io::IsTerminal as _;
+
+use anyhow::Context as _;
 use clap::Subcommand;
-use quorumfs_api::health::WebhookTest;
-use quorumfs_api_client::{Node, json_of, present};
-use quorumfs_local::output::say;
+use quorumfs_api::health::{WebhookRequest, WebhookTest, WebhookView};
+use quorumfs_api_client::{Node, has_error_code, json_of, present};
+use quorumfs_local::output::{complain, printable, say};
 use reqwest::Method;
 
 #[derive(Debug, Subcommand)]
 pub enum WebhookAction {
+    /// Make all nodes report problems to a URL, and send it a test message.
+    Set {
+        /// A prefix of ntfy+, slack+ or json+ selects the format. Omit the URL to read it from standard
+        /// input, which keeps it out of the shell's history.
+        url: Option<String>,
+    },
+    /// Show the URL. This is the default.
+    Show,
     /// Make the node send a test message, and report whether the receiver accepted it.
     Test,
+    /// Remove the URL from the cluster. The nodes' own `webhook` settings stay in effect.
+    Remove,
 }
 
-pub fn test(node: &Node, json: bool) -> anyhow::Result<()> {
-    let response = json_of(node.send(&Method::POST, "/webhook/test")?)?;
-    present(&response, json, |WebhookTest { slot, host }| {
-        say!("{host} has accepted a test message from node {slot}")
+pub fn run(node: &Node, action: Option<&WebhookAction>, json: bool) -> anyhow::Result<()> {
+    let result = match action {
+        None | Some(WebhookAction::Show) => show(node, json),
+        Some(WebhookAction::Set { url }) => set(node, url.as_deref(), json),
+        Some(WebhookAction::Test) => tested(node.send(&Method::POST, "/webhook/test")?, "", json),
+        Some(WebhookAction::Remove) => node.delete("/webhook").and_then(|()| show(node, json)),
+    };
+    match result {
+        Err(error) if has_error_code(&error, "no_such_endpoint") => {
+            anyhow::bail!(
+                "this node is too old for a webhook in the cluster; upgrade all nodes, or give each the setting `webhook`"
+            )
+        }
+        result => result,
+    }
+}
+
+fn set(node: &Node, url: Option<&str>, json: bool) -> anyhow::Result<()> {
+    let mut url = url.unwrap_or("-").to_string();
+    if url == "-" {
+        if std::io::stdin().is_terminal() {
+            complain!("paste the URL, and press Enter:");
+        }
+        url.clear();
+        std::io::stdin()
+            .read_line(&mut url)
+            .context("cannot read the URL")?;
+    }
+    tested(
+        node.put("/webhook", &WebhookRequest { url })?,
+        "The webhook is stored, and ",
+        json,
+    )
+}
+
+fn tested(response: reqwest::blocking::Response, preface: &str, json: bool) -> anyhow::Result<()> {
+    present(&json_of(response)?, json, |WebhookTest { slot, host }| {
+        say!("{preface}{host} has accepted a test message from node {slot}")
+    })
+}
+
+fn show(node: &Node, json: bool) -> anyhow::Result<()> {
+    present(&node.json("/webhook")?, json, |view: WebhookView| {
+        match view.url {
+            Some(url) => say!("{}", printable(&url)),
+            None => complain!("the cluster has no webhook; `quorumfs webhook set URL` sets one"),
+        }
+        if let Some(host) = view.own_host {
+            complain!("this node has its own setting `webhook`, and sends to {host}");
+        }
     })
 }

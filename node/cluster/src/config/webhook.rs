@@ -17,7 +17,7 @@ pub enum WebhookFormat {
 }
 
 /// The receiver of notifications.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Webhook {
     /// The receiver's URL, which may contain a secret.
     pub url: Url,
@@ -33,6 +33,15 @@ impl Webhook {
         } else {
             setting.to_string()
         };
+        Webhook::from_url(&text)
+            .map_err(|reason| format!("{reason}, or the absolute path of a file that contains one"))
+    }
+
+    /// Parses `[FORMAT+]URL`.
+    ///
+    /// # Errors
+    /// What was expected instead.
+    pub fn from_url(text: &str) -> Result<Webhook, &'static str> {
         let (format, url) = match text.trim().split_once('+') {
             Some(("json", url)) => (Some(WebhookFormat::Json), url),
             Some(("ntfy", url)) => (Some(WebhookFormat::Ntfy), url),
@@ -41,11 +50,10 @@ impl Webhook {
         };
         let url = Url::parse(url)
             .ok()
-            .filter(|parsed| matches!(parsed.scheme(), "http" | "https") && !url.contains(char::is_whitespace))
-            .ok_or(
-                "expected one http or https URL, optionally after json+, ntfy+ or slack+, or the absolute path of a file \
-                 that contains one",
-            )?;
+            .filter(|parsed| {
+                matches!(parsed.scheme(), "http" | "https") && !url.contains(char::is_whitespace)
+            })
+            .ok_or("expected one http or https URL, optionally after json+, ntfy+ or slack+")?;
         let format = format.unwrap_or(match url.host_str() {
             Some("hooks.slack.com") => WebhookFormat::Slack,
             Some(host) if host.starts_with("ntfy.") => WebhookFormat::Ntfy,

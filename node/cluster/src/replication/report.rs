@@ -56,7 +56,11 @@ impl MemberState {
 
 /// Returns the host in the gRPC address of `member`, by which its certificate and `quorumfs stolen` name it.
 pub fn host_of(member: &Member) -> String {
-    let host = member.addresses.grpc.rsplit_once(':').map_or("", |(host, _)| host);
+    let host = member
+        .addresses
+        .grpc
+        .rsplit_once(':')
+        .map_or("", |(host, _)| host);
     host.trim_matches(['[', ']']).to_string()
 }
 

@@ -1,14 +1,12 @@
-//! Monitoring: the nodes' reports, reachability and clocks, the history, and the test of the webhook.
+//! Monitoring: the nodes' reports, reachability and clocks, and the history.
 //! `/healthz` and `/readyz` are for systems that only evaluate the status code.
-//!
-//! The webhook's receiver comes only from the node's settings, and its URL is never returned.
 
 use std::sync::Arc;
 
 use axum::extract::State;
 use axum::{Extension, Json};
 use quorumfs_api::errors;
-use quorumfs_api::health::{Alive, ClusterState, Health, Ready, WebhookTest};
+use quorumfs_api::health::{Alive, ClusterState, Health, Ready};
 use quorumfs_api::history::HistoryReport;
 use quorumfs_api::nodes::NodeView;
 use tokio::sync::watch;
@@ -27,7 +25,6 @@ pub(super) fn routes() -> super::Routes {
         .routes(routes!(ready))
         .routes(routes!(nodes))
         .routes(routes!(history))
-        .routes(routes!(test_webhook))
 }
 
 /// Returns reachability, response times and clocks of the nodes, with a list of problems.
@@ -116,31 +113,4 @@ async fn nodes(State(node): State<Arc<Node>>) -> Result<Json<Vec<NodeView>>, Api
 )]
 async fn history(State(node): State<Arc<Node>>) -> Json<HistoryReport> {
     Json(node.history().report())
-}
-
-/// Sends a test message to this node's webhook.
-#[utoipa::path(
-    post,
-    path = "/webhook/test",
-    tag = "node",
-    responses(
-        (status = 200, description = "The receiver has accepted the message", body = WebhookTest),
-        (status = 409, description = "This node has no webhook"),
-        (status = 502, description = "The receiver is unreachable, or has rejected the message"),
-    )
-)]
-async fn test_webhook(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiError> {
-    let slot = node.own().id.slot;
-    let notifier = node.notifier().ok_or_else(|| {
-        ErrorCode::NoWebhook
-            .because(format!("node {slot} has no webhook"))
-            .hint("set `webhook` in its settings and restart it")
-    })?;
-    notifier.test(&node.observation()).await.map_err(|reason| {
-        ErrorCode::WebhookFailed
-            .because(format!("node {slot} {reason}"))
-            .hint("check the receiver and the node's `webhook` setting")
-    })?;
-    let host = notifier.host().to_string();
-    Ok(Json(WebhookTest { slot, host }))
 }

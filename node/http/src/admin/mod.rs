@@ -23,6 +23,7 @@ mod shares;
 mod thefts;
 mod tokens;
 mod usage;
+mod webhook;
 
 use std::sync::Arc;
 
@@ -91,6 +92,7 @@ fn routes(secret: Option<ClusterSecret>) -> Routes {
         .merge(thefts::routes())
         .merge(tokens::routes())
         .merge(usage::routes())
+        .merge(webhook::routes())
         .merge(internal::routes(secret))
 }
 

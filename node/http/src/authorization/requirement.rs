@@ -86,7 +86,7 @@ pub(super) fn requirement_of(
             listed_directory(uri.query().unwrap_or_default())?,
         ),
         "snapshots" if reads_backup(method, uri) => Requirement::Cluster(TokenScope::Read),
-        "tokens" | "invitations" | "certificates" | "thefts" | "machines" => {
+        "tokens" | "invitations" | "certificates" | "thefts" | "machines" | "webhook" => {
             Requirement::Cluster(TokenScope::Admin)
         }
         _ => Requirement::Cluster(scope(TokenScope::Admin)),
@@ -173,6 +173,7 @@ mod tests {
         );
         assert_eq!(of(Method::PUT, "/public-buckets/a"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::GET, "/tokens"), Requirement::Cluster(Admin));
+        assert_eq!(of(Method::GET, "/webhook"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::GET, "/mounts"), Requirement::Cluster(Read));
         assert_eq!(of(Method::DELETE, "/mounts/1f"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::POST, "/mounts/1f/fence"), Requirement::Cluster(Admin));

@@ -1,0 +1,140 @@
+//! `/webhook`: stores, shows and tests the receiver of notifications.
+//!
+//! Invariants:
+//! - The URL is a secret: only `GET /webhook`, which needs an administrator, returns more than its host.
+//! - A request cannot name a file, as a node's own setting can.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use quorumfs_api::errors;
+use quorumfs_api::health::{WebhookRequest, WebhookTest, WebhookView};
+use quorumfs_node_cluster::administration::AdminRequest;
+use quorumfs_node_cluster::config::Webhook;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_status::notifier::Source;
+use quorumfs_proto::level;
+use utoipa_axum::routes;
+
+use super::leader::{call_leader, confirmed_view, unsupported};
+use super::{RequestBody, parts};
+
+pub(super) fn routes() -> super::Routes {
+    super::Routes::new()
+        .routes(routes!(show, set, remove))
+        .routes(routes!(test))
+}
+
+/// Returns the cluster's webhook, as far as this node knows it. Needs an administrator, but no majority.
+#[utoipa::path(
+    get,
+    path = "/webhook",
+    tag = "node",
+    responses((status = 200, description = "The receivers to which this node sends", body = WebhookView))
+)]
+async fn show(State(node): State<Arc<Node>>) -> Json<WebhookView> {
+    let notifier = node.notifier();
+    let url = notifier.cluster_url();
+    let host_of = |webhook: Webhook| webhook.host().to_string();
+    Json(WebhookView {
+        host: url
+            .as_deref()
+            .and_then(|url| Webhook::from_url(url).ok())
+            .map(host_of),
+        own_host: notifier.webhook(Source::Node).map(host_of),
+        url,
+    })
+}
+
+/// Stores the webhook of all nodes, and sends it a test message.
+#[utoipa::path(
+    put,
+    path = "/webhook",
+    tag = "node",
+    request_body = WebhookRequest,
+    responses(
+        (status = 200, description = "The webhook is stored, and has accepted the message", body = WebhookTest),
+        (status = 501, description = "Not all nodes are upgraded"),
+        (status = 502, description = "The webhook is stored, but is unreachable or has rejected the message"),
+        errors::NoLeader,
+    )
+)]
+async fn set(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<WebhookTest>, ApiError> {
+    let WebhookRequest { url } = json_body(body, r#"{"url": "https://ntfy.sh/TOPIC"}"#)?;
+    let webhook = Webhook::from_url(&url).map_err(|reason| ErrorCode::InvalidArgument.because(reason))?;
+    store(&node, Some(url.trim().to_string())).await?;
+    send_test(&node, &[webhook], "the webhook is stored, but ").await
+}
+
+/// Removes the cluster's webhook, if there is one. The nodes' own settings stay in effect.
+#[utoipa::path(
+    delete,
+    path = "/webhook",
+    tag = "node",
+    responses(
+        (status = 204, description = "The cluster has no webhook"),
+        (status = 501, description = "Not all nodes are upgraded"),
+        errors::NoLeader,
+    )
+)]
+async fn remove(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
+    store(&node, None).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sends a test message to the cluster's webhook and to this node's own.
+#[utoipa::path(
+    post,
+    path = "/webhook/test",
+    tag = "node",
+    responses(
+        (status = 200, description = "The receivers have accepted the message", body = WebhookTest),
+        (status = 409, description = "This node has no webhook"),
+        (status = 502, description = "A receiver is unreachable, or has rejected the message"),
+    )
+)]
+async fn test(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiError> {
+    let webhooks = [Source::Node, Source::Cluster].map(|source| node.notifier().webhook(source));
+    let webhooks = Vec::from_iter(webhooks.into_iter().flatten());
+    if webhooks.is_empty() {
+        return Err(ErrorCode::NoWebhook
+            .because(format!("node {} has no webhook", node.own().id.slot))
+            .hint("run `quorumfs webhook set URL`"));
+    }
+    send_test(&node, &webhooks, "").await
+}
+
+/// Commits the change, and waits until this node has applied it.
+async fn store(node: &Node, url: Option<String>) -> Result<(), ApiError> {
+    let parts = parts(node)?;
+    if confirmed_view(parts).await?.feature_level() < level::SHARES {
+        return Err(unsupported("a webhook for the whole cluster")
+            .hint("upgrade and start all nodes; until then, give each node the setting `webhook`"));
+    }
+    call_leader(node, AdminRequest::SetWebhook(url)).await??;
+    confirmed_view(parts).await.map(drop)
+}
+
+/// Tries all `webhooks`. The message of a failure begins with `preface`.
+async fn send_test(node: &Node, webhooks: &[Webhook], preface: &str) -> Result<Json<WebhookTest>, ApiError> {
+    let slot = node.own().id.slot;
+    let seen = node.observation();
+    let tests = Vec::from_iter(
+        webhooks
+            .iter()
+            .map(|webhook| node.notifier().test(webhook, &seen)),
+    );
+    for result in futures::future::join_all(tests).await {
+        result.map_err(|reason| {
+            ErrorCode::WebhookFailed
+                .because(format!("{preface}node {slot} {reason}"))
+                .hint("check the receiver and its URL, then run `quorumfs webhook test`")
+        })?;
+    }
+    let host = Vec::from_iter(webhooks.iter().map(Webhook::host)).join(", ");
+    Ok(Json(WebhookTest { slot, host }))
+}
