@@ -123,7 +123,7 @@ pub struct Settings {
     /// Serve S3 at this address, with the same TLS settings as HTTP (default: off)
     #[arg(long, env = "QUORUMFS_S3", value_name = "HOST:PORT")]
     s3: Option<String>,
-    /// Address to listen on for S3, if it differs from --s3
+    /// Address to listen on for S3 (default: where HTTP listens if --s3 names the same host, or else --s3)
     #[arg(long, env = "QUORUMFS_LISTEN_S3", value_name = "HOST:PORT")]
     listen_s3: Option<String>,
     /// Also serve each bucket under the host name BUCKET.NAME (virtual-host addressing); may be repeated
@@ -227,7 +227,7 @@ pub struct Settings {
     #[arg(long, env = "QUORUMFS_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     config: Option<PathBuf>,
-    /// Validate the settings, check that the data directory belongs to this slot, and exit
+    /// Check that this user could start the node, change nothing, and exit
     #[arg(long)]
     #[serde(skip)]
     pub check: bool,
@@ -446,7 +446,7 @@ impl Settings {
             self.s3,
             self.listen_s3,
             self.s3_domain,
-            &http,
+            (&http, listen_http),
             &mut listener_names,
         )?;
         let mut listeners = vec![("listen-grpc", listen_grpc), ("listen-http", listen_http)];

@@ -16,12 +16,12 @@ pub struct S3Config {
 }
 
 impl S3Config {
-    /// Returns `None` if S3 is off. `http` is the node's advertised HTTP address.
+    /// Returns `None` if S3 is off. `http` is the advertised HTTP address, and `listen_http` its socket.
     pub(super) fn new(
         address: Option<String>,
         listen: Option<String>,
         domains: Option<Vec<String>>,
-        http: &str,
+        (http, listen_http): (&str, SocketAddr),
         names: &mut ListenerNames,
     ) -> Result<Option<S3Config>, ConfigError> {
         let Some(mut address) = address else {
@@ -31,13 +31,17 @@ impl S3Config {
             return Ok(None);
         };
         check_address("s3", &address)?;
+        let (host, port) = address.rsplit_once(':').unwrap_or_default();
+        let (http_host, _) = http.rsplit_once(':').unwrap_or_default();
+        let beside_http = SocketAddr::new(listen_http.ip(), port.parse().unwrap_or_default());
+        let is_same_host = host.eq_ignore_ascii_case(http_host);
+        let listen = listen.or(is_same_host.then(|| beside_http.to_string()));
         let listen = names.resolve(("listen-s3", listen), ("s3", &address))?;
         // Clients cannot connect to 0.0.0.0.
         if let Ok(given) = address.parse::<SocketAddr>()
             && given.ip().is_unspecified()
-            && let Some((host, _)) = http.rsplit_once(':')
         {
-            address = format!("{host}:{}", given.port());
+            address = format!("{http_host}:{}", given.port());
         }
         let domains = domains.iter().flatten().map(|name| domain(name));
         Ok(Some(S3Config {

@@ -207,6 +207,16 @@ fn the_s3_port_is_optional_and_protected_like_the_http_port() {
     assert_eq!(s3.address, "127.0.0.1:9000");
     assert!(s3.listen.ip().is_unspecified());
     assert_eq!(s3.domains, ["s3.example.org"]);
+    for (flags, listen) in [
+        ("--s3 127.0.0.1:9000", "0.0.0.0:9000"),
+        ("--s3 127.0.0.2:9000", "127.0.0.2:9000"),
+        ("--s3 127.0.0.1:9000 --listen-s3 127.0.0.1:9001", "127.0.0.1:9001"),
+    ] {
+        let config = with(&format!(
+            "--listen-http 0.0.0.0:8082 --insecure-plaintext {flags}"
+        ));
+        assert_eq!(config.unwrap().s3.unwrap().listen.to_string(), listen);
+    }
     for (flags, words) in [
         ("--s3 0.0.0.0:9000", "not protected by TLS"),
         (
