@@ -18,6 +18,9 @@ const PAUSE_MS: u16 = 500;
 /// Maximum length of a pasted text, which is parsed again at each line break.
 const PASTE_BYTES_MAX: usize = 64 << 10;
 
+/// Scripts, JSON and mail programs put these around an invitation, which never contains one.
+const QUOTES: [char; 10] = ['"', '\'', '`', '“', '”', '„', '‘', '’', '«', '»'];
+
 const CTRL_C: u8 = 0x03;
 const CTRL_D: u8 = 0x04;
 const CTRL_H: u8 = 0x08;
@@ -37,7 +40,7 @@ fn is_invitation(text: &str) -> bool {
 pub fn read_until(is_complete: fn(&str) -> bool) -> io::Result<String> {
     let input = io::stdin();
     if !input.is_terminal() {
-        return io::read_to_string(input.take(BYTES_MAX));
+        return Ok(io::read_to_string(input.take(BYTES_MAX))?.replace(QUOTES, ""));
     }
     let before = tcgetattr(&input)?;
     let mut silent = before.clone();
@@ -70,7 +73,7 @@ fn collect(
     mut next_burst: impl FnMut() -> io::Result<Vec<u8>>,
 ) -> io::Result<String> {
     let mut typed = Vec::new();
-    let text = |typed: &[u8]| String::from_utf8_lossy(typed).into_owned();
+    let text = |typed: &[u8]| String::from_utf8_lossy(typed).replace(QUOTES, "");
     loop {
         let burst = next_burst()?;
         for byte in &burst {
@@ -105,8 +108,8 @@ mod tests {
         };
         let text = string.encode().unwrap();
         let (start, end) = (
-            format!("> {}\n\n", &text[..40]),
-            format!("> {}\nRegards\n", &text[40..]),
+            format!("> “{}\n\n", &text[..40]),
+            format!("> {}”\nRegards\n", &text[40..]),
         );
         for (bursts, is_valid) in [
             (["x\x7f", &start, &end], true),
