@@ -12,7 +12,6 @@ use nix::sys::signal::{SigHandler, Signal};
 use quorumfs_node::server::{self, Listeners, StartAgain};
 use quorumfs_node_cluster::config::{Config, ConfigError, RecoverSettings, Settings, with_moved_modules};
 use quorumfs_node_cluster::logging::Limited;
-use quorumfs_node_cluster::membership::identity::DataDirectory;
 use quorumfs_node_cluster::membership::recover::{Consent, NewerHistory, recover, rejoin};
 use quorumfs_node_storage::private_files;
 use sd_notify::NotifyState;
@@ -157,21 +156,29 @@ fn parse<T: clap::Parser>(arguments: Vec<OsString>) -> T {
         })
 }
 
-fn usage(error: &dyn std::error::Error) -> ExitCode {
+fn usage(error: &dyn std::fmt::Display) -> ExitCode {
     eprintln!("quorumfs-node: {error}");
     ExitCode::from(EXIT_USAGE)
 }
 
-/// Runs `quorumfs-node --check`.
+/// Runs `quorumfs-node --check`. `quorumfs doctor` parses its output.
 fn check(settings: Settings) -> ExitCode {
-    match settings
-        .resolve()
-        .map(|config| DataDirectory::require_slot(&config.data, config.slot))
-    {
-        Err(error) => usage(&error),
-        Ok(Err(error)) => usage(&error),
-        Ok(Ok(())) => ExitCode::SUCCESS,
+    let config = match settings.resolve() {
+        Ok(config) => config,
+        Err(error) => return usage(&error),
+    };
+    if let Err(error) = server::check(&config) {
+        return usage(&format!("{error:#}"));
     }
+    let mut ports = vec![
+        ("gRPC", config.grpc, config.listen_grpc),
+        ("HTTP", config.http, config.listen_http),
+    ];
+    ports.extend(config.s3.map(|s3| ("S3", s3.address, s3.listen)));
+    let lines = ports
+        .iter()
+        .map(|(what, address, listen)| format!("{what} {address} listens on {listen}\n"));
+    print(&String::from_iter(lines))
 }
 
 /// Runs `quorumfs-node recover`: see [`RecoverSettings`].

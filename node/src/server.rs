@@ -6,6 +6,7 @@
 
 mod abandoned_uploads;
 mod assembly;
+mod check;
 mod first_log;
 mod listeners;
 mod log_only;
@@ -29,6 +30,7 @@ use tracing::info;
 use self::assembly::{OpenState, assemble};
 use self::first_log::begin_log;
 
+pub use self::check::check;
 pub use self::listeners::Listeners;
 use self::listeners::{serve_grpc, serve_http, service_ended};
 use self::log_only::LogOnly;
@@ -36,8 +38,8 @@ use self::own_client::{close_session, start_client};
 use self::shutdown::{let_mounts_commit, seal_chunk_stores, shut_down};
 use self::stores::{
     consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
+    read_tls,
 };
-use crate::grpc::connections::require_role_of_node;
 use quorumfs_consensus::transport::Transport;
 use quorumfs_consensus::{Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::Stopped;
@@ -50,7 +52,6 @@ use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_leader::leases::Leases;
 use quorumfs_runtime::Tasks;
-use quorumfs_runtime::tls::Certificates;
 
 /// Maximum number of applied batches queued for recovery and the sweeper. After an overflow, their full
 /// passes find the rest.
@@ -98,13 +99,7 @@ async fn serve_with(
 ) -> anyhow::Result<()> {
     // Check the TLS files before upgrading the data directory, because the previous version cannot use it
     // afterwards.
-    let tls = config.tls.as_ref().map(Certificates::read).transpose()?;
-    let identity = config.tls.as_ref().and_then(|files| files.identity.as_ref());
-    if let Some(identity) = identity
-        && has_others(&config)
-    {
-        require_role_of_node(identity, &config.data)?;
-    }
+    let tls = read_tls(&config)?;
     let directory = open_directory(&config).await?;
     quorumfs_flow::RESOLVER.store_at(&config.data.join(ADDRESS_FILE));
     if config.has_machine {

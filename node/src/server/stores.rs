@@ -1,13 +1,16 @@
-//! Opens the data directory, its metadata and chunk stores and the further disks, and derives the Raft
-//! options.
+//! Opens the TLS files, the data directory, its metadata and chunk stores and the further disks, and derives
+//! the Raft options. `check` must foresee each failure.
 
 use std::sync::Arc;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use nix::errno::Errno;
+use nix::unistd::{AccessFlags, access};
 use quorumfs_proto::ClusterId;
 use tracing::info;
 
 use super::log_only;
+use crate::grpc::connections::require_role_of_node;
 use quorumfs_consensus::{ConsensusOptions, FatalError};
 use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
@@ -19,9 +22,22 @@ use quorumfs_node_cluster::membership::identity::DataDirectory;
 use quorumfs_node_cluster::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
 use quorumfs_node_storage::{DiskManager, Disks, Owner, first_marked};
+use quorumfs_runtime::tls::Certificates;
 
 /// The metadata store (or the error from opening it) and the chunk store.
 type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<Disks>);
+
+/// Reads the node's certificates, if it uses TLS.
+pub fn read_tls(config: &Config) -> anyhow::Result<Option<Arc<Certificates>>> {
+    let tls = config.tls.as_ref().map(Certificates::read).transpose()?;
+    let identity = config.tls.as_ref().and_then(|files| files.identity.as_ref());
+    if let Some(identity) = identity
+        && has_others(config)
+    {
+        require_role_of_node(identity, &config.data)?;
+    }
+    Ok(tls)
+}
 
 /// Locks the data directory, and creates or upgrades its identity.
 pub async fn open_directory(config: &Config) -> anyhow::Result<DataDirectory> {
@@ -72,8 +88,12 @@ pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
     };
     let opened = quorumfs_runtime::blocking(move || {
         log_only::tidy(&data)?;
-        let (content, report) = ContentStore::open(&data.join(CONTENT_DIRECTORY), content_options)
-            .context("cannot open the chunk store")?;
+        let directory = data.join(CONTENT_DIRECTORY);
+        let (content, report) =
+            ContentStore::open(&directory, content_options).context("cannot open the chunk store")?;
+        // Otherwise, only the first write would show this.
+        let is_denied = access(&directory, AccessFlags::W_OK) == Err(Errno::EACCES);
+        ensure!(!is_denied, "this user may not write {}", directory.display());
         info!(
             segments = report.segments,
             scanned_segments = report.scanned_segments,

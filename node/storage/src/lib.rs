@@ -28,7 +28,7 @@ pub use self::admission::{DiskError, Owner, first_marked};
 pub use self::errors::ErrorCounts;
 pub use self::manager::DiskManager;
 pub use self::mover::Mover;
-pub use self::records::require_known_disk_list;
+pub use self::records::{require_intact_disk_list, require_known_disk_list};
 pub use self::set::Disks;
 pub use self::status::{DiskState, DiskStatus};
 pub use self::store::Store;

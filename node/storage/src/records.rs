@@ -45,10 +45,15 @@ pub(super) struct DiskList {
 /// # Errors
 /// [`ErrorKind::Unsupported`].
 pub fn require_known_disk_list(data: &Path) -> io::Result<()> {
-    match read::<DiskList>(data, LIST_FILE) {
+    match require_intact_disk_list(data) {
         Err(error) if error.kind() == ErrorKind::Unsupported => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Fails if the data directory `data` has a disk list that cannot be read.
+pub fn require_intact_disk_list(data: &Path) -> io::Result<()> {
+    read::<DiskList>(data, LIST_FILE).map(drop)
 }
 
 /// Reads the file `name`; returns `None` if it does not exist.

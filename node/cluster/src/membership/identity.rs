@@ -15,6 +15,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
+use nix::unistd::{AccessFlags, access};
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId};
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
@@ -210,18 +211,24 @@ impl DataDirectory {
         })
     }
 
-    /// Refuses the directory of another slot, and a path that is not a directory, without locking it.
-    ///
-    /// # Errors
-    /// [`IdentityError::OtherSlot`], [`IdentityError::Io`].
-    pub fn require_slot(path: &Path, slot: u16) -> Result<(), IdentityError> {
+    /// Fails where [`DataDirectory::open`] would, unless the directory is only in use. Neither locks nor
+    /// changes it.
+    pub fn require_usable(path: &Path, slot: u16) -> Result<(), IdentityError> {
+        let writable =
+            |path: &Path| access(path, AccessFlags::W_OK).map_err(|errno| io("write", path)(errno.into()));
         match read(path, slot) {
-            Err(other @ IdentityError::OtherSlot { .. }) => Err(other),
-            Err(IdentityError::Io { error, .. }) if error.kind() == std::io::ErrorKind::NotADirectory => {
-                Err(io("keep data in", path)(error))
+            Err(IdentityError::Io { error, .. }) if error.kind() == std::io::ErrorKind::NotFound => {
+                if path.exists() && has_other_files(path).map_err(io("list", path))? {
+                    return Err(IdentityError::NoIdentity(path.to_path_buf()));
+                }
             }
-            _ => Ok(()),
+            found => drop(found?),
         }
+        // What is missing is created in the nearest directory that exists.
+        let lock = path.join(LOCK_FILE);
+        lock.ancestors()
+            .find(|path| path.exists())
+            .map_or(Ok(()), writable)
     }
 
     /// Rejects a directory with an unsupported layout version. Other problems are detected when it is opened.

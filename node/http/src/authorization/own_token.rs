@@ -26,20 +26,22 @@ impl OwnToken {
     /// # Errors
     /// If the file cannot be read or written, or is not UTF-8.
     pub fn load_or_make(directory: &Path) -> io::Result<OwnToken> {
-        let file = directory.join(FILE);
-        let text = match std::fs::read_to_string(&file) {
-            Ok(text) => text,
-            Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-            Err(error) => return Err(error),
-        };
-        if let Ok(token) = text.parse::<TokenText>()
+        if let Ok(token) = OwnToken::read(directory)?.parse::<TokenText>()
             && token.id == OwnToken::ID
         {
             return Ok(OwnToken(token.digest()));
         }
         let token = TokenText::with_id(OwnToken::ID);
-        writeln!(create_private(&file)?, "{token}")?;
+        writeln!(create_private(&directory.join(FILE))?, "{token}")?;
         Ok(OwnToken(token.digest()))
+    }
+
+    /// Returns the text of the token's file in `directory`. A missing file counts as empty.
+    pub fn read(directory: &Path) -> io::Result<String> {
+        match std::fs::read_to_string(directory.join(FILE)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+            text => text,
+        }
     }
 
     /// Returns the name of this token in the record of machines.
