@@ -349,6 +349,7 @@ case $part in
     while [ $SECONDS -lt $end ]; do
       seed=$(new_seed)
       export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed QUORUMFS_TEST_RESTORES=200 QUORUMFS_TEST_THEFTS=60 QUORUMFS_TEST_VOLUMES=60
+      export QUORUMFS_TEST_FAULTS=1000
       meanwhile random_simulations 19
       run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
       step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all

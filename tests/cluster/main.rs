@@ -158,6 +158,7 @@ mod scaling {
 /// Setting up machines and their clocks.
 mod setup {
     mod clocks;
+    mod doctor;
     pub(crate) mod machines;
 }
 

@@ -81,6 +81,15 @@ class Replacement:
         self.retired[node.name] = self.identity_of(node)
         self.nodes.remove(node)
 
+    def diagnose(self) -> None:
+        """Root can read the file of the webhook, but the user of the service cannot."""
+        node, settings, file = self.c, "/etc/quorumfs/node.toml", "/etc/quorumfs/webhook"
+        node.run(f"quorumfs doctor; cp {settings} /run/before; umask 077; echo http://127.0.0.1:9/ >{file}")
+        node.run(f"echo 'webhook = \"{file}\"' >>{settings}; {{ ! quorumfs doctor; }} | grep 'cannot start.*{file}'")
+        node.run("! systemctl restart quorumfs-node")
+        node.run(f"cp /run/before {settings}; {{ ! quorumfs doctor; }} | grep 'node is stopped'")
+        node.run("systemctl start quorumfs-node; quorumfs doctor")
+
     def replace_destroyed(self) -> None:
         self.retire(self.a)
         self.a.send(signal.SIGKILL)

@@ -140,6 +140,7 @@ def test_lifecycle(options: argparse.Namespace, machines: list[Machine]) -> None
 def test_replacement(machines: list[Machine]) -> None:
     cluster = replacement.Replacement(machines)
     step("installation", cluster.set_up)
+    step("doctor", cluster.diagnose)
     step("destroyed node", cluster.replace_destroyed)
     step("running nodes", cluster.replace_running)
     step("rotation", cluster.rotate)

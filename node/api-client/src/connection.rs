@@ -2,18 +2,20 @@
 
 use std::path::PathBuf;
 
+use anyhow::Context as _;
 use clap::Args;
 use quorumfs_local::joined_mounts::is_client;
 use quorumfs_local::settings::DEFAULT_FILE;
+use reqwest::Url;
 
 /// The heading of the options that say how to reach the cluster.
 const CONNECTION: &str = "Connection options";
 
 /// The nodes to ask, and the credentials for them.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct Connection {
-    /// HTTP addresses of nodes; the first reachable one is used. Defaults to the node in --config, or else
-    /// localhost:8081.
+    /// HTTP addresses or URLs of nodes; the first reachable one is used. Defaults to the node in --config, or
+    /// else localhost:8081.
     #[arg(
         long,
         global = true,
@@ -36,9 +38,30 @@ pub struct Connection {
     /// The credentials.
     #[command(flatten)]
     pub identity: Identity,
+    /// Whether a node was given as an `https` URL, so that nothing may be sent unencrypted.
+    #[arg(skip)]
+    pub needs_tls: bool,
+    /// Whether the command only reads, so that other nodes can stand in for the local one.
+    #[arg(skip)]
+    pub only_reads: bool,
 }
 
 impl Connection {
+    /// Replaces each URL among the nodes with its `HOST:PORT`.
+    pub fn resolve_urls(&mut self) -> anyhow::Result<()> {
+        for node in self.node.iter_mut().filter(|node| node.contains("://")) {
+            // The error omits the URL, which may contain a secret.
+            let url = Url::parse(node)
+                .ok()
+                .filter(|url| matches!(url.scheme(), "http" | "https"));
+            let url = url.context("--node: expected HOST:PORT, or a URL such as https://HOST:8081")?;
+            let port = url.port_or_known_default().unwrap_or_default();
+            *node = format!("{}:{port}", url.host_str().unwrap_or_default());
+            self.needs_tls |= url.scheme() == "https";
+        }
+        Ok(())
+    }
+
     /// Whether the mounts are this command's only way to the cluster.
     pub fn has_only_mounts(&self) -> bool {
         let given = &self.identity;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use itertools::Itertools as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use quorumfs_api::errors::ErrorBody;
 use quorumfs_api::status::StatusReport;
@@ -145,38 +146,62 @@ impl Node {
         if addresses.is_empty() {
             addresses.push(DEFAULT_ADDRESS.to_string());
         }
+        let peers = own.peers();
         let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_string());
-        if is_own
-            || addresses
-                .iter()
-                .all(|address| own.nodes().any(|member| host(member) == host(address)))
-        {
+        let is_member = |address: &String| own.nodes().any(|member| host(member) == host(address));
+        let is_in_cluster = is_own || addresses.iter().all(is_member);
+        if is_in_cluster {
             identity.tls_ca = identity.tls_ca.or(own.tls_ca);
         }
+        if connection.needs_tls && identity.tls_ca.is_none() {
+            bail!("an https URL needs the cluster's CA certificate; pass it with --tls-ca FILE");
+        }
+        // Only an administrator of this node who names no credential acts as the node.
+        let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
+        let is_named =
+            identity.tls_cert.is_some() || identity.token.is_some() || identity.token_file.is_some();
+        let may_use = |key: &PathBuf| is_in_cluster && !is_named && is_readable(key);
+        let mut for_peers = own.tls_key.filter(may_use).map(|key| Identity {
+            tls_ca: identity.tls_ca.clone(),
+            tls_cert: own.tls_cert,
+            tls_key: Some(key),
+            ..Identity::default()
+        });
         // Never send the local node's admin token to another node.
-        let mut for_peers = None;
         if is_own {
-            let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
             let token = own.data.map(|data| data.join("admin-token"));
             let token = token.filter(|file| identity.tls_cert.is_none() && is_readable(file));
-            // Only an administrator of this node who names no credential acts as the node.
-            if token.is_some() && identity.token.is_none() && identity.token_file.is_none() {
-                for_peers = own.tls_key.filter(is_readable).map(|key| Identity {
-                    tls_ca: identity.tls_ca.clone(),
-                    tls_cert: own.tls_cert,
-                    tls_key: Some(key),
-                    ..Identity::default()
-                });
-            }
             identity.token_file = identity.token_file.or(token);
+        } else if let Some(as_node) = for_peers.take().filter(|_| connection.only_reads) {
+            identity = as_node;
         }
         // Bypass proxies for a local node: a proxy would see the token, and cannot reach this machine's
         // loopback addresses.
         let is_local = is_own || addresses.iter().any(|address| is_loopback(address));
-        Ok(Node {
+        let node = Node {
             for_peers: for_peers.map(Box::new),
             ..Node::new(&addresses, &identity, is_local)?
-        })
+        };
+        let may_ask_peers = connection.only_reads && connection.node.is_empty() && node.for_peers.is_some();
+        let other = may_ask_peers.then(|| node.stand_in(&peers));
+        Ok(other.flatten().unwrap_or(node))
+    }
+
+    /// Returns a client for another member, if the local node does not respond. The settings have only the
+    /// gRPC addresses of the `peers`, so this tries the local node's HTTP port and the default one.
+    fn stand_in(&self, peers: &[String]) -> Option<Node> {
+        let responds = |node: &Node| node.with_timeout(Some(CONNECT_TIMEOUT)).json("/healthz").is_ok();
+        if peers.is_empty() || responds(self) {
+            return None;
+        }
+        let ports = [&self.addresses[0], DEFAULT_ADDRESS].map(|address| Some(address.rsplit_once(':')?.1));
+        let hosts = peers.iter().filter_map(|peer| Some(peer.rsplit_once(':')?.0));
+        let guesses = ports.into_iter().flatten().unique().cartesian_product(hosts);
+        let mut others = guesses.flat_map(|(port, host)| self.member(&format!("{host}:{port}")));
+        let other = others.find(responds)?;
+        let address = &other.addresses[0];
+        complain!("this machine's node does not respond (see `quorumfs doctor`); asking {address} instead");
+        Some(other)
     }
 
     /// Creates a client for these HTTP addresses. With `is_local`, it bypasses proxies.

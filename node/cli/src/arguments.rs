@@ -3,8 +3,10 @@
 //! Clap turns the doc comments here and there into `--help` and the man pages. No command imports this file.
 
 mod empty;
+mod purpose;
 
 pub use empty::reject_empty_values;
+pub use purpose::Purpose;
 
 use clap::{Parser, Subcommand};
 use quorumfs_api_client::Connection;
@@ -186,7 +188,7 @@ pub enum Command {
         #[command(subcommand)]
         action: Option<WebhookAction>,
     },
-    /// Check whether this machine is ready to run a node or a mount.
+    /// Check that this machine's node starts and is reachable, and that its mounts work.
     Doctor,
     /// Benchmark a directory on any filesystem.
     Bench(BenchArgs),

@@ -28,7 +28,7 @@ use quorumfs_api_client::Node;
 use quorumfs_local::exit_codes::FAILED;
 use quorumfs_local::output::complain;
 
-use arguments::{Arguments, Command, reject_empty_values};
+use arguments::{Arguments, Command, Purpose, reject_empty_values};
 use commands::debug::{self, DebugAction};
 use commands::{
     audit, backup, bench, completions, disk, doctor, du, durability, get, history, init, invite, join,
@@ -55,11 +55,19 @@ fn parse() -> Result<Arguments, clap::Error> {
     let mut command = help::command(VERSION);
     let matches = command.try_get_matches_from_mut(std::env::args_os())?;
     reject_empty_values(&command, &matches)?;
-    Arguments::from_arg_matches(&matches)
+    let mut arguments = Arguments::from_arg_matches(&matches)?;
+    let purpose = Purpose::of(&command, &matches);
+    purpose.warnings().for_each(|text| complain!("{text}"));
+    let given = &arguments.connection.identity;
+    if given.token.is_some() && given.token_file.is_some() {
+        complain!("the token file is ignored, because QUORUMFS_TOKEN is set");
+    }
+    arguments.connection.only_reads = purpose.only_reads();
+    Ok(arguments)
 }
 
 fn parse_and_run() -> anyhow::Result<ExitCode> {
-    let arguments = match parse() {
+    let mut arguments = match parse() {
         Ok(arguments) => arguments,
         Err(help) if !help.use_stderr() => {
             help.print().context("cannot write the output")?;
@@ -72,6 +80,7 @@ fn parse_and_run() -> anyhow::Result<ExitCode> {
         }
         Err(error) => error.exit(),
     };
+    arguments.connection.resolve_urls()?;
     // The volume plugin's threads use the arguments until the process ends.
     run(Box::leak(Box::new(arguments)))
 }
@@ -98,9 +107,13 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
     }
     local_paths::check(&arguments.command, node)?;
     match &arguments.command {
-        Command::Init(wanted) => init::run(connection, wanted, json)?,
+        Command::Init(wanted) => {
+            init::run(connection, wanted, json).map(|()| wanted.options.name_ignored())?
+        }
         Command::Invite(wanted) => invite::run(connection, wanted, json)?,
-        Command::Join(wanted) => join::run(connection, wanted, json)?,
+        Command::Join(wanted) => {
+            join::run(connection, wanted, json).map(|()| wanted.options.name_ignored())?
+        }
         Command::Leave(wanted) => leave::run(connection, wanted, json)?,
         Command::Status => return status::show(&node()?, json),
         Command::Members { action } => members::run(&node()?, action.as_ref(), json)?,
@@ -136,7 +149,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::Audit(wanted) => return audit::run(&node()?, wanted.last, json),
         Command::Webhook { action } => webhook::run(&node()?, action.as_ref(), json)?,
-        Command::Doctor => return doctor::run(connection, json),
+        Command::Doctor => return doctor::run(&connection.config, json),
         Command::Bench(wanted) => bench::run(
             &wanted.directory,
             Duration::from_secs_f64(wanted.time),

@@ -151,14 +151,13 @@ pub fn is_client(file: &Path) -> bool {
         return false;
     }
     match Settings::read(file).map(Option::unwrap_or_default) {
-        // The node's package installs a file without these settings.
-        Ok(own) => own.slot.is_none() && own.http.is_none() && own.nodes().next().is_none() && !runs_node(),
+        Ok(own) => !own.name_node() && !runs_node(),
         Err(error) => error.downcast_ref().map(io::Error::kind) == Some(ErrorKind::PermissionDenied),
     }
 }
 
-/// A node may have all its settings on its command line.
-fn runs_node() -> bool {
+/// Whether a node is running. It may have all its settings on its command line.
+pub fn runs_node() -> bool {
     let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     processes.any(|process| {
         std::fs::read(process.path().join("comm")).is_ok_and(|name| name == b"quorumfs-node\n")

@@ -27,19 +27,10 @@ pub struct Settings {
     pub grpc: Option<String>,
     /// The advertised HTTP address.
     pub http: Option<String>,
-    /// The address to bind for gRPC, if it differs.
-    pub listen_grpc: Option<String>,
     /// The address to bind for HTTP, if it differs.
     pub listen_http: Option<String>,
-    /// The advertised S3 address.
-    pub s3: Option<String>,
-    /// The address to bind for S3, if it differs.
-    pub listen_s3: Option<String>,
     /// The data directory.
     pub data: Option<PathBuf>,
-    /// The directories of further disks.
-    #[serde(deserialize_with = "addresses")]
-    pub disk: Vec<String>,
     /// The file with the CA's certificate.
     pub tls_ca: Option<PathBuf>,
     /// The file with the node's certificate.
@@ -58,9 +49,20 @@ impl Settings {
         read().with_context(|| file.display().to_string())
     }
 
+    /// Whether these are the settings of a node, unlike those that its package installs.
+    pub fn name_node(&self) -> bool {
+        self.slot.is_some() || self.http.is_some() || self.nodes().next().is_some()
+    }
+
     /// Returns the gRPC addresses in `members` and `join`.
     pub fn nodes(&self) -> impl Iterator<Item = &String> {
         self.members.iter().chain(&self.join)
+    }
+
+    /// Returns the gRPC addresses of the other nodes.
+    pub fn peers(&self) -> Vec<String> {
+        let is_other = |node: &&String| Some(node.as_str()) != self.own();
+        self.nodes().filter(is_other).cloned().collect()
     }
 
     /// The address by which other nodes reach this one.

@@ -217,14 +217,6 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
         said.contains("PROBLEM  settings: old.toml: line 1 is in an old code page"),
         "{said}"
     );
-    let said = run(
-        r#"$q tls --dir . init; $q tls --dir . node a; install -d -o nobody data
-        printf 'data = "data"\ntls-ca = "ca.pem"\ntls-cert = "a.pem"\ntls-key = "a-key.pem"' >tls.toml; ! $q doctor --config tls.toml"#,
-    );
-    assert!(
-        said.contains("nobody, who cannot read a-key.pem") && !said.contains("cannot read a.pem"),
-        "{said}"
-    );
 }
 
 #[test]

@@ -463,10 +463,7 @@ fn a_supplied_ca_stays_on_its_machine() {
     run(desk, "quorumfs join <invitation");
 
     // Each node is asked whether it could follow a rotation.
-    run(
-        desk,
-        "chmod 555 /etc/quorumfs/node-tls; quorumfs doctor | grep 'TLS: quorumfs cannot replace'",
-    );
+    run(desk, "chmod 555 /etc/quorumfs/node-tls");
     eventually(
         a,
         "quorumfs tls adopt 2>&1 | grep 'node 2: it cannot replace' && quorumfs doctor | grep 'node 2: it cannot replace'",

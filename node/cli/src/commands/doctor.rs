@@ -1,17 +1,15 @@
 //! Checks whether this machine can run a node or a mount, and suggests a fix for each problem.
 //!
-//! The checks use the node's config file and the local system. Only those of joined mounts, of the
-//! volume plugin and of the other nodes' settings need a running cluster.
+//! It judges only the roles that the machine has. A node has a problem exactly if it would not start, which
+//! it decides itself (`startup`), if it cannot be reached, or if a peer belongs to another cluster.
 
 mod certificate;
-mod disks;
 mod fuse;
 mod mounts;
-mod service_user;
+mod startup;
 mod volumes;
 
-use std::io::ErrorKind;
-use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs as _};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,15 +17,20 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, FsType, NFS_SUPER_MAGIC, SMB_SUPER_MAGIC, TMPFS_MAGIC, statfs};
 use quorumfs_api::nodes::NodeView;
-use quorumfs_api_client::{Connection, Node};
+use quorumfs_api::status::StatusReport;
+use quorumfs_api_client::{Connection, Node, error_code, is_loopback};
 use quorumfs_local::exit_codes::ATTENTION;
 use quorumfs_local::joined_mounts::{self, JoinedMount};
 use quorumfs_local::output::Column::Left;
 use quorumfs_local::output::{complain, print, say, table};
-use quorumfs_local::settings::Settings;
+use quorumfs_local::settings::{DEFAULT_FILE, Settings};
+use quorumfs_local::system::systemctl;
 use serde::Serialize;
 
-use self::CheckResult::{Good, Notice, Problem};
+use self::CheckResult::{Expired, Good, Hazard, Notice, Problem};
+use crate::setup::data_directory::DataDirectory;
+use crate::setup::hosts;
+use crate::setup::service::{Service, UNIT};
 
 /// Timeout for connecting to another member.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,6 +48,12 @@ const CIFS_SUPER_MAGIC: FsType = FsType(0xFF53_4D42);
 enum CheckResult {
     Good,
     Notice,
+    /// A node can run despite this, but `init` and `join` do not start one.
+    #[serde(rename = "notice")]
+    Hazard,
+    /// A node that holds the CA's key renews a certificate that has expired while it was off.
+    #[serde(rename = "problem")]
+    Expired,
     Problem,
 }
 
@@ -54,9 +63,6 @@ struct Finding {
     verdict: CheckResult,
     subject: String,
     text: String,
-    /// Whether the node may solve this problem by itself once it runs.
-    #[serde(skip)]
-    may_pass: bool,
 }
 
 /// The findings so far.
@@ -65,11 +71,11 @@ struct Examination(Vec<Finding>);
 
 impl Examination {
     fn note(&mut self, verdict: CheckResult, subject: &str, text: impl Into<String>) {
+        let (subject, text) = (subject.to_string(), text.into());
         self.0.push(Finding {
             verdict,
-            subject: subject.to_string(),
-            text: text.into(),
-            may_pass: false,
+            subject,
+            text,
         });
     }
 }
@@ -77,46 +83,19 @@ impl Examination {
 /// Checks the machine before the node with the settings in `file` starts. Prints the notices, and fails with
 /// the problems.
 pub fn before_start(file: &Path) -> anyhow::Result<()> {
-    let mut problems = String::new();
-    for Finding {
-        verdict,
-        subject,
-        text,
-        may_pass,
-    } in examine(file).0
-    {
-        match (verdict, subject.as_str()) {
-            (Problem, _) if may_pass => complain!("{subject}: {text}, unless the node does so now"),
-            (Problem, _) => problems += &format!("\n  {subject}: {text}"),
-            // The node is not running, so another process has its port.
-            (Notice, "gRPC" | "HTTP" | "S3") => {
-                let (cause, _) = text.split_once(';').unwrap_or((&text, ""));
-                problems += &format!(
-                    "\n  {subject}: {cause}; stop the process that `ss -ltnp` shows, or choose another port (see --help)"
-                );
-            }
-            // The other notices are about peers, which need not have joined yet.
-            (Notice, "data" | "disk" | "clock" | "TLS") => complain!("{subject}: {text}"),
-            _ => {}
+    let (mut found, mut problems) = (Examination::default(), String::new());
+    examine(&mut found, file, &Settings::read(file)?.unwrap_or_default());
+    clock(&mut found);
+    for finding in found.0 {
+        let line = format!("{}: {}", finding.subject, finding.text);
+        match finding.verdict {
+            Expired => complain!("{line}, unless the node does so now"),
+            Problem | Hazard => problems += &format!("\n  {line}"),
+            Notice => complain!("{line}"),
+            Good => {}
         }
     }
     anyhow::ensure!(problems.is_empty(), "this machine cannot run the node:{problems}");
-    Ok(())
-}
-
-/// Checks that this machine has the addresses of the node with the settings in `file`. Without them, a
-/// running node only waits.
-pub fn require_addresses(file: &Path) -> anyhow::Result<()> {
-    let mut found = Examination::default();
-    ports(&mut found, &Settings::read(file)?.unwrap_or_default());
-    if let Some(finding) = found.0.iter().find(|finding| finding.verdict == Problem) {
-        anyhow::bail!(
-            "the node waits for its address; check the network and {}:\n  {}: {}",
-            file.display(),
-            finding.subject,
-            finding.text
-        );
-    }
     Ok(())
 }
 
@@ -130,9 +109,8 @@ pub fn before_mount(addresses: &[String]) -> anyhow::Result<()> {
 pub fn require_reachable(addresses: &[String]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     for address in addresses {
-        let connects = |found: &SocketAddr| TcpStream::connect_timeout(found, CONNECT_TIMEOUT).is_ok();
         match resolved(address) {
-            Ok(found) if found.iter().any(connects) => return Ok(()),
+            Ok(found) if connect(&found).is_ok() => return Ok(()),
             Ok(_) => problems.push(format!(
                 "{address} cannot be reached; if that node is running, check the firewall"
             )),
@@ -145,40 +123,6 @@ pub fn require_reachable(addresses: &[String]) -> anyhow::Result<()> {
         "this machine cannot reach the cluster:\n  {}",
         problems.join("\n  ")
     )
-}
-
-/// Runs the checks that concern the node with the settings in `file`.
-fn examine(file: &Path) -> Examination {
-    let mut found = Examination::default();
-    match Settings::read(file) {
-        Ok(Some(settings)) => {
-            node(&mut found, &settings);
-            if let Some(refusal) = node_config_error(file) {
-                found.note(Problem, "settings", refusal);
-            }
-            let files = [&settings.tls_ca, &settings.tls_cert, &settings.tls_key]
-                .into_iter()
-                .flatten();
-            let (data, files) = (settings.data.as_deref(), files.map(AsRef::as_ref));
-            for text in service_user::unreadable(data, files.clone().chain([file])) {
-                found.note(Problem, "permissions", text);
-            }
-            if let Some(text) = service_user::irreplaceable(data, files) {
-                found.note(Notice, "TLS", text);
-            }
-        }
-        Err(error) => found.note(Problem, "settings", format!("{error:#}")),
-        Ok(None) => found.note(
-            Notice,
-            "settings",
-            format!(
-                "{} does not exist, so only the machine is checked (use --config FILE for another path)",
-                file.display()
-            ),
-        ),
-    }
-    clock(&mut found);
-    found
 }
 
 /// Returns what each node of the cluster finds wrong with its own settings, such as TLS files that it cannot
@@ -201,26 +145,30 @@ pub fn settings_of_nodes(connection: &Connection) -> Vec<String> {
     nodes.into_iter().filter_map(describe).collect()
 }
 
-/// Checks this machine, and the settings of its node. The exit code says whether there is a problem.
-pub fn run(connection: &Connection, json: bool) -> anyhow::Result<ExitCode> {
-    let (file, mut found) = (connection.config.as_path(), Examination::default());
-    if joined_mounts::is_client(file) {
-        if let Err(error) = Settings::read(file) {
-            found.note(
-                Notice,
-                "settings",
-                format!("{error:#}; if this machine is a node, run this as root"),
-            );
+/// Checks this machine, and the node with the settings in `file`. The exit code says whether there is a
+/// problem.
+pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
+    let mut found = Examination::default();
+    let is_client = joined_mounts::is_client(file);
+    match Settings::read(file) {
+        Err(error) if is_client => found.note(
+            Notice,
+            "settings",
+            format!("{error:#}; if this machine is a node, run this as root"),
+        ),
+        Err(error) => found.note(Problem, "settings", format!("{error:#}")),
+        Ok(Some(own)) if own.name_node() || file != DEFAULT_FILE => node(&mut found, file, &own),
+        Ok(own) if file == DEFAULT_FILE && has_lost_settings() => {
+            node(&mut found, file, &own.unwrap_or_default())
         }
-        clock(&mut found);
-    } else {
-        found = examine(file);
-        if matches!(Settings::read(file), Ok(Some(own)) if own.http.is_some() && own.tls_ca.is_some()) {
-            for text in settings_of_nodes(connection) {
-                found.note(Notice, "cluster", text);
-            }
+        Ok(_) if is_client => {}
+        Ok(_) => {
+            let text =
+                "describes no node, so only the machine is checked (use --config FILE for another path)";
+            found.note(Notice, "settings", format!("{} {text}", file.display()));
         }
     }
+    clock(&mut found);
     for mount in JoinedMount::all() {
         let subject = mount.directory.to_string_lossy();
         match mount.check() {
@@ -255,109 +203,170 @@ pub fn run(connection: &Connection, json: bool) -> anyhow::Result<ExitCode> {
         let rows = findings.iter().map(|finding| {
             let verdict = match finding.verdict {
                 Good => "ok",
-                Notice => "notice",
-                Problem => "PROBLEM",
+                Notice | Hazard => "notice",
+                Problem | Expired => "PROBLEM",
             };
             [verdict.into(), format!("{}: {}", finding.subject, finding.text)]
         });
         print(&table(1, [Left("", 8), Left("", 0)], rows));
     }
-    let has_problem = findings.iter().any(|finding| finding.verdict == Problem);
+    let has_problem = findings
+        .iter()
+        .any(|one| matches!(one.verdict, Problem | Expired));
     Ok(ExitCode::from(if has_problem { ATTENTION } else { 0 }))
 }
 
-/// Returns the error of `quorumfs-node --check` for this config file, if that binary is installed next to
-/// this one.
-fn node_config_error(file: &Path) -> Option<String> {
-    let program = std::env::current_exe().ok()?.with_file_name("quorumfs-node");
-    let asked = std::process::Command::new(program)
-        .args(["--check", "--config"])
-        .arg(file)
-        // To this command, these variables name the administrator's credentials, not the node's.
-        .env_remove("QUORUMFS_TLS_CA")
-        .env_remove("QUORUMFS_TLS_CERT")
-        .env_remove("QUORUMFS_TLS_KEY")
-        .output()
-        .ok()?;
-    let said = String::from_utf8_lossy(&asked.stderr);
-    Some(said.strip_prefix("quorumfs-node: ")?.trim().to_string())
+fn has_lost_settings() -> bool {
+    let identity = DataDirectory::configured().and_then(|data| data.identity());
+    identity.is_ok_and(|identity| identity.cluster.is_some())
+        && Service::find().is_ok()
+        && !joined_mounts::runs_node()
 }
 
-fn ports(found: &mut Examination, settings: &Settings) {
-    let own = settings.own();
-    let listened = [
-        ("gRPC", settings.listen_grpc.as_deref().or(own)),
-        (
-            "HTTP",
-            settings.listen_http.as_deref().or(settings.http.as_deref()),
-        ),
-    ];
-    for (what, address) in listened {
-        match address {
-            Some(address) => port(found, what, address),
-            None => found.note(
-                Problem,
-                what,
-                "this node's address is not configured; run `quorumfs init` or `quorumfs join`, or set slot, members and http",
-            ),
-        }
-    }
-    if let Some(address) = settings.listen_s3.as_ref().or(settings.s3.as_ref()) {
-        port(found, "S3", address);
-    }
-}
+/// A service of the node: its name, its advertised address, and where it listens.
+type Port = (String, String, SocketAddr);
 
-fn node(found: &mut Examination, settings: &Settings) {
-    names(found, settings);
-    ports(found, settings);
-    let own = settings.own();
-    for member in settings.nodes().filter(|member| Some(member.as_str()) != own) {
-        let Some(address) = resolved(member).into_iter().flatten().next() else {
-            continue;
-        };
-        match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-            Ok(_) => found.note(Good, member, "reachable"),
-            Err(error) => found.note(
-                Notice,
-                member,
-                format!("cannot be reached: {error}; if that node is running, check the firewall"),
-            ),
-        }
-    }
-    match &settings.data {
-        Some(data) => disk(found, "data", data),
-        None => found.note(Problem, "data", "no data directory is configured; set data"),
-    }
-    for (path, problem) in disks::check(settings) {
-        match problem {
-            Some(problem) => found.note(Problem, "disk", format!("{} {problem}", path.display())),
-            None => disk(found, "disk", &path),
-        }
-    }
-    match (&settings.tls_ca, &settings.tls_cert, &settings.tls_key) {
-        (Some(authority), Some(certificate), Some(key)) => {
-            let host = own.and_then(|own| own.rsplit_once(':')).map(|(host, _)| host);
-            match certificate::check(authority, certificate, key, host) {
-                // A node that holds the CA's key renews a certificate that has expired while it was off.
-                Ok((verdict, text)) => found.0.push(Finding {
-                    verdict,
-                    subject: "TLS".into(),
-                    text,
-                    may_pass: true,
-                }),
-                Err(error) => found.note(Problem, "TLS", format!("{error:#}")),
+/// Checks the node with the settings in `file`, its service and its peers.
+fn node(found: &mut Examination, file: &Path, settings: &Settings) {
+    let connection = Connection {
+        config: file.into(),
+        ..Connection::default()
+    };
+    // Ask first: a node that is just starting has its ports before the lock by which its check knows it.
+    let own = settings.http.as_ref().and_then(|_| Node::of(&connection).ok());
+    let own = own.map(|node| node.with_timeout(Some(REPORTS_TIMEOUT)));
+    let status = own.map(|node| node.get::<StatusReport>("/status"));
+    let ports = examine(found, file, settings);
+    match status {
+        Some(Ok(status)) => {
+            found.note(Good, "service", "the node is running");
+            for problem in status.health.into_iter().flat_map(|health| health.problems) {
+                let is_foreign = problem.text.contains("belongs to cluster");
+                if is_foreign || ["membership_conflict", "removed"].contains(&problem.code.as_str()) {
+                    found.note(Problem, "cluster", problem.text);
+                } else if problem.code == "starting" || problem.disk.is_some() {
+                    found.note(Notice, "cluster", problem.text);
+                }
             }
+            for text in settings_of_nodes(&connection) {
+                found.note(Notice, "cluster", text);
+            }
+            ports.iter().for_each(|port| reach(found, port));
         }
-        (None, None, None) => found.note(
+        Some(Err(error))
+            if error_code(&error).is_none() && require_reachable(settings.http.as_slice()).is_ok() =>
+        {
+            let cause = error.to_string();
+            found.note(Problem, "service", cause.lines().next().unwrap_or_default());
+        }
+        _ if joined_mounts::runs_node() => ports.iter().for_each(|port| reach(found, port)),
+        _ => {
+            // The manual has `doctor` run before the first start.
+            let has_run = |data: &Path| data.join("identity.toml").exists();
+            let has_run = settings.data.as_deref().is_some_and(has_run);
+            let is_due = has_run || (file == DEFAULT_FILE && systemctl(&["is-enabled", UNIT]).is_ok());
+            let text = "the node is stopped; run `systemctl start quorumfs-node`, and see `journalctl -u quorumfs-node`";
+            found.note(if is_due { Problem } else { Notice }, "service", text);
+        }
+    }
+    for peer in &settings.peers() {
+        let Ok(addresses) = resolved(peer) else { continue };
+        let is_foreign = |authority: &Path| certificate::is_foreign(authority, peer).unwrap_or(false);
+        if let Err(error) = connect(&addresses) {
+            let text = format!("cannot be reached: {error}; if that node is running, check the firewall");
+            found.note(Notice, peer, text);
+        } else if settings.tls_ca.as_deref().is_some_and(is_foreign) {
+            let text = "belongs to another cluster, or this node has missed a `tls rotate`: its CA differs";
+            found.note(Problem, peer, text);
+        } else {
+            found.note(Good, peer, "reachable");
+        }
+    }
+}
+
+/// Runs the checks that need no running node. Returns the node's ports, if it would start.
+fn examine(found: &mut Examination, file: &Path, settings: &Settings) -> Vec<Port> {
+    let mut has_remote_peer = false;
+    for member in settings.nodes() {
+        match resolved(member) {
+            Ok(addresses) => has_remote_peer |= addresses.iter().any(|address| !address.ip().is_loopback()),
+            Err(error) => found.note(Hazard, member, format!("{error}; put it in DNS or in /etc/hosts")),
+        }
+    }
+    if let Some(data) = &settings.data {
+        disk(found, data);
+    }
+    let said = match startup::check(file, settings.data.as_deref()) {
+        Ok(said) => said,
+        Err(error) => {
+            found.note(Problem, "start", format!("the node cannot start: {error:#}"));
+            return Vec::new();
+        }
+    };
+    if said.is_none() {
+        found.note(Notice, "start", "not checked, because quorumfs-node is missing");
+    }
+    tls(found, settings);
+    let parse = |line: &str| match Vec::from_iter(line.split(' '))[..] {
+        [what, address, "listens", "on", listen] => Some((what.into(), address.into(), listen.parse().ok()?)),
+        _ => None,
+    };
+    let ports: Vec<Port> = said.unwrap_or_default().lines().filter_map(parse).collect();
+    for (what, address, listen) in &ports {
+        let is_for_others = if is_loopback(address) {
+            has_remote_peer && what == "gRPC"
+        } else {
+            has_remote_peer || settings.tls_ca.is_some()
+        };
+        // Debian's installer maps the host name to 127.0.1.1 in /etc/hosts.
+        if is_for_others
+            && listen.ip().is_loopback()
+            && resolved(address).is_ok_and(|here| here.contains(listen))
+        {
+            let (key, port) = (what.to_lowercase(), listen.port());
+            let text = format!(
+                "other machines cannot reach {address}, which is {listen} here; set listen-{key} = \"0.0.0.0:{port}\""
+            );
+            found.note(Problem, what, text);
+        }
+    }
+    ports
+}
+
+/// Checks that a service of the running node accepts connections at its advertised address.
+fn reach(found: &mut Examination, (what, address, listen): &Port) {
+    let mut targets = resolved(address).unwrap_or_default();
+    // A name that means loopback here means one of this machine's other addresses elsewhere.
+    for target in &mut targets {
+        if target.ip().is_loopback() && !listen.ip().is_loopback() {
+            target.set_ip(listen.ip());
+        }
+    }
+    let Err(error) = connect(&targets) else {
+        return found.note(Good, what, format!("listens on {listen}"));
+    };
+    // Behind NAT, the address may work only from outside.
+    let is_own = hosts::split(address).and_then(|(host, _)| hosts::is_own(host));
+    let is_outside = matches!(is_own, Ok(false)) && connect(&[*listen]).is_ok();
+    let text =
+        format!("{address} cannot be reached: {error}; the settings say {listen}, and apply after a restart");
+    found.note(if is_outside { Notice } else { Problem }, what, text);
+}
+
+fn tls(found: &mut Examination, settings: &Settings) {
+    let (Some(authority), Some(certificate), Some(key)) =
+        (&settings.tls_ca, &settings.tls_cert, &settings.tls_key)
+    else {
+        return found.note(
             Notice,
             "TLS",
             "not configured, so the node serves only this machine unless `insecure-plaintext` is set; `quorumfs tls` creates certificates",
-        ),
-        _ => found.note(
-            Problem,
-            "TLS",
-            "tls-ca, tls-cert and tls-key must be used together; set all three",
-        ),
+        );
+    };
+    let host = settings.own().and_then(|own| Some(own.rsplit_once(':')?.0));
+    match certificate::check(authority, certificate, key, host) {
+        Ok((verdict, text)) => found.note(verdict, "TLS", text),
+        Err(error) => found.note(Problem, "TLS", format!("{error:#}")),
     }
 }
 
@@ -365,57 +374,15 @@ fn resolved(address: &str) -> std::io::Result<Vec<SocketAddr>> {
     address.to_socket_addrs().map(Iterator::collect)
 }
 
-fn names(found: &mut Examination, settings: &Settings) {
-    let mut elsewhere = false;
-    for member in settings.nodes() {
-        match resolved(member) {
-            Ok(addresses) => elsewhere |= addresses.iter().any(|address| !address.ip().is_loopback()),
-            Err(error) => found.note(
-                Problem,
-                member,
-                format!("{error}; its name must be in DNS or in /etc/hosts"),
-            ),
-        }
-    }
-    let Some(own) = settings.own() else { return };
-    let here = resolved(own).unwrap_or_default();
-    let listened = settings.listen_grpc.iter().flat_map(|address| resolved(address));
-    if listened.flatten().any(|address| address.ip().is_unspecified()) {
-        return;
-    }
-    // Debian's installer maps the host name to 127.0.1.1 in /etc/hosts.
-    if elsewhere && !here.is_empty() && here.iter().all(|address| address.ip().is_loopback()) {
-        let text = format!(
-            "this node's own name resolves to {}, which other machines cannot reach; \
-             give it the machine's address in /etc/hosts",
-            here[0].ip()
-        );
-        found.note(Problem, own, text);
-    }
+/// Succeeds if one of the `addresses` accepts a connection.
+fn connect(addresses: &[SocketAddr]) -> std::io::Result<()> {
+    let unresolved = Err(std::io::Error::other("the name has no address"));
+    addresses.iter().fold(unresolved, |so_far, address| {
+        so_far.or_else(|_| TcpStream::connect_timeout(address, CONNECT_TIMEOUT).map(drop))
+    })
 }
 
-fn port(found: &mut Examination, what: &str, address: &str) {
-    let Err(error) = TcpListener::bind(address) else {
-        return found.note(Good, what, format!("{address} is free"));
-    };
-    let (verdict, text) = match error.kind() {
-        ErrorKind::AddrInUse => (
-            Notice,
-            format!("{address} is in use; is the node already running?"),
-        ),
-        ErrorKind::AddrNotAvailable => (
-            Problem,
-            format!(
-                "{address} is not an address of this machine; check slot, or set listen-{}",
-                what.to_lowercase()
-            ),
-        ),
-        _ => (Problem, format!("{address}: {error}")),
-    };
-    found.note(verdict, what, text);
-}
-
-fn disk(found: &mut Examination, subject: &str, data: &Path) {
+fn disk(found: &mut Examination, data: &Path) {
     // The node creates its data directory, so check the nearest existing ancestor.
     let there = data
         .ancestors()
@@ -424,7 +391,7 @@ fn disk(found: &mut Examination, subject: &str, data: &Path) {
     let filesystem = match statfs(there) {
         Ok(filesystem) => filesystem,
         Err(errno) => {
-            return found.note(Problem, subject, format!("{}: {errno}", there.display()));
+            return found.note(Hazard, "data", format!("{}: {errno}", there.display()));
         }
     };
     let free = filesystem.blocks_available() * filesystem.block_size() as u64;
@@ -439,18 +406,18 @@ fn disk(found: &mut Examination, subject: &str, data: &Path) {
     ];
     let (verdict, text) = if kind == TMPFS_MAGIC {
         (
-            Problem,
+            Hazard,
             format!("{path} is in memory and will not survive a reboot; choose a disk"),
         )
     } else if remote.contains(&kind) {
         (
-            Problem,
+            Hazard,
             format!("{path} is on a network or FUSE filesystem; choose a local disk"),
         )
     } else {
         (if free < FREE_BYTES_MIN { Notice } else { Good }, free_text)
     };
-    found.note(verdict, subject, text);
+    found.note(verdict, "data", text);
 }
 
 fn clock(found: &mut Examination) {
@@ -474,43 +441,10 @@ fn clock(found: &mut Examination) {
 mod tests {
     use super::*;
 
-    fn findings(settings: &str) -> Vec<Finding> {
+    #[test]
+    fn data_in_memory_is_a_hazard() {
         let mut found = Examination::default();
-        node(&mut found, &toml::from_str(settings).expect("settings"));
-        found.0
-    }
-
-    #[test]
-    fn an_address_of_another_machine_and_a_name_without_address_are_problems() {
-        // Both 192.0.2.0/24 (RFC 5737) and `.invalid` (RFC 2606) are reserved, and never assigned.
-        let found = findings(
-            r#"slot = 1
-               members = ["192.0.2.1:3030", "b.invalid:3030"]
-               http = "127.0.0.1:0"
-               data = "/""#,
-        );
-        let problem = |subject: &str| {
-            found
-                .iter()
-                .any(|finding| finding.verdict == Problem && finding.subject == subject)
-        };
-        assert!(
-            problem("gRPC") && problem("b.invalid:3030") && !problem("HTTP"),
-            "{found:?}"
-        );
-    }
-
-    #[test]
-    fn a_missing_address_is_a_problem_in_words() {
-        let found = findings("data = '/dev/shm/quorumfs'");
-        assert!(
-            found
-                .iter()
-                .any(|finding| finding.text.contains("set slot, members and http"))
-        );
-        assert!(
-            found.iter().any(|finding| finding.text.contains("in memory")),
-            "{found:?}"
-        );
+        disk(&mut found, "/dev/shm/quorumfs".as_ref());
+        assert!(found.0[0].verdict == Hazard && found.0[0].text.contains("in memory"));
     }
 }

@@ -149,7 +149,9 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
             witness: wanted.witness,
         };
         system::require_local_root(&connection.config)?;
-
+        if !connection.node.is_empty() {
+            complain!("--node is ignored, because a new node is invited through this machine's own");
+        }
         let _lock = system::lock()?;
         (nodes(&wanted.ca_dir, &[guest], form)?.concat(), "quorumfs join")
     };

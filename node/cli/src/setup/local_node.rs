@@ -40,6 +40,7 @@ const RESERVED: [&str; 10] = [
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which the reason for waiting is shown.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
+const HTTP_PORT: u16 = 8081;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -47,7 +48,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Args)]
 pub struct NodeOptions {
     /// This node's port for the dashboard, this command and the REST API.
-    #[arg(long, value_name = "PORT", default_value_t = 8081, value_parser = value_parser!(u16).range(1024..))]
+    #[arg(long, value_name = "PORT", default_value_t = HTTP_PORT, value_parser = value_parser!(u16).range(1024..))]
     pub http_port: u16,
     /// Also serve S3 on this node, on this port.
     #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1024..))]
@@ -55,6 +56,25 @@ pub struct NodeOptions {
     /// Name of this node's room, rack or site.
     #[arg(long, value_name = "NAME")]
     pub zone: Option<String>,
+}
+
+impl NodeOptions {
+    /// Names the options that are not in the settings, as after a repetition or on a worker.
+    pub fn name_ignored(&self) {
+        let text = system::read(DEFAULT_FILE).unwrap_or_default();
+        let settings: Table = text.parse().unwrap_or_default();
+        let http_port = Some(self.http_port).filter(|port| *port != HTTP_PORT);
+        let [http, s3] = [http_port, self.s3_port].map(|port| Some(format!(":{}", port?)));
+        let zone = self.zone.clone();
+        for (option, wanted) in [("http-port", http), ("s3-port", s3), ("zone", zone)] {
+            let set = settings
+                .get(option.trim_end_matches("-port"))
+                .and_then(toml::Value::as_str);
+            if wanted.is_some_and(|wanted| !set.unwrap_or_default().ends_with(&wanted)) {
+                complain!("--{option} was ignored, because it applies only to a new node");
+            }
+        }
+    }
 }
 
 /// Sends a request that a healthy node responds to immediately.
@@ -252,9 +272,8 @@ impl LocalNode {
 
     /// Checks the machine and starts the node, unless it is running. Returns when it serves requests.
     pub fn start(&self) -> anyhow::Result<()> {
-        if self.service.is_running() {
-            doctor::require_addresses(DEFAULT_FILE.as_ref())?;
-        } else {
+        // A running node that does not respond may be waiting for its address.
+        if !self.service.is_running() || query::<serde_json::Value>(&client()?, "/healthz").is_err() {
             doctor::before_start(DEFAULT_FILE.as_ref())?;
         }
         self.service.start()?;

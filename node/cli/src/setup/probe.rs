@@ -20,7 +20,9 @@ pub fn with_node<'a>(hosts: &[&'a str], grpc_port: u16, http_ports: [u16; 2]) ->
     std::thread::scope(|scope| {
         let probes = Vec::from_iter(hosts.iter().map(|&host| {
             let [first, second] = http_ports.map(|port| scope.spawn(move || serves_http(host, port)));
-            let grpc = scope.spawn(move || serves_grpc(host, grpc_port).unwrap_or(false));
+            // This finds a node with TLS whatever its HTTP port is, which each node chooses for itself.
+            let is_node = |certificate: &[u8]| certificate.windows(ROLE.len()).any(|bytes| bytes == ROLE);
+            let grpc = scope.spawn(move || presents(host, grpc_port, is_node).unwrap_or(false));
             (host, [first, second, grpc])
         }));
         let found = probes.into_iter().filter_map(|(host, probes)| {
@@ -41,8 +43,8 @@ fn serves_http(host: &str, port: u16) -> bool {
         )
 }
 
-/// Finds a node with TLS whatever its HTTP port is, which each node chooses for itself.
-fn serves_grpc(host: &str, port: u16) -> anyhow::Result<bool> {
+/// Whether one of the certificates of this TLS server passes `test`.
+pub fn presents(host: &str, port: u16, test: impl Fn(&[u8]) -> bool) -> anyhow::Result<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
@@ -50,5 +52,5 @@ fn serves_grpc(host: &str, port: u16) -> anyhow::Result<bool> {
         async { unverified::connect(host, tokio::net::TcpStream::connect((host, port)).await?).await };
     let stream = runtime.block_on(async { tokio::time::timeout(TIMEOUT, connect).await })??;
     let mut chain = stream.get_ref().1.peer_certificates().into_iter().flatten();
-    Ok(chain.any(|certificate| certificate.windows(ROLE.len()).any(|bytes| bytes == ROLE)))
+    Ok(chain.any(|certificate| test(certificate)))
 }

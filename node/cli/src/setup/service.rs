@@ -17,7 +17,7 @@ use quorumfs_local::settings::DEFAULT_FILE;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_runtime::Retry;
 
-const UNIT: &str = "quorumfs-node.service";
+pub const UNIT: &str = "quorumfs-node.service";
 /// These two files exist only without systemd.
 const PID_FILE: &str = "/run/quorumfs-node.pid";
 const LOG_FILE: &str = "/var/log/quorumfs-node.log";

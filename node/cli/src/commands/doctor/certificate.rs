@@ -1,20 +1,16 @@
-//! Checks that a node's certificate is usable, and when it expires.
+//! Checks that a node's certificate is usable, when it expires, and whether a peer's has the same CA.
 
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
-use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_runtime::tls::{Certificates, IdentityFiles, TlsFiles, ending};
+use anyhow::ensure;
+use quorumfs_runtime::tls::{Certificates, IdentityFiles, TlsFiles, certificates_in, ending};
 use time::OffsetDateTime;
 use x509_parser::extensions::GeneralName;
-use x509_parser::pem::Pem;
 
 use super::CheckResult;
-use super::CheckResult::{Good, Notice, Problem};
-
-/// The subject alternative name (a URI) that grants the node role.
-const ROLE: &str = "quorumfs:node";
+use super::CheckResult::{Expired, Good, Notice};
+use crate::setup::{hosts, probe};
 
 /// Judges the expiry, and fails if the files are unusable; `host` is the name or address by which others
 /// reach the node.
@@ -32,13 +28,22 @@ pub fn check(
         authority: authority.into(),
         identity,
     })?;
-    check_names(certificate, host)?;
+    let chain = certificates_in(&fs::read_to_string(certificate)?);
+    let file = certificate.display();
+    if let (Some(own), Some(host)) = (chain.first(), host) {
+        ensure!(
+            is_for(own, host)?,
+            "{file}: the certificate is not for {host}, the name by which others reach this node"
+        );
+    }
+    let is_trusted = chain.iter().any(|own| is_signed(&read, own));
+    ensure!(is_trusted, "{file} is not from the CA in {}", authority.display());
     let ends = read.ends_unix_s();
     let left_s = ends - OffsetDateTime::now_utc().unix_timestamp();
     Ok(match ending(ends) {
         Some(ends) => (
-            if left_s > 0 { Notice } else { Problem },
-            format!("{}, or its CA certificate, {ends}", certificate.display()),
+            if left_s > 0 { Notice } else { Expired },
+            format!("{file}, or its CA certificate, {ends}"),
         ),
         None => (
             Good,
@@ -47,21 +52,22 @@ pub fn check(
     })
 }
 
-fn check_names(file: &Path, host: Option<&str>) -> anyhow::Result<()> {
-    let text = fs::read(file).or_cannot("read", file)?;
-    let file = file.display();
-    let (pem, _) =
-        Pem::read(std::io::Cursor::new(&text)).with_context(|| format!("{file} is not in PEM format"))?;
-    let parsed = pem
-        .parse_x509()
-        .with_context(|| format!("{file} is not a certificate"))?;
+/// Whether `address` presents a certificate from another CA than the one in the file `authority`.
+pub fn is_foreign(authority: &Path, address: &str) -> anyhow::Result<bool> {
+    let trusted = Certificates::of_authority(&fs::read_to_string(authority)?)?;
+    let (host, port) = hosts::split(address)?;
+    Ok(!probe::presents(host, port, |shown| is_signed(&trusted, shown))?)
+}
+
+fn is_signed(trusted: &Certificates, certificate: &[u8]) -> bool {
+    let facts = trusted.facts_of(&certificate.into());
+    facts.is_some_and(|facts| facts.issuer.is_some())
+}
+
+fn is_for(certificate: &[u8], host: &str) -> anyhow::Result<bool> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate)?;
     let names = parsed.subject_alternative_name().ok().flatten();
     let names = names.map_or(&[][..], |names| &names.value.general_names);
-    ensure!(
-        names.contains(&GeneralName::URI(ROLE)),
-        "{file}: the certificate lacks the node role; create one with `quorumfs tls node HOST`"
-    );
-    let Some(host) = host else { return Ok(()) };
     let is_host = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => name.eq_ignore_ascii_case(host),
         GeneralName::IPAddress(octets) => match host.trim_matches(['[', ']']).parse() {
@@ -71,9 +77,5 @@ fn check_names(file: &Path, host: Option<&str>) -> anyhow::Result<()> {
         },
         _ => false,
     };
-    ensure!(
-        names.iter().any(is_host),
-        "{file}: the certificate is not for {host}, the name by which others reach this node"
-    );
-    Ok(())
+    Ok(names.iter().any(is_host))
 }
