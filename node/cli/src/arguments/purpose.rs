@@ -6,7 +6,7 @@ use clap::{Arg, ArgMatches, Command};
 /// The commands that read what every node knows. Every list here is separated by commas.
 const READING: &str = "status,top,ls,du,get,history,members,layout,layout wait,quota list,quota get,public,\
     public list,machines,machines list,mounts,mounts list,token list,tls status,tls list,snapshot,snapshot list,\
-    snapshot show,snapshot space,snapshot exclusions,backup,backup list,debug bundle";
+    snapshot show,snapshot space,snapshot exclusions,backup,backup list,debug bundle,webhook,webhook show";
 /// The commands that only read if they are given no more than one of [`SHOWING`].
 const SETTING: &str = "settings,durability,snapshot settings,snapshot schedule,invite,audit";
 const SHOWING: [&str; 2] = ["list", "last"];
