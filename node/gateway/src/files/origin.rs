@@ -15,7 +15,8 @@ use super::error::ErrorCode;
 
 /// Rejects cross-site requests whose method could change state.
 pub async fn reject_cross_site(request: Request, next: Next) -> Response {
-    if is_cross_site(request.method(), request.headers()) {
+    let authority = request.uri().authority().map(|to| to.as_str());
+    if is_cross_site(request.method(), authority, request.headers()) {
         return ErrorCode::CrossSite
             .because("cross-site requests are not allowed with this method")
             .hint("use this node's dashboard, or a client other than a browser")
@@ -24,7 +25,8 @@ pub async fn reject_cross_site(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-pub(crate) fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
+/// `target` is the host and port in the URI, which HTTP/2 sends instead of `Host`.
+pub(crate) fn is_cross_site(method: &Method, target: Option<&str>, headers: &HeaderMap) -> bool {
     if matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) {
         return false;
     }
@@ -38,7 +40,7 @@ pub(crate) fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
     let origin = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
     let authority = origin.as_ref().and_then(Uri::authority).map(|from| from.as_str());
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-    authority.is_none() || authority != host
+    authority.is_none() || authority != host.or(target)
 }
 
 #[cfg(test)]
@@ -50,7 +52,7 @@ mod tests {
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
-        is_cross_site(&method, &headers)
+        is_cross_site(&method, None, &headers)
     }
 
     #[test]

@@ -194,7 +194,7 @@ impl Exchange {
         let chain = match (&identity.secret, head.signature.take()) {
             (Some(secret), Some(signature)) => signature.verify(secret, now_s)?,
             (Some(_), None) => return Err(Code::AccessDenied.because("the request must be signed")),
-            (None, _) if origin::is_cross_site(&self.method, &head.headers) => {
+            (None, _) if origin::is_cross_site(&self.method, Some(&head.host), &head.headers) => {
                 return Err(Code::AccessDenied
                     .because("a cross-site request must be signed with the keys of a token"));
             }
