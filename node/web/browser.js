@@ -27,12 +27,23 @@ function downloadUrl(entries, usage) {
   return `/archive/${folder}?${format}&${entries.map(entry => `only=${entry.url.split('/').slice(names.length).join('/')}`).join('&')}`;
 }
 
+/** Proxies reject URLs that are much longer. */
+const URL_LENGTH_MAX = 4000;
+
+/** A long query goes into the body of a form. Its response gets a new tab, so that an error cannot end this page's uploads. */
+function Download({ url }) {
+  if (url.length <= URL_LENGTH_MAX || !url.includes('&')) return html`<a class="button" href=${url} download="">Download</a>`;
+  // A form of plain text sends NAME=VALUE unchanged, which here adds up to JSON.
+  const [path, query] = url.split('?'), [, name, value] = /^(.*?)=(.*)/.exec(JSON.stringify({ query }));
+  return html`<form method="post" action=${path} enctype="text/plain" target="_blank"><input type="hidden" name=${name} value=${value} /><button>Download</button></form>`;
+}
+
 /** Only the clients know the names of users and groups. */
 const ownerOf = entry => `${entry.uid}:${entry.gid}`;
 
 /** The action buttons for `entries`. `show` opens a dialog. */
 function Actions({ entries, usage, show }) {
-  return html`<a class="button" href=${downloadUrl(entries, usage)} download="">Download</a>
+  return html`<${Download} url=${downloadUrl(entries, usage)} />
     ${entries.length === 1 && (entries[0].isFolder || entries[0].kind === 'file') && html`<button onClick=${() => show(Share, entries)}>Share</button>`}
     ${entries.length === 1 && html`<button onClick=${() => show(Versions, entries)}>Earlier versions</button>`}
     ${permitted.mayWrite && entries.length === 1 && isPast(entries[0]) && html`<button onClick=${() => show(Restore, entries)}>Restore</button>`}

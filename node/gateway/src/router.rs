@@ -61,6 +61,8 @@ fn routes() -> OpenApiRouter<Arc<Service>> {
     // empty path instead of 404.
     let file = routes!(upload::upload, upload::delete).map(|changes| get(download::download).merge(changes));
     let quota = routes!(quota::show, quota::set, quota::remove).layer(limit);
+    let archive = routes!(archive::archive, archive::selection)
+        .layer(DefaultBodyLimit::max(archive::SELECTION_BYTES_MAX));
     OpenApiRouter::new()
         .merge(with_empty_path(file, &["", "/"]))
         .merge(with_empty_path(routes!(quota::end_scope), &["/"]))
@@ -70,7 +72,7 @@ fn routes() -> OpenApiRouter<Arc<Service>> {
         ))
         .merge(with_empty_path(quota, &["", "/"]))
         .merge(with_empty_path(routes!(download::download), &["", "/"]))
-        .merge(with_empty_path(routes!(archive::archive), &["/"]))
+        .merge(with_empty_path(archive, &["/"]))
         .merge(with_empty_path(routes!(status::copies), &["/"]))
         .routes(routes!(list::list))
         .routes(routes!(status::status))

@@ -1,4 +1,4 @@
-//! `GET /archive/{path}`: streams a directory as a tar or ZIP archive, with bounded memory.
+//! `/archive/{path}`: streams a directory as a tar or ZIP archive, with bounded memory.
 //!
 //! Each file is consistent in itself, but the archive is not a point-in-time snapshot. An error aborts the
 //! connection, so that a client cannot mistake a truncated archive for a complete one. FIFOs, sockets and
@@ -24,6 +24,7 @@ use crate::files::budget::{ENTRY_BYTES, Purpose, Reservation};
 use crate::files::content::Content;
 use crate::files::entries::{STREAMED_LISTING_BYTES, StreamedPages};
 use crate::files::error::{ApiError, ErrorCode};
+use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::locate::find_entry;
 use crate::files::names_of;
 use crate::files::omitted::Omitted;
@@ -36,12 +37,25 @@ use crate::files::zip_framing::ZipFraming;
 /// read it.
 const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
 
+/// The size limit of a selection in a body. It fits 500 paths of the greatest length, fully encoded.
+pub(crate) const SELECTION_BYTES_MAX: usize = 6 << 20;
+
+/// The parameters of an archive.
+#[derive(serde::Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Selection {
+    /// The query of `GET`, such as `format=zip&only=a&only=b`.
+    query: String,
+}
+
 /// The parameters of a request.
 #[derive(Default)]
 pub(crate) struct Options {
     /// The entries to include, relative to the directory; empty for all.
     chosen: Vec<FilePath>,
     format: Format,
+    /// The memory of a selection that came in a body.
+    memory: Option<Reservation>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -79,12 +93,53 @@ pub(crate) async fn archive(caller: Caller, uri: Uri) -> Result<Response, ApiErr
     archive_of(caller, names, options, &|_, _| true).await
 }
 
+/// Like `GET`, for a selection that is too long for a URL. It requires only read access.
+#[utoipa::path(
+    post,
+    path = "/archive/{*path}",
+    tag = "files",
+    params(("path" = String, Path, description = "The directory; empty for the root")),
+    request_body = Selection,
+    responses(
+        (status = 200, description = "The archive", content((Vec<u8> = "application/x-tar"), (Vec<u8> = "application/zip"))),
+        (status = 400, description = "A path or a parameter is invalid"),
+        (status = 404, description = "A path does not exist"),
+        (status = 409, description = "A parent component of a path is a symbolic link or a file"),
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn selection(caller: Caller, uri: Uri, body: ReceivedBody) -> Result<Response, ApiError> {
+    let options = options_in_body(&caller, body)?;
+    archive_of(caller, names_of(&uri)?, options, &|_, _| true).await
+}
+
+/// Reserves the memory of the selection in `body`, which may be many times its size, and parses it.
+fn options_in_body(caller: &Caller, body: ReceivedBody) -> Result<Options, ApiError> {
+    let Selection { query } = json_body(body, r#"{"query": "format=zip&only=a&only=b"}"#)?;
+    let names: usize = ["&", "/", "%2F", "%2f"]
+        .iter()
+        .map(|separator| query.matches(separator).count())
+        .sum();
+    let memory = caller
+        .service
+        .memory
+        .empty(Purpose::Transfer, Some(&caller.progress));
+    memory.grow_to(STREAMED_LISTING_BYTES + 2 * query.len() + names * ENTRY_BYTES)?;
+    let mut options = options_in(&query)?;
+    options.memory = Some(memory);
+    Ok(options)
+}
+
 /// Serves the `chosen` entries of the directory `names`, or all of them. Below them, only
 /// the entries that are `wanted` are included.
 pub(crate) async fn archive_of(
     caller: Caller,
     names: Vec<Name>,
-    Options { chosen, format }: Options,
+    Options {
+        chosen,
+        format,
+        memory,
+    }: Options,
     wanted: Wanted<'static>,
 ) -> Result<Response, ApiError> {
     let access = caller.access().await?;
@@ -119,7 +174,10 @@ pub(crate) async fn archive_of(
     let excluded = Omitted::in_source(&access, directory).await?.headers(directory);
     // The walk holds no page while it waits for the client, so its own entries take that room.
     let bytes = STREAMED_LISTING_BYTES + tops.len() * ENTRY_BYTES;
-    let memory = Arc::new(access.reserve(Purpose::Transfer, bytes).await?);
+    let memory = Arc::new(match memory {
+        Some(memory) => memory,
+        None => access.reserve(Purpose::Transfer, bytes).await?,
+    });
     let (content_type, extension) = match format {
         Format::Tar => ("application/x-tar", "tar"),
         Format::Zip => ("application/zip", "zip"),
@@ -176,7 +234,11 @@ fn options_in(query: &str) -> Result<Options, ApiError> {
         }
     }
     let chosen = chosen.into_values().collect();
-    Ok(Options { chosen, format })
+    Ok(Options {
+        chosen,
+        format,
+        memory: None,
+    })
 }
 
 /// Streams one entry, or nothing if it has been removed since it was listed.
