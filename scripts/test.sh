@@ -125,9 +125,14 @@ install_tools() {
   install_missing tar:tar bsdtar:libarchive-tools cmp:diffutils setpriv:util-linux chronyd:chrony faketime:faketime litmus:litmus ip:iproute2 \
     mount.davfs:davfs2 rclone:rclone fusermount3:fuse3 cadaver:cadaver gio:libglib2.0-bin dbus-run-session:dbus-daemon \
     /usr/libexec/gvfsd-dav:gvfs-backends restic:restic borg:borgbackup podman:podman crun:crun busybox:busybox-static \
-    chromium:chromium chromedriver:chromium-driver sqlite3:sqlite3 redis-cli:redis-tools fio:fio qemu-img:qemu-utils
+    chromium:chromium chromedriver:chromium-driver certutil:libnss3-tools sqlite3:sqlite3 redis-cli:redis-tools fio:fio qemu-img:qemu-utils
   install_missing /lib/systemd/systemd:systemd dnsmasq:dnsmasq-base adduser:adduser \
     ntfs-3g:ntfs-3g sshfs:sshfs /usr/lib/openssh/sftp-server:openssh-sftp-server
+  if ! command -v nginx >/dev/null; then
+    install_missing nginx:nginx
+    # The package starts a web server, but the tests run their own.
+    systemctl disable --now nginx >/dev/null 2>&1 || true
+  fi
   # Other packages create this file's directory too.
   [ -e /usr/share/debhelper/autoscripts/postinst-systemd-enable ] || ! command -v apt-get >/dev/null ||
     step "installing libdebhelper-perl" apt_install libdebhelper-perl

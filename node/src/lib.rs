@@ -43,7 +43,8 @@
 //!   seven days.
 //! - `applied-effects`: passes the effects of applied commands to recovery and the sweep.
 //! - `audit-schedule`, `audit-comparing`: start audits and compare the digests.
-//! - `certificates`: reloads changed TLS files; also runs in mounts.
+//! - `certificates`: reloads changed TLS files; also runs in mounts. `http-certificate` reloads the second
+//!   certificate.
 //! - `client-streams`: has the open streams check their mount tokens, and send changes of the cluster.
 //! - `clock`†: queries NTP servers.
 //! - `consensus-barrier`: confirms leadership for reads.

@@ -49,6 +49,7 @@ use quorumfs_node_cluster::membership::bootstrap::find_membership;
 use quorumfs_node_cluster::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
 use quorumfs_node_cluster::membership::rejoin::{OwnHistory, RejoinRequest, StateDiscarded};
 use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_gateway::connections::{PublicCertificate, Tls};
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_leader::leases::Leases;
 use quorumfs_runtime::Tasks;
@@ -100,6 +101,11 @@ async fn serve_with(
     // Check the TLS files before upgrading the data directory, because the previous version cannot use it
     // afterwards.
     let tls = read_tls(&config)?;
+    let public = config
+        .http_tls
+        .as_ref()
+        .map(PublicCertificate::read)
+        .transpose()?;
     let directory = open_directory(&config).await?;
     quorumfs_flow::RESOLVER.store_at(&config.data.join(ADDRESS_FILE));
     if config.has_machine {
@@ -120,6 +126,9 @@ async fn serve_with(
     if let Some(tls) = &tls {
         tls.follow_files(&tasks);
     }
+    if let Some(public) = &public {
+        public.follow_files(&tasks);
+    }
     let transport = Arc::new(Transport::new(tls.clone()));
     let node = Arc::new(Node::new(own, &config, directory, tasks));
     reporting::start(&node, Duration::from_secs(config.metrics_summary_s));
@@ -132,7 +141,7 @@ async fn serve_with(
     let grpc_server = quorumfs_runtime::spawn(grpc_server);
     let mut http_server = quorumfs_runtime::spawn(serve_http(
         config.clone(),
-        tls,
+        tls.map(|tls| Tls::new(tls, public)),
         node.clone(),
         (http, s3),
         closing.clone(),

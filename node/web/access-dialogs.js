@@ -18,6 +18,8 @@ const SCOPES = { read: 'Read files', write: 'Read and change files', admin: 'Adm
 const textIn = (/** @type {FormData} */ form, /** @type {string} */ name) => String(form.get(name) ?? '').trim();
 const numberIn = (/** @type {FormData} */ form, /** @type {string} */ name) => textIn(form, name) ? Number(form.get(name)) : null;
 
+const selectAll = (/** @type {{ target: HTMLInputElement }} */ event) => event.target.select();
+
 /** @param {string} text */
 function parseSize(text) {
   if (!text) return null;
@@ -83,8 +85,9 @@ const tokenIn = (/** @type {FormData} */ form, /** @type {boolean} */ mount) => 
 export function NewToken(callbacks) {
   const [mount, setMount] = useState(false);
   const create = async (/** @type {FormData} */ form) => {
-    const { token, warning } = await post('/tokens', tokenIn(form, mount));
-    return { value: token, warning, advice: mount && html`Paste it into <code>quorumfs join DIRECTORY</code>.` };
+    const { token, login_url: link, warning } = await post('/tokens', tokenIn(form, mount));
+    return { value: token, warning, advice: mount ? html`Paste it into <code>quorumfs join DIRECTORY</code>.`
+      : html`To let a colleague log in, send this link instead: <input aria-label="Login link" readonly value=${link} onFocus=${selectAll} />` };
   };
   return html`<${Issue} title="New token" label="Token" create=${create} ...${callbacks}><${TokenFields} mount=${mount} scope="read" />
     <${Checkbox} label="For mounting, instead of HTTP and S3" checked=${mount} onChange=${() => setMount(!mount)} /></${Issue}>`;

@@ -5,7 +5,7 @@ import { html, useEffect, useRef, useState } from './preact.js';
 import { Dialog, FormDialog } from './widgets.js';
 import { post, time } from './node.js';
 
-/** @typedef {{ path: string, expires: string, token_id: string? }} NewShare */
+/** @typedef {{ url: string, expires: string, token_id: string? }} NewShare */
 
 const DAY_S = 86_400;
 const DEFAULT_S = 7 * DAY_S;
@@ -37,8 +37,7 @@ export function Secret({ title, label, value, children, onClose }) {
 
 /** @param {{ title: string, share: NewShare, onClose: () => void }} props */
 function Created({ title, share, onClose }) {
-  // Behind a proxy, the address in the browser works where the node's own address does not.
-  return html`<${Secret} title=${title} label="Link" value=${location.origin + share.path} onClose=${onClose}>
+  return html`<${Secret} title=${title} label="Link" value=${share.url} onClose=${onClose}>
     <p>The link works until ${time(share.expires)}.</p>
     ${share.token_id && html`<p class="soft">An administrator can end it earlier by revoking the token <code>${share.token_id}</code>.</p>`}</${Secret}>`;
 }

@@ -30,14 +30,33 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser with a 1200 by 900 window. Returns `None` if Chromium is missing and not required.
+    /// Starts a browser with a 1200 by 900 window, which downloads into the sandbox's `downloads`. Returns
+    /// `None` if Chromium is missing and not required.
     pub fn start(sandbox: &Sandbox) -> Option<Browser> {
+        // Each test cluster has a CA of its own.
+        Browser::with_option(sandbox, "--ignore-certificate-errors")
+    }
+
+    /// Starts a browser that verifies certificates, trusts the CA in the file `authority`, and finds
+    /// `files.example.org` on this machine.
+    pub fn trusting(sandbox: &Sandbox, authority: &Path) -> Option<Browser> {
+        let store = sandbox.make_directory(".pki/nssdb");
+        let certutil = format!("'{}' -d 'sql:{}'", tool("certutil")?.display(), store.display());
+        crate::shell(&format!(
+            "{certutil} -N --empty-password; {certutil} -A -t C,, -n public -i '{}'",
+            authority.display()
+        ));
+        Browser::with_option(sandbox, "--host-resolver-rules=MAP files.example.org 127.0.0.1")
+    }
+
+    fn with_option(sandbox: &Sandbox, option: &str) -> Option<Browser> {
         let (chromium, chromedriver) = (tool("chromium")?, tool("chromedriver")?);
         let address = sandbox.address();
         let (_, port) = address.rsplit_once(':').expect("an address has a port");
         let mut command = Command::new(chromedriver);
         command
             .arg(format!("--port={port}"))
+            .env("HOME", sandbox.folder())
             .env("TMPDIR", sandbox.folder());
         let process = ManagedProcess::start("chromedriver", command, &sandbox.log_path("chromedriver"));
         let driver = Http::new(&address);
@@ -51,8 +70,8 @@ impl Browser {
             "--no-sandbox",
             "--disable-gpu",
             "--disable-quic",
-            // Each test cluster has a CA of its own.
-            "--ignore-certificate-errors",
+            option,
+            "--no-proxy-server",
             "--no-first-run",
             "--disable-background-networking",
             "--disable-component-update",
@@ -60,7 +79,8 @@ impl Browser {
             "--window-size=1200,900",
             &format!("--user-data-dir={}", profile.display()),
         ];
-        let options = json!({"binary": chromium, "args": arguments});
+        let preferences = json!({"download.default_directory": sandbox.make_directory("downloads")});
+        let options = json!({"binary": chromium, "args": arguments, "prefs": preferences});
         let wanted = json!({"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}});
         let made = send(
             &driver,
@@ -91,6 +111,24 @@ impl Browser {
     #[track_caller]
     pub fn open(&self, url: &str) {
         self.command("url", &json!({"url": url}));
+    }
+
+    /// Returns the addresses in the history of the tab.
+    pub fn history(&self) -> String {
+        let history = self.chromium("Page.getNavigationHistory", &json!({}));
+        let entries = history["entries"].as_array().expect("a list").iter();
+        entries.map(|entry| entry["url"].to_string()).collect()
+    }
+
+    /// Opens the list of visited pages, and returns its addresses once they include `expected`.
+    pub fn visited(&self, expected: &str) -> String {
+        const LINKS: &str = "const links = root => [...root.querySelectorAll('*')].flatMap(
+            element => element.shadowRoot ? links(element.shadowRoot) : element.href ?? []);
+            return links(document)";
+        self.open("chrome://history");
+        wait_until("the visit is listed", PATIENCE, || {
+            Some(self.script(LINKS).to_string()).filter(|links| links.contains(expected))
+        })
     }
 
     /// Shows pages as on a phone of 390 by 844 pixels.

@@ -139,6 +139,16 @@ pub struct Settings {
     /// PEM file of this node's private key
     #[arg(long, env = "QUORUMFS_TLS_KEY", value_name = "FILE")]
     tls_key: Option<PathBuf>,
+    /// PEM file of a second certificate and its chain, from a CA that browsers trust. Clients that ask for
+    /// one of its names get it
+    #[arg(long, env = "QUORUMFS_HTTP_CERT", value_name = "FILE")]
+    http_cert: Option<PathBuf>,
+    /// PEM file of the private key of --http-cert
+    #[arg(long, env = "QUORUMFS_HTTP_KEY", value_name = "FILE")]
+    http_key: Option<PathBuf>,
+    /// The URL with which share links and login links begin, such as `https://files.example.org`
+    #[arg(long, env = "QUORUMFS_PUBLIC_URL", value_name = "URL")]
+    public_url: Option<String>,
     /// Allow listening on non-loopback addresses without TLS; anyone who can reach the ports can read and
     /// modify every file
     #[arg(long, env = "QUORUMFS_INSECURE_PLAINTEXT", num_args = 0..=1, default_missing_value = "true")]
@@ -295,6 +305,10 @@ pub struct Config {
     pub s3: Option<S3Config>,
     /// Files for mutual TLS on gRPC.
     pub tls: Option<TlsFiles>,
+    /// The second certificate of HTTP and S3, with the cluster's CA.
+    pub http_tls: Option<TlsFiles>,
+    /// The scheme, host and port at which browsers reach this node.
+    pub public_url: Option<String>,
     /// Whether HTTP and S3 require no tokens.
     pub open: bool,
     /// Whether the node reports its machine. No setting changes this, but a simulated node has none.
@@ -370,7 +384,7 @@ each_setting!(
     insecure_plaintext open log request_timeout_ms scrub_mib_per_s scrub_interval_s sweep_interval_s
     audit_interval_s recovery_mib_per_s ntp ntp_interval_ms probe_interval_ms election_ms secret_file
     metrics_summary_s usual_schedule leader_priority data_through_leader zone weight witness layout
-    s3 listen_s3 s3_domain webhook
+    s3 listen_s3 s3_domain webhook http_cert http_key public_url
 );
 
 impl Settings {
@@ -439,6 +453,17 @@ impl Settings {
                     "tls-ca",
                     "--tls-ca, --tls-cert and --tls-key go together; give all three",
                 ));
+            }
+        };
+        let http_tls = match (&tls, self.http_cert, self.http_key) {
+            (Some(tls), Some(certificate), Some(key)) => Some(TlsFiles {
+                authority: tls.authority.clone(),
+                identity: Some(IdentityFiles { certificate, key }),
+            }),
+            (_, None, None) => None,
+            _ => {
+                let reason = "--http-cert and --http-key go together, and need --tls-cert as well";
+                return Err(invalid("http-cert", reason));
             }
         };
         let plaintext_allowed = self.insecure_plaintext.unwrap_or(false);
@@ -518,6 +543,8 @@ impl Settings {
             listener_names,
             s3,
             tls,
+            http_tls,
+            public_url: self.public_url.as_deref().map(public_url).transpose()?,
             open,
             has_machine: false,
             log,
@@ -618,6 +645,19 @@ fn check_address(field: &'static str, address: &str) -> Result<(), ConfigError> 
     }
     let reason = format!("{address:?} is not HOST:PORT, as in 127.0.0.1:3030");
     Err(invalid(field, reason))
+}
+
+/// Returns the URL in `text` without a final slash. The pages work only at the root of a host.
+fn public_url(text: &str) -> Result<String, ConfigError> {
+    if let Ok(url) = reqwest::Url::parse(text)
+        && matches!(url.scheme(), "http" | "https")
+        && let origin = url.origin().ascii_serialization()
+        && url.as_str() == format!("{origin}/")
+    {
+        return Ok(origin);
+    }
+    let reason = format!("{text:?} is not a URL without a path, as in https://files.example.org");
+    Err(invalid("public-url", reason))
 }
 
 /// Returns the servers as `HOST:PORT`, or an empty list if the setting is `none`.

@@ -173,20 +173,20 @@ pub async fn serve_grpc(
 /// Serves HTTP and S3 until `stopping` is true, then rejects requests until `stopped` is true.
 pub async fn serve_http(
     config: Config,
-    tls: Option<Arc<Certificates>>,
+    tls: Option<Tls>,
     node: Arc<Node>,
     (port, s3_port): (Port, Option<Port>),
     client: watch::Receiver<ClientHandle>,
     stopping: watch::Receiver<bool>,
     stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
-    let tls = tls.map(Tls::new);
     let limits = Limits::within(port.connections_max);
     let (for_status, for_level, for_purge) = (node.clone(), node.clone(), node.clone());
     let (for_backups, for_restores) = (node.clone(), node.clone());
     let scheme = if tls.is_some() { "https" } else { "http" };
     let urls = admin::Urls {
         http: format!("{scheme}://{}", config.http),
+        public: config.public_url.clone(),
         s3: config.s3.as_ref().map(|s3| format!("{scheme}://{}", s3.address)),
     };
     let s3_url = urls.s3.clone();
@@ -237,6 +237,8 @@ pub async fn serve_http(
                 receive_buffer: ReceiveBuffer::Sustained,
                 ..Limits::within(port.connections_max)
             };
+            // The settings that `quorumfs token s3` prints for this address name the cluster's CA.
+            let tls = tls.map(|tls| tls.private_at(&s3.address));
             let router = gateway.s3(S3Options {
                 credentials: authorizer,
                 scheme,

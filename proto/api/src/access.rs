@@ -126,6 +126,9 @@ pub struct NewToken {
     /// The secret token; for a mount token, the mount string, which includes addresses and the CA. It cannot
     /// be retrieved again.
     pub token: String,
+    /// A link that logs a browser in. It contains the token, and is absent for a mount token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub login_url: Option<String>,
     /// Present if the directory does not exist yet or shares files through hard links, or if the cluster also
     /// admits clients without the mount token.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -239,7 +242,7 @@ pub struct ShareRequest {
 /// A new share link.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct NewShare {
-    /// The link, with this node's address.
+    /// The link. It begins with the node's `public-url`, the request's `Origin` or the node's address.
     pub url: String,
     /// The link without a scheme and address. It works on every node.
     pub path: String,

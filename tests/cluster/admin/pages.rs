@@ -21,10 +21,10 @@ fn the_dashboard_tells_in_a_sentence_how_the_cluster_is() {
     let url = |slot: usize| format!("http://{}/", cluster.http(slot).address());
 
     browser.open(&url(2));
-    browser.wait_text("This node requires a token");
+    browser.wait_text("Paste the login link or token");
     browser.fill("token", "qfs_0_wrong");
     browser.click("Log in");
-    browser.wait_text("The supplied credential is not a token");
+    browser.wait_text("incomplete or no longer valid");
     let token = fs::read_to_string(cluster.data_directory(2).join("admin-token")).expect("read the token");
     browser.fill("token", token.trim());
     browser.click("Log in");
@@ -230,6 +230,17 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
         get(path).expect(&[403]);
     }
     get("/archive/home/anna%20b?only=..%2F..").expect(&[400]);
+    let bearer = format!("Bearer {token}");
+    for (path, query, status) in [
+        ("/archive/home/anna%20b", "format=zip", 200),
+        ("/archive/home/anna%20b", "only=..%2F..", 400),
+        ("/archive/home", "only=anna%20b", 403),
+    ] {
+        let anna = http.clone().without_token();
+        let body = format!(r#"{{"query": "{query}"}}"#);
+        anna.post_with(path, &[("Authorization", &bearer)], body)
+            .expect(&[status]);
+    }
 
     let local = sandbox.make_directory("trip");
     shell(&format!(
@@ -501,6 +512,9 @@ fn access_is_managed_in_a_browser() {
     browser.wait_text("An owner is not a login.");
     browser.click("Create");
     browser.wait_text("Copy it now");
+    let link = browser.script("return document.querySelector('[aria-label=\"Login link\"]').value");
+    let start = format!("https://{}/browse/#token=qfs_", http.address());
+    assert!(link.as_str().expect("a link").starts_with(&start), "{link}");
     browser.click("Close");
     browser.wait_text("API, read / as 7:8");
     browser.wait_text("its directory is its only boundary");

@@ -21,6 +21,7 @@ const HTTP: &str = "node/docs/http.md";
 const INSTALL: &str = "node/docs/install.md";
 const MOUNTING: &str = "node/docs/mounting.md";
 const NAS: &str = "node/docs/nas.md";
+const NETWORK: &str = "node/docs/network.md";
 const OPERATIONS: &str = "node/docs/operations.md";
 const REFERENCE: &str = "node/docs/reference.md";
 const S3: &str = "node/docs/s3.md";
@@ -110,13 +111,21 @@ pub fn nas_recipe() -> String {
         ("move_in", block(NAS, "rsync -aHAXS").replace("root@nas:/", "")),
         ("make_team_folder", block(NAS, "chgrp office")),
         ("set_password", block(NAS, "smbpasswd -a").replace("-a", "-s -a")),
-        ("create_token", block(NAS, "--directory office")),
+        (
+            "create_token",
+            block(NAS, "--directory office").replace(" --link", ""),
+        ),
     ])
 }
 
 /// Returns the section of `smb.conf` in the recipe for a NAS.
 pub fn samba_share() -> String {
     blocks(NAS, "ini").concat()
+}
+
+/// Returns the `server` block of the recipe for nginx.
+pub fn proxy_recipe() -> String {
+    blocks(NETWORK, "nginx").concat()
 }
 
 fn shell_functions<const N: usize>(steps: [(&str, String); N]) -> String {

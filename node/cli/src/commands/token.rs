@@ -10,7 +10,7 @@ use quorumfs_api_client::tokens::create;
 use quorumfs_api_client::{Node, decode, encoded, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{print, say, table};
+use quorumfs_local::output::{complain, print, say, table};
 
 use crate::credentials::{self, access, owner_suffix};
 
@@ -28,6 +28,9 @@ pub enum TokenAction {
         #[arg(long, value_enum, value_name = "FORMAT", num_args = 0..=1, require_equals = true)]
         #[arg(default_missing_value = "env", conflicts_with = "mount")]
         s3: Option<S3Format>,
+        /// Print a link that logs a browser in. It contains the token, so keep it as secret.
+        #[arg(long, conflicts_with_all = ["mount", "s3"])]
+        link: bool,
         /// Permissions to grant. The default is read, or write with --mount or --s3.
         #[arg(long, value_enum)]
         scope: Option<ScopeArg>,
@@ -121,6 +124,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             days,
             mount,
             s3,
+            link,
             owner,
         } => {
             let scope = match scope {
@@ -147,7 +151,11 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                     .context("the response has no S3 keys")?;
                 s3_keys::print(node, &keys, *format)?
             } else {
-                say!("{}", decode::<NewToken>(&made)?.token)
+                let NewToken { token, login_url, .. } = decode(&made)?;
+                if *link && login_url.is_none() {
+                    complain!("the node is too old for login links; paste this token into its login dialog");
+                }
+                say!("{}", login_url.filter(|_| *link).unwrap_or(token))
             }
         }
         TokenAction::Forget {

@@ -235,3 +235,27 @@ fn the_s3_port_is_optional_and_protected_like_the_http_port() {
         assert!(error.contains(words), "{flags}: {error}");
     }
 }
+
+#[test]
+fn settings_for_browsers_are_checked() {
+    let with = |flags: &str| resolve(&[&GOOD[..], &Vec::from_iter(flags.split(' '))[..]].concat());
+    let config = with("--public-url https://Files.example.org:443/").unwrap();
+    assert_eq!(config.public_url.unwrap(), "https://files.example.org");
+    for url in [
+        "files.example.org",
+        "a:8081",
+        "ftp://a",
+        "https://a/files",
+        "https://me@a",
+        "https://a#b",
+    ] {
+        let error = with(&format!("--public-url {url}")).unwrap_err();
+        assert!(error.contains("not a URL without a path"), "{url}: {error}");
+    }
+    for flags in [
+        "--http-cert d --http-key e",
+        "--tls-ca a --tls-cert b --tls-key c --http-key e",
+    ] {
+        assert!(with(flags).unwrap_err().contains("go together"), "{flags}");
+    }
+}

@@ -12,6 +12,7 @@
 mod activity;
 mod isolated;
 mod progress;
+mod public_certificate;
 mod request_body;
 mod slots;
 mod socket_buffers;
@@ -22,10 +23,11 @@ mod tls;
 pub use activity::{Activity, ClientAddress};
 pub use isolated::serve_isolated;
 pub use progress::{ClientProgress, ClientTimeouts, monitored_body};
+pub use public_certificate::PublicCertificate;
 pub use request_body::BodyTimeout;
 pub(crate) use request_body::lingering;
 pub use socket_buffers::ReceiveBuffer;
-pub use tls::Tls;
+pub use tls::{Tls, is_navigation};
 
 use std::convert::Infallible;
 use std::io::Write as _;
@@ -52,6 +54,7 @@ use tower::Service as _;
 
 use activity::{Metered, RequestGuard};
 use slots::{ConnectionSlot, ConnectionSlots};
+use tls::{Accepted, require_https};
 
 /// The default maximum number of connections of a port.
 const CONNECTIONS_MAX: usize = 2048;
@@ -191,11 +194,15 @@ async fn serve_connection(stream: TcpStream, tls: Option<Tls>, slot: ConnectionS
         () = slot.activity.evicted.cancelled() => return,
     };
     match accepted {
-        Ok(Ok(Some((stream, identity)))) => serve_stream(stream, identity, slot, served).await,
+        Ok(Ok(Accepted::Encrypted(stream, identity))) => serve_stream(stream, identity, slot, served).await,
+        Ok(Ok(Accepted::Plain(stream))) => {
+            let router = Router::new().fallback(require_https);
+            serve_stream(stream, Extensions::new(), slot, ServerState { router, ..served }).await;
+        }
         // For example, a browser does not trust the CA. The browser tells its user why, so the debug level is
         // enough.
         Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
-        Ok(Ok(None)) | Err(_) => {}
+        Err(_) => {}
     }
 }
 

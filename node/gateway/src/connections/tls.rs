@@ -1,60 +1,101 @@
-//! Terminates TLS with the node's certificate. Client certificates are optional, and the caller decides what
-//! they authorize.
+//! Terminates TLS with one of the node's certificates. Client certificates are optional, and the caller
+//! decides what they authorize.
 
 use std::io;
 use std::sync::Arc;
 
-use axum::http::Extensions;
+use axum::http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST};
+use axum::http::uri::Authority;
+use axum::http::{Extensions, HeaderMap, Method, StatusCode, Uri};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use quorumfs_runtime::tls::{Certificates, Port};
-use tokio::io::AsyncWriteExt as _;
+use rustls::server::Acceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::activity::Metered;
+use super::public_certificate::PublicCertificate;
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
 
-/// The response to a client that sends plain HTTP.
-const NOT_HTTP: &[u8] =
-    b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: application/json\r\n\
-    content-length: 89\r\n\r\n\
-    {\"code\":\"https_required\",\"message\":\"this port speaks HTTPS\",\"hint\":\"begin with https://\"}";
+const HTTPS_REQUIRED: &str =
+    r#"{"code":"https_required","message":"this port speaks HTTPS","hint":"begin with https://"}"#;
 
 /// Accepts TLS connections.
 #[derive(Clone)]
 pub struct Tls {
     certificates: Arc<Certificates>,
+    public: Option<PublicCertificate>,
+    /// A host name for which all clients get the cluster's certificate.
+    private_host: Option<String>,
+}
+
+/// A new connection.
+pub(super) enum Accepted {
+    /// The stream after the handshake, and the extensions for the client's requests.
+    Encrypted(Box<TlsStream<Metered>>, Extensions),
+    /// The client has sent something else than a handshake.
+    Plain(Metered),
 }
 
 impl Tls {
     /// Creates an acceptor. The requests of a client with a certificate have an `Arc<ClientCertificate>` as
     /// an extension.
-    pub fn new(certificates: Arc<Certificates>) -> Tls {
-        Tls { certificates }
+    pub fn new(certificates: Arc<Certificates>, public: Option<PublicCertificate>) -> Tls {
+        Tls {
+            certificates,
+            public,
+            private_host: None,
+        }
     }
 
-    /// Performs the handshake, and returns the stream and the extensions for the client's requests.
-    ///
-    /// Returns `None` if the client does not start a handshake. A client that sends anything else gets an
-    /// HTTP error.
-    pub(super) async fn accept(
-        &self,
-        mut stream: Metered,
-    ) -> io::Result<Option<(TlsStream<Metered>, Extensions)>> {
+    /// Shows the cluster's certificate to every client that asks for the host of `address`.
+    pub fn private_at(mut self, address: &str) -> Tls {
+        self.private_host = address.rsplit_once(':').map(|(host, _)| host.to_lowercase());
+        self
+    }
+
+    /// Performs the handshake, if the client starts one.
+    pub(super) async fn accept(&self, stream: Metered) -> io::Result<Accepted> {
         let mut first = [0];
-        let Ok(peeked_bytes) = stream.peek(&mut first).await else {
-            return Ok(None);
-        };
-        if peeked_bytes == 1 && first[0] != HANDSHAKE {
-            // Best effort: the connection is closed in any case.
-            let _ = stream.write_all(NOT_HTTP).await;
-            return Ok(None);
+        if stream.peek(&mut first).await? == 0 || first[0] != HANDSHAKE {
+            return Ok(Accepted::Plain(stream));
         }
-        let stream = self.certificates.acceptor(Port::Http).accept(stream).await?;
+        let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let cluster = self.certificates.acceptor(Port::Http).config().clone();
+        let is_private = start.client_hello().server_name() == self.private_host.as_deref();
+        let public = self.public.as_ref().filter(|_| !is_private);
+        let public = public.and_then(|public| public.config_for(|| start.client_hello(), &cluster));
+        let stream = start.into_stream(public.map_or(cluster, Arc::new)).await?;
         let mut identity = Extensions::new();
         if let Some(shown) = self.certificates.of_client(stream.get_ref().1) {
             identity.insert(Arc::new(shown));
         }
-        Ok(Some((stream, identity)))
+        Ok(Accepted::Encrypted(Box::new(stream), identity))
     }
+}
+
+/// Whether a browser has sent the request in order to display the response.
+pub fn is_navigation(headers: &HeaderMap) -> bool {
+    let types = headers.get(ACCEPT);
+    types.is_some_and(|types| types.as_bytes().starts_with(b"text/html"))
+}
+
+/// Responds to plain HTTP. Only a browser is redirected: a script would keep working, and keep sending its
+/// token unencrypted.
+pub(super) async fn require_https(method: Method, uri: Uri, headers: HeaderMap) -> Response {
+    let host = headers.get(HOST).map(|host| Authority::try_from(host.as_bytes()));
+    let response = match (host, uri.path_and_query()) {
+        (Some(Ok(host)), Some(path)) if method == Method::GET && is_navigation(&headers) => {
+            Redirect::temporary(&format!("https://{host}{path}")).into_response()
+        }
+        _ => (
+            StatusCode::BAD_REQUEST,
+            [(CONTENT_TYPE, "application/json")],
+            HTTPS_REQUIRED,
+        )
+            .into_response(),
+    };
+    ([(CONNECTION, "close")], response).into_response()
 }

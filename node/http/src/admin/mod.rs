@@ -29,6 +29,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
+use axum::http::header::{HeaderMap, ORIGIN};
 use tower_http::timeout::RequestBodyTimeoutLayer;
 
 use super::parts;
@@ -56,8 +57,20 @@ type RequestBody = Result<axum::body::Bytes, axum::extract::rejection::BytesReje
 pub struct Urls {
     /// The HTTP service.
     pub http: String,
+    /// The setting `public-url`.
+    pub public: Option<String>,
     /// The S3 service, if it is enabled.
     pub s3: Option<String>,
+}
+
+impl Urls {
+    /// Returns the beginning of the links for people that a request with these headers creates. Behind a
+    /// proxy, the address in the browser works where the node's own does not.
+    fn for_links<'a>(&'a self, headers: &'a HeaderMap) -> &'a str {
+        let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
+        let origin = origin.filter(|origin| origin.starts_with("http"));
+        self.public.as_deref().or(origin).unwrap_or(&self.http)
+    }
 }
 
 /// Returns the routes for `node`; `secret` authenticates the internal endpoints.

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use super::leader::key_and_view;
 use axum::extract::{Request, State};
-use axum::http::header::ACCEPT;
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json, Router};
 use quorumfs_api::access::{NewShare, ShareRequest};
@@ -17,6 +17,7 @@ use quorumfs_api::errors;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::connections::is_navigation;
 use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
@@ -73,7 +74,7 @@ async fn create(
     Extension(urls): Extension<Urls>,
     caller: Option<Extension<Caller>>,
     home: Option<Extension<PermittedDirectory>>,
-    uri: Uri,
+    Parts { uri, headers, .. }: Parts,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewShare>), ApiError> {
     let request: ShareRequest = json_body_or_none(body, r#"{"seconds": 3600}"#)?;
@@ -105,7 +106,7 @@ async fn create(
     };
     let path = format!("{PREFIX}{}", share.link(&share_signature(&key, &share, &digest)));
     let created = NewShare {
-        url: format!("{}{path}", urls.http),
+        url: format!("{}{path}", urls.for_links(&headers)),
         path,
         expires: rfc3339(expires),
         token_id: (id != NOBODY).then(|| format!("{:016x}", id.0)),
@@ -164,10 +165,7 @@ pub(super) async fn download(
     State((authorizer, gateway)): State<(Arc<Authorizer>, Gateway)>,
     request: Request,
 ) -> Response {
-    let is_browser = request
-        .headers()
-        .get(ACCEPT)
-        .is_some_and(|types| types.as_bytes().starts_with(b"text/html"));
+    let is_browser = is_navigation(request.headers());
     let parsed = request.uri().path().strip_prefix(PREFIX).and_then(Share::parse);
     let served = async move {
         let (share, signature) = parsed.ok_or_else(invalid_link)?;

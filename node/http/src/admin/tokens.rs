@@ -221,12 +221,16 @@ async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
     creator: Creator,
+    headers: HeaderMap,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewToken>), ApiError> {
     let request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
     let text = TokenText::random();
     let id = text.id;
+    // A browser does not send the fragment, so no proxy can log it.
+    let login_url = (!request.mount).then(|| format!("{}/browse/#token={text}", urls.for_links(&headers)));
     let mut created = create_token(&node, urls, text, request).await?;
+    created.login_url = login_url;
     creator.record(&node, id).await?;
     created.view.created_by = creators(&creator.0);
     Ok((StatusCode::CREATED, Json(created)))
@@ -302,6 +306,7 @@ pub(super) async fn create_token(
     let view = token_view(text.id, &token, owner);
     Ok(NewToken {
         token: text.to_string(),
+        login_url: None,
         warning,
         s3,
         view,
@@ -483,6 +488,7 @@ async fn create_mount_token(
     Ok(NewToken {
         token: mount_string(parts, text.to_string()),
         warning: (!warnings.is_empty()).then(|| warnings.join("\n")),
+        login_url: None,
         s3: None,
         view: as_created(id, token, ready),
     })
