@@ -99,6 +99,7 @@ mod failover {
 
 /// The REST API and WebDAV.
 mod http {
+    mod bodies;
     mod browsers;
     mod openapi;
     mod rest;

@@ -13,7 +13,7 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
 use utoipa_axum::routes;
 
 use crate::files::error::{self, ApiError, ErrorCode};
-use crate::files::{Gateway, RestState, Service, origin};
+use crate::files::{Gateway, RestState, Service, buffered, origin};
 use crate::openapi::with_empty_path;
 use crate::rest::{archive, download, durability, list, quota, settings, status, upload};
 use crate::s3::publication;
@@ -39,7 +39,10 @@ impl Gateway {
             .merge(admin)
             .fallback(not_found)
             .method_not_allowed_fallback(method_not_allowed)
-            .layer(DefaultBodyLimit::disable())
+            .layer(axum::middleware::from_fn_with_state(
+                self.0.clone(),
+                buffered::hold_memory,
+            ))
             .layer(axum::middleware::from_fn(origin::reject_cross_site))
             .layer(CatchPanicLayer::custom(panicked))
     }

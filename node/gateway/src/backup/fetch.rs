@@ -65,8 +65,7 @@ pub(crate) async fn fetch_for_backup(
     body: ReceivedBody,
 ) -> Result<Response, ApiError> {
     let since = since_in(&uri)?;
-    let body = body
-        .map_err(|rejected| ApiError::new(rejected.status(), ErrorCode::BodyRefused, rejected.body_text()))?;
+    let body = body?.0;
     let wants = Wants::of(&body).ok_or_else(|| {
         ErrorCode::BodyRefused
             .because("the body is not a list of entries")

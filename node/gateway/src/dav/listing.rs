@@ -118,7 +118,8 @@ fn responses(
     depth: Depth,
 ) -> impl Stream<Item = Result<Bytes, ApiError>> {
     try_stream! {
-        let memory = access.reserve(Purpose::Transfer, STREAMED_LISTING_BYTES).await?;
+        // The wanted names outlive the body's reservation, and each response repeats them, as the first has.
+        let memory = access.reserve(Purpose::Transfer, STREAMED_LISTING_BYTES.max(4 * out.len())).await?;
         let mut open = vec![top];
         while let Some(cursor) = open.last_mut() {
             if let Some((name, inode)) = cursor.below.pop() {

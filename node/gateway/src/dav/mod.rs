@@ -23,21 +23,22 @@ mod properties;
 mod resource;
 pub mod syntax;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderName, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use http_body_util::{BodyExt as _, Limited};
+use http_body_util::Limited;
 use quorumfs_api::files::OWNER_HEADER;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{FileKind, Timestamp};
 
 use self::syntax::headers::Depth;
 use self::syntax::xml::BadXml;
-use crate::connections::BodyTimeout;
 use crate::files::Unprivileged;
 use crate::files::access::{Access, Caller};
+use crate::files::budget::Reservation;
+use crate::files::buffered;
 use crate::files::conditional::etag;
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate;
@@ -99,6 +100,7 @@ pub(super) async fn serve(caller: Caller, request: Request) -> Result<Response, 
 
 impl Call {
     async fn respond(self, resource: resource::Resource, request: Request) -> Result<Response, ApiError> {
+        let caller = self.access.caller.clone();
         match request.method().as_str() {
             "GET" | "HEAD" => match &resource.found {
                 Some(found) if found.kind == FileKind::Directory => {
@@ -113,16 +115,17 @@ impl Call {
                 }
             },
             "PUT" => self.put(resource, request).await,
-            "PROPFIND" => self.propfind(resource, &body_of(request).await?).await,
-            "PROPPATCH" => self.proppatch(resource, &body_of(request).await?).await,
+            "PROPFIND" => self.propfind(resource, &body_of(request, caller).await?.0).await,
+            "PROPPATCH" => self.proppatch(resource, &body_of(request, caller).await?.0).await,
             "MKCOL" => {
                 let owner = owner_of(&request)?;
-                self.mkcol(resource, owner, &body_of(request).await?).await
+                self.mkcol(resource, owner, &body_of(request, caller).await?.0)
+                    .await
             }
             "DELETE" => self.delete(resource).await,
             "MOVE" => self.move_or_copy(resource, changes::Transfer::Move).await,
             "COPY" => self.move_or_copy(resource, changes::Transfer::Copy).await,
-            "LOCK" => self.lock(resource, &body_of(request).await?).await,
+            "LOCK" => self.lock(resource, &body_of(request, caller).await?.0).await,
             "UNLOCK" => self.unlock(resource).await,
             other => {
                 let message = format!("this WebDAV server does not support the {other} method");
@@ -206,17 +209,22 @@ impl From<BadXml> for ApiError {
     }
 }
 
-/// Reads an XML request body, up to the size limit.
-async fn body_of(request: Request) -> Result<Bytes, ApiError> {
-    let body = Limited::new(request.into_body(), XML_BYTES_MAX).collect().await;
-    let body = body.map_err(|error| {
-        if BodyTimeout::is_cause_of(&*error) {
-            return ApiError::body_timeout();
+/// Reads an XML request body, up to the size limit. The reservation also covers its parsed form.
+async fn body_of(request: Request, caller: Caller) -> Result<(Vec<u8>, Option<Reservation>), ApiError> {
+    let body = Body::new(Limited::new(request.into_body(), XML_BYTES_MAX));
+    let read = buffered::read(
+        body,
+        None,
+        syntax::xml::parsing_bytes,
+        Some(&caller.service),
+        &caller.progress,
+    );
+    read.await.map_err(|error| match error.code {
+        ErrorCode::BodyRefused => {
+            ErrorCode::TooLarge.because(format!("the body is longer than {XML_BYTES_MAX} bytes"))
         }
-        let message = format!("the body ended early, or is longer than {XML_BYTES_MAX} bytes: {error}");
-        ErrorCode::TooLarge.because(message)
-    });
-    Ok(body?.to_bytes())
+        _ => error,
+    })
 }
 
 /// Creates an XML response.

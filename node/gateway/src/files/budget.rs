@@ -15,6 +15,9 @@
 //! A request that holds memory therefore needs only the holders of higher ceilings to finish, and those of
 //! the highest wait for no memory. Only the lowest ceiling is held while waiting for a client, so slow
 //! clients cannot block listings or small requests.
+//!
+//! A buffered body is exempt from the second rule: it is the first reservation of its request, and its quota
+//! leaves most of the budget to the others.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -41,7 +44,7 @@ const TRAVERSAL_BYTES_MAX: usize = 128 << 20;
 pub(crate) enum Purpose {
     /// An upload or a streamed response.
     Transfer,
-    /// A large XML body, until it has been parsed.
+    /// A buffered request body, with its parsed form.
     Document,
     /// The index of a ZIP archive, until it has been sent.
     ZipIndex,
@@ -86,9 +89,9 @@ impl Purpose {
         match self {
             Purpose::Transfer => self.ceiling(),
             Purpose::ZipIndex => 384 << 20,
-            Purpose::Completion => 256 << 20,
+            Purpose::Document | Purpose::Completion => 256 << 20,
             Purpose::WalkEntries => 128 << 20,
-            Purpose::Document | Purpose::Work | Purpose::DownloadChunks | Purpose::UploadChunks => 64 << 20,
+            Purpose::Work | Purpose::DownloadChunks | Purpose::UploadChunks => 64 << 20,
             Purpose::Small => 32 << 20,
             Purpose::PageRead => 5 << 20,
         }

@@ -7,8 +7,10 @@ use std::error::Error as _;
 use std::sync::Arc;
 
 use axum::body::{Body, BodyDataStream};
+use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _, stream};
+use http_body_util::LengthLimitError;
 use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 use tokio::time::Instant;
@@ -123,9 +125,17 @@ impl UploadBody {
                 Some(Some(Ok(bytes))) => self.receive(bytes)?,
                 Some(Some(Err(error))) if !BodyTimeout::is_cause_of(&error) => {
                     // The decoder of an S3 body has its own reasons to reject it.
-                    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-                    if let Some(rejection) = causes.find_map(|cause| cause.downcast_ref::<ApiError>()) {
+                    let causes = || std::iter::successors(error.source(), |&cause| cause.source());
+                    if let Some(rejection) = causes().find_map(|cause| cause.downcast_ref::<ApiError>()) {
                         return Err(rejection.clone());
+                    }
+                    if causes().any(|cause| cause.is::<LengthLimitError>()) {
+                        let message = "the body exceeds the length limit of this request";
+                        return Err(ApiError::new(
+                            StatusCode::PAYLOAD_TOO_LARGE,
+                            ErrorCode::BodyRefused,
+                            message,
+                        ));
                     }
                     return Err(ErrorCode::IncompleteBody
                         .because(format!("the body ended early: {error}"))

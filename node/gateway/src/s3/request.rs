@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
+use http_body_util::Limited;
 use parking_lot::Mutex;
 use quorumfs_proto::{Attributes, InodeNumber, Name, Sha256};
 
@@ -25,12 +26,10 @@ use super::syntax::operation::Operation;
 use super::syntax::signature::SignatureChain;
 use super::syntax::uri::Parameters;
 use super::syntax::xml::{self, DOCUMENT_BYTES_MAX, Element};
-use crate::files::SMALL_BYTES_MAX;
 use crate::files::access::Access;
-use crate::files::budget::{Purpose, TRANSFER_BYTES};
-use crate::files::error::ApiError;
+use crate::files::buffered;
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::path::FilePath;
-use crate::files::upload_body::UploadBody;
 
 /// An authorized request.
 pub(super) struct S3Request {
@@ -171,33 +170,19 @@ impl S3Request {
         } else {
             Expected::of(&self.headers)?
         };
-        let mut body = UploadBody::new(body, length, Arc::clone(&self.access.caller.progress));
-        let mut memory = Vec::new();
-        let is_large = !body.fits_in(SMALL_BYTES_MAX).await?;
-        let mut document = Vec::new();
-        if is_large {
-            let bytes = length.map_or(TRANSFER_BYTES, |length| length as usize);
-            memory.push(self.access.reserve(Purpose::Document, bytes).await?);
-            document.reserve_exact(bytes);
-        }
-        while let Some(frame) = body.next_frame().await? {
-            if document.len() + frame.len() > DOCUMENT_BYTES_MAX {
-                return Err(too_large());
-            }
-            // Only a body of unknown length outgrows its reservation.
-            if let Some(memory) = memory.first() {
-                memory.grow_to(document.len() + frame.len())?;
-            }
-            document.extend_from_slice(&frame);
-        }
-        // Parsing takes far more than the text, so a slow sender must not hold that memory.
-        if is_large {
-            memory.push(
-                self.access
-                    .reserve(Purpose::Work, xml::parsing_bytes(document.len()))
-                    .await?,
-            );
-        }
+        let body = Body::new(Limited::new(body, DOCUMENT_BYTES_MAX));
+        let caller = &self.access.caller;
+        let read = buffered::read(
+            body,
+            length,
+            xml::parsing_bytes,
+            Some(&caller.service),
+            &caller.progress,
+        );
+        let (document, memory) = read.await.map_err(|error| match error.code {
+            ErrorCode::BodyRefused => too_large(),
+            _ => error.into(),
+        })?;
         let parsing = quorumfs_runtime::blocking(move || {
             let _memory = memory;
             expected

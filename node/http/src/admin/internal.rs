@@ -88,9 +88,8 @@ pub(super) async fn replicate(
     headers: HeaderMap,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<Replicated>), ApiError> {
+    let payload = body?.0;
     let id = chunk_id(&name)?;
-    let payload = body
-        .map_err(|rejected| ApiError::new(rejected.status(), ErrorCode::BodyRefused, rejected.body_text()))?;
     let sha256 = headers
         .get(SHA256_HEADER)
         .and_then(|value| Sha256::from_hex(value.as_bytes()))

@@ -30,14 +30,13 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::header::{HeaderMap, ORIGIN};
-use tower_http::timeout::RequestBodyTimeoutLayer;
 
 use super::parts;
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_metadata::{Failure, View};
 use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_gateway::connections::ClientTimeouts;
 use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::json_body::ReceivedBody as RequestBody;
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use utoipa_axum::router::OpenApiRouter;
@@ -47,10 +46,6 @@ pub use self::shares::share_downloads;
 /// The default size limit of a request body, which easily fits a fully escaped path of 4,096 bytes. Routes
 /// may override it.
 const BODY_BYTES_MAX: usize = 64 << 10;
-
-/// A body, or the reason why it could not be read. A handler reports both kinds of failure in the format of
-/// the API.
-type RequestBody = Result<axum::body::Bytes, axum::extract::rejection::BytesRejection>;
 
 /// The URLs at which clients reach this node. The handlers expect them as a request extension.
 #[derive(Clone, Debug)]
@@ -77,9 +72,6 @@ impl Urls {
 pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
     Router::from(routes(secret))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(RequestBodyTimeoutLayer::new(
-            ClientTimeouts::default().close_after,
-        ))
         .with_state(node)
 }
 

@@ -9,10 +9,10 @@ use axum::http::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use axum::middleware::from_fn;
 use axum::response::IntoResponse;
 use axum::{Json, Router};
-use bytes::Bytes;
 use quorumfs_api::access::{LoginRequest, Permitted};
 
 use super::{Authorizer, COOKIE_NAME, refused, request_token, scope_name};
+use quorumfs_node_gateway::files::buffered::Buffered;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::origin::reject_cross_site;
@@ -52,7 +52,7 @@ pub(crate) async fn login(
     State(authorizer): State<Arc<Authorizer>>,
     request: Request,
 ) -> Result<impl IntoResponse, ApiError> {
-    let body = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, &())).await;
+    let body = tokio::time::timeout(BODY_TIMEOUT, Buffered::from_request(request, &())).await;
     let body = body.map_err(|_| ApiError::body_timeout())?;
     let LoginRequest { token } = json_body(body, r#"{"token": "qfs_…"}"#)?;
     let token = token

@@ -90,6 +90,11 @@ pub(crate) fn text(body: &[u8]) -> Result<Cow<'_, str>, BadXml> {
     characters.collect::<Result<_, _>>().map_err(|_| BadXml::Encoding)
 }
 
+/// Estimates the memory for parsing a body of this size. Each name gets a copy of its namespace.
+pub(crate) fn parsing_bytes(body_bytes: usize) -> usize {
+    4 * body_bytes + 2 * NAMESPACE_BYTES_MAX * (body_bytes / "<a/>".len()).min(ELEMENTS_MAX)
+}
+
 /// Parses `text` if it is within the limits.
 pub(crate) fn document(text: &str) -> Result<Document<'_>, BadXml> {
     document_within(text, ELEMENTS_MAX)

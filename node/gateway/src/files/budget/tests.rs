@@ -124,7 +124,7 @@ fn bursts_stay_small_and_leave_room_for_other_kinds() {
     for (purpose, mebibytes) in [
         (Purpose::Completion, 256),
         (Purpose::Work, 64),
-        (Purpose::Document, 64),
+        (Purpose::Document, 256),
         (Purpose::ZipIndex, 384),
         (Purpose::Small, 32),
     ] {
