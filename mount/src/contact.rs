@@ -60,7 +60,7 @@ impl Contact {
             .metadata()
             .is_ok_and(|file| file.is_file() && file.mode() & 0o004 != 0)
         {
-            let path = path.display();
+            let path = quorumfs_text::operands([&path]);
             eprintln!("quorumfs-mount: other users may be able to read the token; run `chmod 600 {path}`");
         }
         contact.token_file = Some(file);

@@ -199,7 +199,9 @@ fn start_logging(request: &MountRequest, file: Option<File>) {
         "info"
     };
     let filter = EnvFilter::try_from_env(LOG_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default));
-    let builder = tracing_subscriber::fmt().with_env_filter(filter);
+    let builder = tracing_subscriber::fmt()
+        .fmt_fields(quorumfs_text::LogFields)
+        .with_env_filter(filter);
     // Nobody reads the standard error of a background process. syslog(3) reaches systemd's journal, and also
     // works without it.
     let is_unheard = !request.foreground && request.options.log_file.is_none();

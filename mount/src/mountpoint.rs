@@ -44,7 +44,8 @@ pub enum MountPointError {
     NotDirectory(PathBuf),
     /// A running QuorumFS mount is already there.
     #[error(
-        "mount point {path} is busy: {source_name} is mounted on it (umount {path} first, or cover it with -o stack)"
+        "mount point {path} is busy: {source_name} is mounted on it (umount {} first, or cover it with -o stack)",
+ quorumfs_text::operands([path])
     )]
     Busy {
         /// The mount point.

@@ -4,7 +4,6 @@
 //! delete an original whose copy is gone. A mount that somebody has unmounted or replaced in the meantime
 //! never comes back.
 
-use std::ffi::OsStr;
 use std::fs::File;
 use std::os::fd::AsFd as _;
 use std::path::Path;
@@ -13,6 +12,7 @@ use std::time::{Duration, Instant};
 use nix::mount::MsFlags;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use quorumfs_runtime::mount_table::{self, Mount, topmost};
+use quorumfs_text::quoted;
 
 use crate::guard::Crash;
 use crate::mountpoint::{FILESYSTEM_TYPE, MountPoint, shown_flags};
@@ -159,13 +159,4 @@ fn repair_command(path: &Path) -> String {
     }
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
     format!("env -C {} {}", quoted(directory), words.join(" "))
-}
-
-fn quoted(word: impl AsRef<OsStr>) -> String {
-    let word = word.as_ref().to_string_lossy();
-    if !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "/.,:=_-".contains(c)) {
-        word.into_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
 }

@@ -117,10 +117,19 @@ impl UnmountRequest {
                 remount(&self.directory, MsFlags::MS_RDONLY, MsFlags::from_bits_retain(!0))?;
                 eprintln!("{path} is in use, and was remounted read-only");
             }
-            Err(_) => bail!("{path} is in use; `fuser -vm {path}` lists the processes"),
+            Err(_) => bail!("{path} is in use; {}", how_to_list_users(&self.directory)),
         }
         Ok(())
     }
+}
+
+fn how_to_list_users(directory: &Path) -> String {
+    // `fuser` knows no `--`, and an absolute path cannot look like an option.
+    let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.into());
+    format!(
+        "`fuser -vm {}` lists the processes",
+        quorumfs_text::quoted(directory)
+    )
 }
 
 /// Sets `flags` on the mount on `directory`, and clears all others except `kept`. Commits everything before
@@ -160,7 +169,8 @@ pub fn remount(directory: &Path, mut flags: MsFlags, kept: MsFlags) -> anyhow::R
         Ok(()) if read_only => commit(&directory).with_context(|| format!("{path} is now read-only")),
         Ok(()) => Ok(()),
         Err(Errno::EBUSY) => bail!(
-            "{path} has files that are open for writing or deleted but in use; `fuser -vm {path}` lists the processes"
+            "{path} has files that are open for writing or deleted but in use; {}",
+            how_to_list_users(&directory)
         ),
         Err(Errno::EPERM) => bail!("only root can remount {path}; unmount it and mount it again instead"),
         Err(errno) => bail!("cannot remount {path}: {}", errno.desc()),

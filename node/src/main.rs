@@ -75,6 +75,7 @@ fn main() -> ExitCode {
         .with(Limited::default())
         .with(
             tracing_subscriber::fmt::layer()
+                .fmt_fields(quorumfs_text::LogFields)
                 .with_ansi(std::io::stderr().is_terminal())
                 .with_writer(std::io::stderr),
         )

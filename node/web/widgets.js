@@ -53,3 +53,12 @@ export function FormDialog({ title, verb, action, onClose, danger, isWaiting, ch
       <button class=${danger ? 'danger' : 'primary'} disabled=${state.isBusy || isWaiting}>${state.isBusy ? 'Working…' : verb}</button></div>
   </form></${Dialog}>`;
 }
+
+// A name must not reorder the text around it, or hide its extension. A file's preview stays as it is.
+new MutationObserver(() => {
+  const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+  for (let text = texts.nextNode(); text; text = texts.nextNode()) {
+    const printable = text.data.replace(/[\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/g, '?');
+    if (printable !== text.data && !text.parentElement.closest('pre')) text.data = printable;
+  }
+}).observe(document.body, { subtree: true, childList: true, characterData: true });

@@ -22,6 +22,7 @@ mod admin {
     mod load;
     mod metrics;
     mod mounts;
+    mod names;
     mod notifications;
     mod pages;
     mod requests;

@@ -1,6 +1,5 @@
 //! A real FUSE mount, served by the `quorumfs-mount` binary.
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -235,11 +234,10 @@ fn knows_option(program: &Path, option: &str) -> bool {
 
 /// Whether `directory` is a QuorumFS mount point.
 pub fn is_mounted(directory: &Path) -> bool {
-    let table = std::fs::read_to_string("/proc/self/mountinfo").expect("Linux has mountinfo");
-    table.lines().any(|line| {
-        let mut fields = line.split(' ');
-        fields.nth(4).map(OsStr::new) == Some(directory.as_os_str()) && line.contains(" - fuse")
-    })
+    let table = quorumfs_runtime::mount_table::read().expect("Linux has mountinfo");
+    table
+        .iter()
+        .any(|mount| mount.path == directory && mount.kind.starts_with("fuse"))
 }
 
 /// Removes every mount at `directory`, even if it is busy. Calls in progress fail.

@@ -11,7 +11,7 @@ use quorumfs_api::errors::ErrorBody;
 use quorumfs_api::status::StatusReport;
 use quorumfs_flow::RESOLVER;
 use quorumfs_local::joined_mounts;
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{complain, printable, say};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use reqwest::blocking::{Body, Client, RequestBuilder, Response};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -60,8 +60,8 @@ impl std::fmt::Display for ErrorResponse {
             ),
             _ => self.0.hint.as_deref(),
         };
-        f.write_str(&self.0.message)?;
-        hint.map_or(Ok(()), |hint| write!(f, " ({hint})"))
+        f.write_str(&printable(&self.0.message))?;
+        hint.map_or(Ok(()), |hint| write!(f, " ({})", printable(hint)))
     }
 }
 

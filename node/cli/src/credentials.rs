@@ -9,7 +9,7 @@ use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_api_client::{Node, has_error_code};
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::{complain, printable};
+use quorumfs_local::output::{complain, operands, printable};
 
 /// The number of a key's hexadecimal digits that are shown.
 const KEY_DIGITS: usize = 16;
@@ -226,8 +226,9 @@ pub fn to_check(node: &Node, since: Option<Timestamp>) -> anyhow::Result<Vec<Str
         .flatten();
     let buckets = buckets.map(|bucket| {
         printable(&format!(
-            "the public bucket /{0}: `quorumfs public remove {0}`",
-            bucket.path
+            "the public bucket /{}: `quorumfs public remove {}`",
+            bucket.path,
+            operands([&bucket.path])
         ))
     });
     Ok(credentials

@@ -26,7 +26,7 @@ use anyhow::Context as _;
 use clap::FromArgMatches as _;
 use quorumfs_api_client::Node;
 use quorumfs_local::exit_codes::FAILED;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::{complain, is_unprintable};
 
 use arguments::{Arguments, Command, Purpose, reject_empty_values};
 use commands::debug::{self, DebugAction};
@@ -75,8 +75,8 @@ fn parse_and_run() -> anyhow::Result<ExitCode> {
         }
         // Sanitize the message: it quotes an argument, which may be a shell-expanded file name with control
         // characters.
-        Err(error) if std::env::args_os().any(|word| word.to_string_lossy().contains(char::is_control)) => {
-            anyhow::bail!("{error}")
+        Err(error) if std::env::args_os().any(|word| word.to_string_lossy().contains(is_unprintable)) => {
+            anyhow::bail!("{}", error.to_string().trim_end().replace('\n', " "))
         }
         Err(error) => error.exit(),
     };

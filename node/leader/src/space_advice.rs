@@ -76,7 +76,7 @@ impl HeldSpace {
         sentences.push(if *freed_bytes >= WORTH_NAMING_BYTES {
             format!(
                 "Once you have checked the restored files, `quorumfs snapshot delete {}` frees {}",
-                names.join(" "),
+                quorumfs_text::operands(names),
                 ByteSize(*freed_bytes)
             )
         } else if self.bytes - self.locked_bytes >= WORTH_NAMING_BYTES {

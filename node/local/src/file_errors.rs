@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use anyhow::Context;
+use quorumfs_text::printable;
 
 /// Turns the error for a missing file into `None`.
 pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -17,7 +18,7 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 pub trait FileContext<T, E>: Context<T, E> + Sized {
     /// Adds "cannot VERB PATH" to an error.
     fn or_cannot(self, verb: &str, path: &Path) -> anyhow::Result<T> {
-        self.with_context(|| format!("cannot {verb} {}", path.display()))
+        self.with_context(|| format!("cannot {verb} {}", printable(&path.to_string_lossy())))
     }
 }
 

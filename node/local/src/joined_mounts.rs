@@ -15,6 +15,7 @@ use quorumfs_runtime::mount_table;
 use serde::Serialize;
 
 use crate::contact::{self, Contact};
+use crate::output::quoted;
 use crate::settings::{DEFAULT_FILE, Settings};
 
 /// The file in which `join` lists its mounts.
@@ -118,7 +119,7 @@ impl JoinedMount {
                 REPLY_TIMEOUT.as_secs()
             )
         })?;
-        let (table, path) = (mount_table::read()?, self.directory.display());
+        let (table, path) = (mount_table::read()?, quoted(&self.directory));
         ensure!(
             mount_table::topmost(&table, &self.directory).is_some_and(|mount| mount.kind == FILESYSTEM_TYPE),
             "not mounted; run `mount {path}` as root. {SEE_LOG}"

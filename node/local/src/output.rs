@@ -8,6 +8,9 @@ use std::io::{ErrorKind, IsTerminal as _, Write as _};
 use bytesize::ByteSize;
 use console::{Alignment, measure_text_width, pad_str};
 
+use quorumfs_text::printable_message;
+pub use quorumfs_text::{is_unprintable, operands, option, printable, quoted};
+
 use crate::exit_codes::FAILED;
 
 /// Prints a line, like `println!`.
@@ -26,8 +29,13 @@ pub use complain;
 
 /// Prints `text` to standard error, after the program's name.
 pub fn print_error(text: &str) {
+    // Errors often repeat an argument, whose line breaks are not those of the message.
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let text = words.fold(text.to_string(), |text, word| {
+        text.replace(&word, &printable(&word))
+    });
     // There is no other place to report a failure.
-    let _ = writeln!(std::io::stderr(), "quorumfs: {}", printable_lines(text));
+    let _ = writeln!(std::io::stderr(), "quorumfs: {}", printable_message(&text));
 }
 
 /// Shows `warning`, and returns whether the user wants to continue.
@@ -38,22 +46,21 @@ pub fn confirm(warning: &str) -> std::io::Result<bool> {
     Ok(answer.trim().eq_ignore_ascii_case("yes"))
 }
 
-/// Replaces the control characters in `text`, except newlines and tabs, if standard output is a terminal.
+/// Escapes the unprintable characters in `text`, except newlines and tabs, if standard output is a terminal.
+/// The escapes are those of JSON, which thus keeps its value.
 pub fn for_stdout(text: &str) -> Cow<'_, str> {
     static IS_TERMINAL: std::sync::LazyLock<bool> =
         std::sync::LazyLock::new(|| std::io::stdout().is_terminal());
+    let escaped = text.chars().map(|character| match character {
+        '\n' | '\t' => character.to_string(),
+        _ if is_unprintable(character) => format!("\\u{:04x}", u32::from(character)),
+        _ => character.to_string(),
+    });
     if *IS_TERMINAL {
-        printable_lines(text).into()
+        escaped.collect()
     } else {
         text.into()
     }
-}
-
-fn printable_lines(text: &str) -> String {
-    text.replace(
-        |character: char| character.is_control() && !matches!(character, '\n' | '\t'),
-        "?",
-    )
 }
 
 /// Prints `text`. A closed pipe, as after `| head -1`, is ignored so that the command still returns its own
@@ -65,11 +72,6 @@ pub fn print(text: &str) {
         complain!("cannot write the output: {error}");
         std::process::exit(FAILED.into());
     }
-}
-
-/// Replaces all control characters in `name`, including line breaks.
-pub fn printable(name: &str) -> String {
-    name.replace(char::is_control, "?")
 }
 
 /// Arranges `names` from top to bottom in as many columns as fit in `width`.
@@ -104,7 +106,7 @@ pub enum Column {
 
 /// Aligns `rows` below the headings of `columns`, with `gap` spaces between columns. Below headings, two
 /// spaces separate a right-aligned column from a left-aligned one. If all headings are empty, their line is
-/// omitted.
+/// omitted. All cells are made printable.
 pub fn table<const N: usize>(
     gap: usize,
     columns: [Column; N],
@@ -116,7 +118,7 @@ pub fn table<const N: usize>(
         columns.map(|(Left(heading, _) | Right(heading, _) | Fit(heading, _))| heading.to_string());
     let has_headings = !headings.iter().all(String::is_empty);
     let mut cells = Vec::from_iter(has_headings.then_some(headings));
-    cells.extend(rows);
+    cells.extend(rows.into_iter().map(|row| row.map(|cell| printable(&cell))));
     let mut lines = vec![String::new(); cells.len()];
     for (at, column) in columns.into_iter().enumerate() {
         let widths = cells.iter().map(|row| measure_text_width(&row[at]));

@@ -10,6 +10,7 @@ use anyhow::{Context as _, bail, ensure};
 use quorumfs_runtime::atomic_file;
 
 use crate::file_errors::{FileContext as _, if_exists};
+use crate::output::quoted;
 use crate::settings::DEFAULT_FILE;
 
 const DIRECTORY: &str = "/etc/quorumfs";
@@ -81,7 +82,7 @@ pub fn run(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     if !output.status.success() {
         bail!(
             "`{program} {}` failed: {}",
-            arguments.join(" "),
+            Vec::from_iter(arguments.iter().map(quoted)).join(" "),
             String::from_utf8_lossy(&output.stderr).trim()
         );
     }

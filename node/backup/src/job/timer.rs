@@ -1,7 +1,6 @@
 //! Has systemd or cron check every quarter of an hour whether a backup is due.
 
-use std::path::Path;
-
+use quorumfs_local::output::quoted;
 use quorumfs_local::system::{has_systemd, systemctl};
 
 use super::local::Store;
@@ -24,7 +23,9 @@ pub fn enable(store: &Store, name: &str) -> anyhow::Result<String> {
             "The timer is enabled, and starts a backup now if one is due. `journalctl -u {service}` shows its runs."
         ));
     }
-    let (program, state) = (quoted(&std::env::current_exe()?), quoted(&store.directory));
+    // To cron, a percent sign ends the command.
+    let [program, state] =
+        [&std::env::current_exe()?, &store.directory].map(|path| quoted(path).replace('%', r"\%"));
     Ok(format!(
         "Add this line with `crontab -e`. It starts a backup whenever one is due:\n\
          */15 * * * * {program} backup run {name} --if-due --state {state}"
@@ -39,16 +40,4 @@ pub fn disable(store: &Store, name: &str) -> anyhow::Result<()> {
         systemctl(&["stop", &service])?;
     }
     Ok(())
-}
-
-/// Quotes a path for cron and its shell.
-fn quoted(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    if text
-        .chars()
-        .all(|letter| letter.is_alphanumeric() || "/._-".contains(letter))
-    {
-        return text.into_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''").replace('%', r"\%"))
 }

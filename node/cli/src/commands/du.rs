@@ -6,7 +6,7 @@ use clap::Args;
 use quorumfs_api::files::{DirectoryUsage, UsageReport};
 use quorumfs_api_client::{Node, encoded, json_of, present};
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{print, printable, size, table};
+use quorumfs_local::output::{print, size, table};
 use reqwest::Method;
 use reqwest::header::CACHE_CONTROL;
 
@@ -42,7 +42,7 @@ fn print_usage(report: UsageReport) {
         .largest
         .iter()
         .rev()
-        .map(|below| row(below, printable(&below.name) + "/"));
+        .map(|below| row(below, format!("{}/", below.name)));
     let rows = below.chain([row(&report.total, "total".into())]);
     print(&table(
         1,

@@ -21,7 +21,7 @@ use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_api_client::{Connection, Node, decode, encoded, files, has_error_code, present, tokens};
 use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
 use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{complain, print, printable, say, table};
+use quorumfs_local::output::{complain, print, say, table};
 use quorumfs_local::settings::CA_DIRECTORY;
 use quorumfs_local::system;
 use quorumfs_runtime::invitation::Invitation;
@@ -189,14 +189,7 @@ fn list(invitations: Vec<InvitationView>, workers: Vec<(TokenView, String)>) {
             .token
             .as_ref()
             .map_or_else(|| "-".into(), credentials::access);
-        [
-            view.id,
-            view.kind,
-            view.state,
-            expires,
-            printable(&view.name),
-            printable(&access),
-        ]
+        [view.id, view.kind, view.state, expires, view.name, access]
     });
     let rows = rows.chain(workers.into_iter().map(|(token, name)| {
         let expires = token.expires.unwrap_or_default().chars().take(16).collect();
@@ -205,7 +198,7 @@ fn list(invitations: Vec<InvitationView>, workers: Vec<(TokenView, String)>) {
             "volumes".into(),
             "open".into(),
             expires,
-            printable(&name),
+            name.to_string(),
             token.scope,
         ]
     }));

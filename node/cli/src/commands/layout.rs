@@ -10,7 +10,7 @@ use quorumfs_api::membership::{
 };
 use quorumfs_api_client::{Node, decode, present};
 use quorumfs_local::output::Column::{Fit, Left, Right};
-use quorumfs_local::output::{complain, print, printable, say, table};
+use quorumfs_local::output::{complain, print, say, table};
 use quorumfs_local::progress::poll;
 use serde_json::Value;
 
@@ -127,7 +127,7 @@ fn row(member: &LayoutMember) -> [String; 6] {
     states.extend(member.maintenance_s.map(|_| "maintenance"));
     [
         member.slot.to_string(),
-        printable(member.zone.as_deref().unwrap_or("-")),
+        member.zone.as_deref().unwrap_or("-").into(),
         if member.voter { "yes" } else { "no" }.to_string(),
         match (member.witness, member.fixed_weight) {
             (true, _) => "witness".to_string(),

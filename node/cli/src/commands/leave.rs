@@ -19,7 +19,7 @@ use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::files::entries;
 use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, FSTAB, JoinedMount, resolved};
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{complain, operands, say};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE, Settings};
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_runtime::mount_string::MountString;
@@ -77,7 +77,7 @@ pub fn run(connection: &Connection, wanted: &LeaveArgs, json: bool) -> anyhow::R
         (None, [only]) => leave_mount(&only.directory)?,
         (None, [first, ..]) => bail!(
             "this machine has several mounts; name one, as in `quorumfs leave {}`",
-            first.directory.display()
+            operands([&first.directory])
         ),
     };
     if json {
@@ -102,7 +102,7 @@ fn chosen_directory(wanted: &LeaveArgs) -> anyhow::Result<Option<PathBuf>> {
         std::io::stdin().is_terminal(),
         "this machine has both a node and a mount, so nothing was changed; run `quorumfs leave {}` to remove that mount, or \
          `quorumfs leave --cluster` to take the node out of the cluster",
-        directories[0]
+        operands([&mounts[0].directory])
     );
     complain!(
         "This machine has both a node and a mount. Type {} to remove that mount, or cluster to take the node out of the cluster.",

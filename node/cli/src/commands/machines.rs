@@ -135,7 +135,6 @@ fn listing(machines: &[MachineView]) -> String {
             machine.last_contact.as_deref().map_or_else(|| "-".into(), shown),
             machine.credentials.iter().map(describe).unique().join(", "),
         ]
-        .map(|cell| printable(&cell))
     };
     let headings = ["NAMES", "ID", "ROLES", "LAST CONTACT", "CREDENTIALS"];
     let mut text = table(

@@ -102,7 +102,6 @@ fn listing(mounts: &[MountView]) -> String {
             known(mount.written_bytes.map(size)),
             mount.locked_files.to_string(),
         ]
-        .map(|cell| printable(&cell))
     };
     let headings = [
         "SESSION", "MOUNT", "ADDRESS", "VERSION", "TOKEN", "SCOPE", "READ", "WRITTEN", "LOCKS",

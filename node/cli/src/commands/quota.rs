@@ -5,7 +5,7 @@ use clap::Subcommand;
 use quorumfs_api::files::{DirectoryQuota, QuotaRequest, QuotaView};
 use quorumfs_api_client::{Node, encoded, present};
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{print, printable, say, size, table};
+use quorumfs_local::output::{print, say, size, table};
 
 #[derive(Debug, Subcommand)]
 pub enum QuotaAction {
@@ -65,11 +65,7 @@ fn list(directories: Vec<DirectoryQuota>) {
             quota.bytes.map_or("-".into(), size),
             quota.used_inodes.to_string(),
             quota.inodes.map_or("-".into(), |inodes| inodes.to_string()),
-            format!(
-                "/{}{}",
-                printable(&path),
-                if quota.counting { " (still counting)" } else { "" }
-            ),
+            format!("/{path}{}", if quota.counting { " (still counting)" } else { "" }),
         ]
     });
     let columns = [

@@ -9,7 +9,7 @@ use quorumfs_api::snapshots::{RestoreChange, RestoreRequest, Restored, SnapshotV
 use quorumfs_api_client::files::is_or_was_there;
 use quorumfs_api_client::{NoResponse, Node, decode, encoded, has_error_code, present};
 use quorumfs_local::local_time::{parse, shown};
-use quorumfs_local::output::{complain, confirm, printable, say, size};
+use quorumfs_local::output::{complain, confirm, option, printable, say, size};
 
 use super::public;
 
@@ -45,7 +45,7 @@ fn describe(restored: &Restored, changes_max: usize) -> String {
         "/{} would be restored to its state at {} (snapshot {}): {} with {} to restore, {} to remove. The first changes:",
         printable(&restored.path),
         shown(&restored.snapshot.time),
-        restored.snapshot.name,
+        printable(&restored.snapshot.name),
         entries(restored.entries),
         size(restored.bytes),
         entries(restored.removed),
@@ -170,7 +170,7 @@ fn show_restored(done: Restored) {
         "/{} was restored to its state at {} (snapshot {}).",
         printable(&done.path),
         shown(&done.snapshot.time),
-        done.snapshot.name
+        printable(&done.snapshot.name)
     );
     say!(
         "Restored: {}, {}.{}",
@@ -185,6 +185,9 @@ fn show_restored(done: Restored) {
         say!("Public bucket: {}", public::describe(bucket));
     }
     if let Some(SnapshotView { name, .. }) = done.replaced_in {
-        say!("To undo this, restore the same path with --at {name}");
+        say!(
+            "To undo this, restore the same path with {}",
+            option("--at", name)
+        );
     }
 }

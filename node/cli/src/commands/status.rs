@@ -135,7 +135,7 @@ impl Status {
                     .filter(|disks| disks.len() > 1);
                 rows.extend(disks.flatten().map(disk_row));
             }
-            lines.push(table(1, COLUMNS, rows));
+            lines.extend(table(1, COLUMNS, rows).split('\n').map(String::from));
             if let (Some(space), Some(recovery)) = (self.own.cluster_space, &self.recovery) {
                 lines.push(format!(
                     "{} used, {} free; files and directories: {}; replicas: {}",
@@ -181,7 +181,7 @@ impl Status {
         lines.extend(summary.reasons.iter().map(|reason| format!("problem: {reason}")));
         lines.extend(self.lost_file_lines());
         lines.extend(summary.notices.iter().map(|notice| format!("notice: {notice}")));
-        lines.join("\n") + "\n"
+        lines.iter().map(|line| printable(line) + "\n").collect()
     }
 
     fn lost_file_lines(&self) -> Vec<String> {
@@ -193,13 +193,13 @@ impl Status {
         // listed by inode.
         let is_present = |path: &&String| !path.starts_with("(inode ") && !path.starts_with(".snapshots/");
         let present = repair.unrepairable_files.iter().filter(is_present);
-        let mut lines = Vec::from_iter(present.map(|path| format!("lost data in: /{}", printable(path))));
+        let mut lines = Vec::from_iter(present.map(|path| format!("lost data in: /{path}")));
         let earlier = repair.unrepairable_files.len() - lines.len();
         if !repair.unrepairable_snapshots.is_empty() {
             lines.push(format!(
                 "lost data in the snapshots {}: restore what else you need from them, and then delete them with \
                  `quorumfs snapshot delete`",
-                printable(&repair.unrepairable_snapshots.join(", "))
+                repair.unrepairable_snapshots.join(", ")
             ));
         } else if earlier > 0 {
             // An older node names no snapshots.
@@ -261,7 +261,7 @@ fn disk_row(disk: &DiskSummary) -> [String; 7] {
     let is_in_use = disk.capacity_bytes > 0;
     let [stored, free] = [disk.stored_bytes, disk.available_bytes]
         .map(|bytes| if is_in_use { size(bytes) } else { String::new() });
-    ["", label, &printable(&disk.path), &stored, &free, "", ""].map(String::from)
+    ["", label, &disk.path, &stored, &free, "", ""].map(String::from)
 }
 
 /// Returns the failures that the cluster survives.
@@ -326,7 +326,7 @@ pub fn show_mounts(json: bool) -> ExitCode {
     let (mut reports, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for mount in JoinedMount::all() {
         let (directory, state) = (
-            mount.directory.display(),
+            printable(&mount.directory.to_string_lossy()),
             mount.check().map_err(|error| format!("{error:#}")),
         );
         if state.is_err() {

@@ -253,7 +253,11 @@ fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<Strin
         );
     }
     let lines = steps.iter().chain(&plan.warnings).map(|line| printable(line));
-    complain!("the plan for {}:\n  {}", plan.name, lines.format("\n  "));
+    complain!(
+        "the plan for {}:\n  {}",
+        printable(&plan.name),
+        lines.format("\n  ")
+    );
     let warning = successor.map(|time| {
         format!(
             "{} was already shut out at {}, and this may be its replacement",

@@ -20,7 +20,7 @@ use quorumfs_api::identities::{AdoptRequest, AuthorityView, CertificateRequest, 
 use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_api_client::{Connection, Node, decode, has_error_code, json_of, present};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{complain, option, printable, quoted, say};
 use quorumfs_local::settings::{CA_DIRECTORY, Settings};
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
@@ -176,7 +176,7 @@ fn show(state: AuthorityView) {
         }
     }
     for revoked in state.revoked {
-        say!("Revoked: {} (key {})", revoked.holder, revoked.key);
+        say!("Revoked: {} (key {})", printable(&revoked.holder), revoked.key);
     }
 }
 
@@ -370,14 +370,21 @@ fn issue(connection: &Connection, options: &TlsArgs, dir: &Path, mut subject: Su
         ca.display(),
         file.display()
     );
-    let flags = format!("--tls-ca {CA_CERT} --tls-cert {name}.pem --tls-key {name}-key.pem");
+    let copy = printable(&copy);
+    let [cert, key] = [format!("{name}.pem"), format!("{name}-key.pem")];
+    let flags = format!(
+        "--tls-ca {CA_CERT} {} {}",
+        option("--tls-cert", &cert),
+        option("--tls-key", &key)
+    );
     match options.action {
         TlsAction::Node { .. } => say!(
             "{copy} a directory that the node owns, so that it can replace them (with the packages, /etc/quorumfs/node-tls). \
              Start it with\n  {flags}"
         ),
         TlsAction::Mount { .. } => say!(
-            "{copy} the machine, and mount with\n  -o tls-ca={CA_CERT},tls-cert={name}.pem,tls-key={name}-key.pem"
+            "{copy} the machine, and mount with\n  -o {}",
+            quoted(format!("tls-ca={CA_CERT},tls-cert={cert},tls-key={key}"))
         ),
         _ => say!("{copy} the administrator, who can then run\n  quorumfs {flags} status"),
     }

@@ -10,7 +10,7 @@ use quorumfs_api_client::tokens::create;
 use quorumfs_api_client::{Node, decode, encoded, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{complain, print, say, table};
+use quorumfs_local::output::{complain, print, printable, say, table};
 
 use crate::credentials::{self, access, owner_suffix};
 
@@ -164,7 +164,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
         TokenAction::Forget { directory: None } => {
             present(&node.json("/scopes")?, json, |paths: Vec<String>| {
                 for path in paths {
-                    say!("/{path}");
+                    say!("/{}", printable(&path));
                 }
             })?
         }
@@ -200,19 +200,23 @@ fn url_of(node: &Node, name: &str) -> anyhow::Result<String> {
     };
     let id = match &tokens.iter().filter(|token| token.name == name).collect_vec()[..] {
         [] if is_number => name,
-        [] => anyhow::bail!("there is no token '{name}'; `quorumfs token list` shows the names and IDs"),
+        [] => anyhow::bail!(
+            "there is no token '{}'; `quorumfs token list` shows the names and IDs",
+            printable(name)
+        ),
         [token] => &token.id,
         several => {
             let mut lines = several.iter().map(|token| {
                 format!(
                     "{}  {}, created {}",
                     token.id,
-                    access(token),
+                    printable(&access(token)),
                     shown(&token.created)
                 )
             });
             anyhow::bail!(
-                "several tokens are named '{name}'; give an ID:\n  {}",
+                "several tokens are named '{}'; give an ID:\n  {}",
+                printable(name),
                 lines.join("\n  ")
             )
         }

@@ -102,7 +102,7 @@ impl Profile {
         if let Some(zone) = &self.zone
             && self.zone != record.zone
         {
-            options += &format!(" --zone {zone}");
+            options += &format!(" {}", quorumfs_text::option("--zone", zone));
         }
         if let Some(bytes) = self.fixed_weight_bytes
             && Some(bytes) != record.fixed_weight_bytes

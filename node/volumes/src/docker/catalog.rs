@@ -11,6 +11,7 @@ use quorumfs_api::access::TokenView;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
 use quorumfs_api_client::{encoded, files};
+use quorumfs_local::output::operands;
 use quorumfs_runtime::mount_string::MountString;
 use serde_json::{Value, json};
 
@@ -108,7 +109,8 @@ impl Catalog {
         }
         ensure!(
             limits.is_none() || limits == self.cluster.limits(&path)?,
-            "the volume {name} already exists with other limits; omit the options, or run `quorumfs quota set {path}`"
+            "the volume {name} already exists with other limits; omit the options, or run `quorumfs quota set {}`",
+            operands([&path])
         );
         ensure!(
             !settings.is_single || self.single(name)?.is_some(),
@@ -224,13 +226,15 @@ impl Catalog {
                 && others.iter().all(|token| token.name.ends_with(INTEREST));
             ensure!(
                 !is_last_user,
-                "the files of the volume {name} are kept for {}; remove it there and then here again, or run `quorumfs rm -r {path}`",
-                named_after(&other.name)
+                "the files of the volume {name} are kept for {}; remove it there and then here again, or run `quorumfs rm -r {}`",
+                named_after(&other.name),
+                operands([&path])
             );
             revoke(&own)?;
             bail!(
-                "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {path}`",
-                named_after(&other.name)
+                "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {}`",
+                named_after(&other.name),
+                operands([&path])
             );
         }
         if !own
@@ -241,7 +245,8 @@ impl Catalog {
                 own.into_iter().filter(|token| token.name != own_name),
             ))?;
             bail!(
-                "this machine has no token for the volume {name} that permits deleting it, so its files are kept; to delete them, run `quorumfs rm -r {path}`"
+                "this machine has no token for the volume {name} that permits deleting it, so its files are kept; to delete them, run `quorumfs rm -r {}`",
+                operands([&path])
             );
         }
         // The token goes last, so that an interrupted removal can be repeated.

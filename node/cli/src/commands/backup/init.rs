@@ -21,7 +21,7 @@ use quorumfs_backup::job::schedule::Schedule;
 use quorumfs_backup::job::{contact, probe, timer};
 use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::invitation::BACKUP_PREFIX;
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{complain, printable, say};
 use quorumfs_local::paste;
 use quorumfs_local::programs::mount_program;
 use serde_json::json;
@@ -95,9 +95,10 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
         _ => format!("with {}", job.command.first().map_or("", String::as_str)),
     };
     say!(
-        "The job {name} backs up /{} every {} {target}.",
-        contact.job.directory,
-        report::interval(&contact.job)
+        "The job {name} backs up /{} every {} {}.",
+        printable(&contact.job.directory),
+        report::interval(&contact.job),
+        printable(&target)
     );
     say!(
         "{}",
@@ -165,7 +166,7 @@ fn require_unused(store: &Store, name: &str, dir: &Path) -> anyhow::Result<()> {
         ensure!(
             !job.command.is_empty() || !job.destinations.iter().any(is_same),
             "{} belongs to the job '{other}'; use another directory, or first run `quorumfs backup remove {other}`",
-            dir.display()
+            printable(&dir.to_string_lossy())
         );
     }
     Ok(())
@@ -180,7 +181,7 @@ fn check_system_disk(job: &mut LocalJob, dir: &Path, has_consent: bool) -> anyho
     }
     let is_there =
         |known: &PathBuf| probe::is_on_system_disk(known) && matches!(Marker::read(known), Ok(Some(_)));
-    let dir = dir.display();
+    let dir = printable(&dir.to_string_lossy());
     ensure!(
         has_consent
             || job.uses_system_disk
@@ -207,8 +208,12 @@ fn prepare(
     if is_new {
         // A backup contains every user's setuid programs and devices.
         let created = DirBuilder::new().mode(0o700).create(dir);
-        created
-            .with_context(|| format!("cannot create {}; check that its disk is mounted", dir.display()))?;
+        created.with_context(|| {
+            format!(
+                "cannot create {}; check that its disk is mounted",
+                printable(&dir.to_string_lossy())
+            )
+        })?;
     }
     let destination = Destination::lock(dir)?;
     probe::require_suitable(dir).inspect_err(|_| {
@@ -234,7 +239,7 @@ fn prepare(
             ensure!(
                 is_same && newest.directory == contact.job.directory,
                 "{} may be the backup of another filesystem or directory; {CONSENT}",
-                dir.display()
+                printable(&dir.to_string_lossy())
             );
         }
     }

@@ -8,7 +8,7 @@ use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::marker;
 use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::exit_codes::ATTENTION;
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{complain, operands, say};
 use serde_json::json;
 
 use super::PruneArgs;
@@ -28,7 +28,7 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
             ensure!(
                 older.contains(name),
                 "'{name}' is no generation, or is the newest or the newest complete one; `quorumfs backup list {}` shows them",
-                wanted.name
+                operands([&wanted.name])
             );
         }
         older.retain(|name| wanted.generation.contains(name));

@@ -137,7 +137,7 @@ pub fn generations(store: &Store, backup: &Path, json: bool) -> anyhow::Result<(
         return Ok(());
     }
     if all.is_empty() {
-        say!("{} has no generations.", dir.display());
+        say!("{} has no generations.", printable(&dir.to_string_lossy()));
         return Ok(());
     }
     let columns = [
@@ -192,7 +192,7 @@ pub fn verify(
     let found = quorumfs_backup::verify(&generation)?;
     let summary = format!(
         "{}: {} of {} files are corrupt",
-        generation.path.display(),
+        printable(&generation.path.to_string_lossy()),
         found.corrupt,
         found.files
     );
@@ -201,7 +201,7 @@ pub fn verify(
     } else if found.corrupt == 0 {
         say!(
             "{} is intact: {} with {}",
-            generation.path.display(),
+            printable(&generation.path.to_string_lossy()),
             files(found.files),
             ByteSize(found.bytes)
         );
@@ -215,7 +215,7 @@ pub fn verify(
     anyhow::ensure!(
         job.is_some() || !acknowledges,
         "this machine has no job for {}, so there is no alarm to end",
-        dir.display()
+        printable(&dir.to_string_lossy())
     );
     if let Some(mut job) = job {
         let corruption = Corruption::of(store, &job);

@@ -20,7 +20,7 @@ use quorumfs_backup::job::marker::locate;
 use quorumfs_backup::{Cluster, Generation, Mode, Restore, Restored};
 use quorumfs_local::exit_codes::ATTENTION;
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{complain, operands, printable, say};
 use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
 use quorumfs_local::tree::relative;
 use serde_json::json;
@@ -63,7 +63,7 @@ pub fn run(
     if !generation.is_complete {
         complain!(
             "this generation is incomplete, so some files are older or missing; `quorumfs backup list {}` shows the others",
-            dir.display()
+            operands([&dir])
         );
     }
     if restored.failed > 0 {
@@ -92,7 +92,7 @@ fn summarize(restored: &Restored, generation: &Generation, mode: Mode) {
         },
         files(restored.written_files),
         ByteSize(restored.written_bytes),
-        generation.path.display()
+        printable(&generation.path.to_string_lossy())
     );
     say!(
         "Entries: {} restored, {} already equal, {} kept, {} skipped, {} failed.",

@@ -180,7 +180,7 @@ impl Run<'_> {
         ensure!(
             earlier.contains(&snapshot) || !snapshots_of(&dir).contains(&snapshot),
             "{} is inside the filesystem that it should back up; choose another disk with `quorumfs backup init DIR --job {}`",
-            dir.display(),
+            printable(&dir.to_string_lossy()),
             self.job.access.name
         );
         let pull = Pull {
@@ -214,7 +214,7 @@ impl Run<'_> {
             });
             say!(
                 "{}: {} with {size}{changes}; {received} received",
-                generation.path.display(),
+                printable(&generation.path.to_string_lossy()),
                 files(outcome.files)
             );
         }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use quorumfs_api::load::SYNC_LISTENER_ATTRIBUTE;
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, JoinedMount};
+use quorumfs_local::output::quoted;
 use quorumfs_local::updatedb;
 use quorumfs_runtime::mount_table::{self, Mount};
 use rustix::io::Errno;
@@ -39,7 +40,10 @@ pub(super) fn check(found: &mut Examination) {
     for (path, reply) in replies {
         if let Ok(Some(cause)) = reply.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             let path = path.to_string_lossy();
-            let text = format!("plain `sync` commits nothing here: {cause}. Until then, use `sync {path}`");
+            let text = format!(
+                "plain `sync` commits nothing here: {cause}. Until then, use `sync {}`",
+                quoted(&*path)
+            );
             found.note(Notice, &path, text);
         }
     }

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use quorumfs_local::output::option;
 use quorumfs_volumes::{CSI_SOCKET, DEFAULT_STATE, durable_location, problem_of_plugin};
 
 use super::CheckResult::{Good, Notice, Problem};
@@ -44,7 +45,10 @@ pub(super) fn check(found: &mut Examination) {
         return;
     };
     let (shown, setting) = (directory.display(), std::env::var_os("QUORUMFS_KUBELET_DIR"));
-    let remedy = format!("apply `quorumfs kubernetes manifest --kubelet-dir {shown}`");
+    let remedy = format!(
+        "apply `quorumfs kubernetes manifest {}`",
+        option("--kubelet-dir", &directory)
+    );
     if UnixStream::connect(directory.join(REGISTRATION)).is_ok() {
         found.note(Good, "kubelet", format!("the driver is registered in {shown}"));
     } else if setting.is_some_and(|setting| directory != setting) {

@@ -125,12 +125,12 @@ fn describe(purged: &Purged) -> String {
 }
 
 fn snapshots(names: &[String]) -> String {
-    match names {
+    printable(&match names {
         [] => "no snapshot".to_string(),
         [only] => format!("1 snapshot ({only})"),
         [first, _, _, _, .., last] => format!("{} snapshots ({first} to {last})", names.len()),
         _ => format!("{} snapshots ({})", names.len(), names.join(", ")),
-    }
+    })
 }
 
 /// Waits until the background work that `url` reports is complete.

@@ -44,7 +44,11 @@ fn state(detailed: &DetailedSnapshot) -> String {
 }
 
 pub fn lock(detailed: DetailedSnapshot) {
-    say!("Snapshot '{}' is {}.", detailed.snapshot.name, state(&detailed));
+    say!(
+        "Snapshot '{}' is {}.",
+        printable(&detailed.snapshot.name),
+        state(&detailed)
+    );
 }
 
 pub fn details(detailed: DetailedSnapshot) {
@@ -58,6 +62,7 @@ pub fn details(detailed: DetailedSnapshot) {
         "automatic" => format!("according to the schedule{early}"),
         _ => format!("for a week{early}"),
     };
+    let name = printable(&name);
     say!(
         "name:    {name}\ncreated: {} ({kind})\nkept:    {kept}",
         local_time::shown(&time)
@@ -75,7 +80,7 @@ pub fn space(space: SnapshotSpaceReport) {
     let rows = space.directories.into_iter().map(|directory| {
         let path = directory
             .path
-            .map_or("elsewhere".into(), |path| format!("/{}", printable(&path)));
+            .map_or("elsewhere".into(), |path| format!("/{path}"));
         [size(directory.unique_bytes), size(directory.shared_bytes), path]
     });
     let total = [size(space.unique_bytes), size(space.shared_bytes), "total".into()];

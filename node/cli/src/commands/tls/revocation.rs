@@ -8,7 +8,7 @@ use quorumfs_api::identities::{CertificateView, RevokeRequest};
 use quorumfs_api_client::Node;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::Column::Fit;
-use quorumfs_local::output::{print, printable, table};
+use quorumfs_local::output::{print, table};
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::issue::Subject;
 use serde_json::Value;
@@ -34,7 +34,7 @@ pub fn list(certificates: Vec<CertificateView>) {
             expires.unwrap_or("-"),
             &credentials::creator(&certificate.created_by),
         ]
-        .map(printable)
+        .map(String::from)
     });
     let headings = ["KEY", "NAME", "ROLE", "STATE", "EXPIRES", "ISSUED THROUGH"];
     print(&table(2, headings.map(|heading| Fit(heading, 0)), rows));

@@ -3,7 +3,7 @@
 
 use quorumfs_api::access::S3Credentials;
 use quorumfs_api_client::Node;
-use quorumfs_local::output::{complain, printable, say};
+use quorumfs_local::output::{complain, printable, quoted, say};
 
 use super::S3Format;
 
@@ -70,28 +70,5 @@ fn section(title: &str, settings: &[(&str, &str)]) {
 fn export(prefix: &str, settings: &[(&str, &str)]) {
     for (name, value) in settings.iter().filter(|(_, value)| !value.is_empty()) {
         say!("export {prefix}_{}={}", name.to_uppercase(), quoted(value));
-    }
-}
-
-/// Quotes `value` for a POSIX shell, if necessary.
-fn quoted(value: &str) -> String {
-    if value
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte))
-    {
-        value.to_string()
-    } else {
-        format!("'{}'", printable(value).replace('\'', r"'\''"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_shell_does_not_interpret_a_value() {
-        assert_eq!(quoted("https://a:9000"), "https://a:9000");
-        assert_eq!(quoted("Anna's $HOME"), r"'Anna'\''s $HOME'");
     }
 }

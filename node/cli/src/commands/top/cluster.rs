@@ -56,7 +56,11 @@ pub fn sample(node: &Node) -> anyhow::Result<Sample> {
         ));
     }
     tables.extend(operations.iter().map(operation_table));
-    tables.extend(problems.iter().map(|problem| format!("\n{problem}\n")));
+    tables.extend(
+        problems
+            .iter()
+            .map(|problem| format!("\n{}\n", printable(problem))),
+    );
     Ok(Sample {
         text: status.screen() + &tables,
         has_failed: mounts.is_none() && operations.is_none(),
@@ -83,7 +87,7 @@ fn rate_table<'a>(
             number(rates.map(|rates| rates.calls_per_s)),
             bytes(rates.map(|rates| rates.read_bytes_per_s)),
             bytes(rates.map(|rates| rates.written_bytes_per_s)),
-            printable(name),
+            name.to_string(),
         ]
     });
     let columns = [

@@ -157,7 +157,6 @@ fn describe(directory: &str, activity: &Activity) -> String {
             size(per_s(work.read_bytes + work.written_bytes) as u64),
             path,
         ]
-        .map(|cell| printable(&cell))
     };
     let local = |path: &str| match path {
         "/" => directory.to_string(),
