@@ -15,7 +15,7 @@ use axum::response::Response;
 use bytes::Bytes;
 
 use super::Service;
-use super::budget::{Purpose, Reservation, exhausted};
+use super::budget::{Purpose, Reservation, TRANSFER_BYTES, exhausted};
 use super::error::ApiError;
 use super::upload_body::UploadBody;
 use crate::connections::{ClientProgress, ClientTimeouts};
@@ -25,7 +25,7 @@ const UNRESERVED_BYTES_MAX: usize = 4 << 10;
 /// A sender counts as stalled while it sends less than this.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Reads `body`, which must be limited, so that it knows its maximum size. `parsing_bytes` estimates the
+/// Reads `body`, which the caller must have limited in size. `parsing_bytes` estimates the
 /// memory of the parsed form for a given size. Without a `service`, only a small body can be read.
 pub(crate) async fn read(
     body: Body,
@@ -34,7 +34,9 @@ pub(crate) async fn read(
     service: Option<&Service>,
     progress: &Arc<ClientProgress>,
 ) -> Result<(Vec<u8>, Option<Reservation>), ApiError> {
-    let bytes_max = announced_bytes.or(body.size_hint().upper());
+    let length = announced_bytes.or(body.size_hint().exact());
+    let expected_bytes = length.map_or(TRANSFER_BYTES, |length| length as usize);
+    let memory_bytes = |bytes: usize| bytes + parsing_bytes(bytes);
     let mut body = UploadBody::new(body, announced_bytes, Arc::clone(progress));
     // Only a waiting request ends a sender that is slow, but not silent.
     let timeouts = ClientTimeouts {
@@ -43,20 +45,15 @@ pub(crate) async fn read(
     };
     let pace = Arc::new(ClientProgress::new(timeouts, progress.address(), None));
     let mut bytes = Vec::new();
-    let mut memory = None;
+    let mut memory: Option<Reservation> = None;
     if !body.fits_in(UNRESERVED_BYTES_MAX).await? {
-        let (Some(service), Some(bytes_max)) = (service, bytes_max.map(|bytes| bytes as usize)) else {
-            return Err(ApiError::internal(
-                "the route has no limit or no memory for its body",
-            ));
-        };
-        let reserving =
-            service
-                .memory
-                .reserve(Purpose::Document, bytes_max + parsing_bytes(bytes_max), &pace);
+        let service = service.ok_or_else(|| ApiError::internal("the route has no memory for its body"))?;
+        let reserving = service
+            .memory
+            .reserve(Purpose::Document, memory_bytes(expected_bytes), &pace);
         let reserved = tokio::time::timeout(service.node.request_timeout, reserving).await;
         memory = Some(reserved.map_err(|_| exhausted())?);
-        bytes.reserve_exact(bytes_max);
+        bytes.reserve_exact(expected_bytes);
     }
     loop {
         let goal = bytes.len() + STEP_BYTES;
@@ -64,6 +61,10 @@ pub(crate) async fn read(
             while bytes.len() < goal
                 && let Some(frame) = body.next_frame().await?
             {
+                // Only a body of unknown length outgrows its reservation.
+                if let Some(memory) = &memory {
+                    memory.grow_to(memory_bytes(bytes.len() + frame.len()))?;
+                }
                 bytes.extend_from_slice(&frame);
             }
             Ok::<_, ApiError>(())

@@ -27,6 +27,7 @@ use super::syntax::signature::SignatureChain;
 use super::syntax::uri::Parameters;
 use super::syntax::xml::{self, DOCUMENT_BYTES_MAX, Element};
 use crate::files::access::Access;
+use crate::files::budget::Purpose;
 use crate::files::buffered;
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::path::FilePath;
@@ -172,19 +173,22 @@ impl S3Request {
         };
         let body = Body::new(Limited::new(body, DOCUMENT_BYTES_MAX));
         let caller = &self.access.caller;
-        let read = buffered::read(
-            body,
-            length,
-            xml::parsing_bytes,
-            Some(&caller.service),
-            &caller.progress,
-        );
+        let read = buffered::read(body, length, |_| 0, Some(&caller.service), &caller.progress);
         let (document, memory) = read.await.map_err(|error| match error.code {
             ErrorCode::BodyRefused => too_large(),
             _ => error.into(),
         })?;
+        // Parsing takes up to 80 times the text, so a slow sender must not hold that memory.
+        let work = match memory {
+            Some(_) => Some(
+                self.access
+                    .reserve(Purpose::Work, xml::parsing_bytes(document.len()))
+                    .await?,
+            ),
+            None => None,
+        };
         let parsing = quorumfs_runtime::blocking(move || {
-            let _memory = memory;
+            let _memory = (memory, work);
             expected
                 .with_payload_hash(sha256)
                 .verify_bytes(&document, |name| trailers.get(name))?;
