@@ -39,9 +39,9 @@ profile=dev
 # The cluster tests that run by default: REST, two mounts, a leader that is killed, all nodes killed, one wiped.
 first_clusters='test(=http::rest::rest_upload_is_served_by_every_node)
   or test(=mount::coherence::p5_other_mount_sees_changes_immediately)
-  or test(=mount::creations::p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed)
+  or test(=mount::creations::p5_exclusive_create_survives_leader_kills)
   or test(=durability::acknowledged::p1_kill_of_every_process_at_once_loses_nothing_acknowledged)
-  or test(=failover::membership::p7_a_wiped_node_comes_back_by_itself_and_is_whole_again)'
+  or test(=failover::membership::p7_wiped_node_rejoins_and_recovers)'
 units='not binary(cluster)'
 # Stress tests and long random histories, which take most of the CPU time of the unit tests. `rest` runs them.
 long_units='(package(quorumfs-mount) and test(/^fuse::tests::(append|names|programs|sizes|two_mounts)::/))

@@ -387,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn payloads_that_are_hashed_together_get_the_digests_that_they_have_alone() {
+    fn batched_digests_match_single_ones() {
         let bytes = Vec::from_iter((0..CHUNK_BYTES_MAX + 40).map(|at| (at % 251) as u8));
         let lengths = [30_001, 1, 55, 56, 63, 64, 65, 119, 120, CHUNK_BYTES_MAX as usize];
         for count in [0, 1, 3, 8, 9, 16, 17] {

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_is_set_back_is_waited_for_in_small_steps() {
+    fn clock_set_back_is_awaited() {
         let mut time = SteadyTime::default();
         assert_eq!(time.advance(moment(0), at(5000)), at(5000));
         assert_eq!(time.advance(moment(10), at(5010)), at(5010));

@@ -52,7 +52,7 @@ fn make_wrong(cluster: &Cluster, slot: usize, name: &str) {
 }
 
 #[test]
-fn p7_a_node_with_other_metadata_than_the_majority_makes_it_anew() {
+fn p7_divergent_node_rebuilds_metadata() {
     let sandbox = stage("audit");
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);
@@ -87,7 +87,7 @@ fn p7_a_node_with_other_metadata_than_the_majority_makes_it_anew() {
 }
 
 #[test]
-fn p7_a_leader_with_other_metadata_is_found_soon_and_hands_on_before_it_begins_anew() {
+fn p7_divergent_leader_resigns_and_rebuilds() {
     // An audit starts half a minute after a leader change. The rest is a margin.
     const FOUND_LIMIT: Duration = Duration::from_secs(120);
     let sandbox = stage("audit-leader");

@@ -150,7 +150,7 @@ fn a_long_write_leaves_its_only_relay_when_that_gets_slow() {
 }
 
 #[test]
-fn p6_a_mount_follows_the_members_until_none_that_it_was_given_is_left() {
+fn p6_mount_follows_replaced_members() {
     let sandbox = stage("chains-members");
     let cluster = Cluster::builder(&sandbox).nodes(4).founders(1).start();
     let mount = super::mount::Mount::at_addresses(vec![cluster.grpc_address(1).to_string()]);

@@ -147,7 +147,7 @@ fn compaction_survives_killed_leaders_and_keeps_shared_data_shared() {
 }
 
 #[test]
-fn compaction_leaves_most_of_a_slow_link_to_a_writer_and_still_advances() {
+fn compaction_yields_slow_link() {
     let sandbox = stage("compaction-slow-link");
     let cluster = Cluster::start(&sandbox);
     let lan = Lan::new(&cluster, 1);

@@ -64,7 +64,7 @@ fn a_confined_mount_survives_faults_and_reports_a_revocation() {
 }
 
 #[test]
-fn fsync_reports_a_change_that_could_not_be_committed_before_a_revocation() {
+fn fsync_reports_revoked_change() {
     let sandbox = stage("confined-lost");
     let cluster = Cluster::start_for_faults(&sandbox);
     let token = MountToken::create(&sandbox, &cluster, json!({"name": "a", "scope": "write"}));

@@ -187,7 +187,7 @@ fn p7_flipped_bits_in_the_metadata_are_healed_and_never_seen() {
 
 #[test]
 #[ignore = "slow; `scripts/test.sh soak` runs it"]
-fn p7_a_hundred_flipped_bits_in_the_metadata_are_healed_and_never_seen() {
+fn p7_flipped_metadata_bits_are_healed() {
     flip_bits(&stage("hundred-flips"), 100);
 }
 
@@ -254,7 +254,7 @@ fn assert_both_are_made_anew(cluster: &Cluster, mount: &Mount, before: &[Option<
 }
 
 #[test]
-fn p7_two_nodes_with_damaged_metadata_are_made_anew_one_after_the_other() {
+fn p7_corrupt_nodes_rebuild_in_turn() {
     let sandbox = stage("two-damaged");
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);

@@ -145,7 +145,7 @@ fn p6_a_restart_of_one_node_after_the_other_goes_unnoticed() {
 /// The session expires during the partition, and the cluster reports that the write in flight was never
 /// applied.
 #[test]
-fn p6_a_write_waits_out_a_cut_that_is_longer_than_its_session_lives() {
+fn p6_write_outlasts_its_session() {
     let sandbox = stage("long-cut");
     let cluster = Cluster::start(&sandbox);
     let here = Machine::current().expect("the test is simulated");

@@ -19,7 +19,7 @@ fn count(cluster: &Cluster, slot: usize, field: &str) -> u64 {
 }
 
 #[test]
-fn p2_a_witness_keeps_the_second_replica_until_the_data_node_has_it() {
+fn p2_witness_keeps_second_replica() {
     let sandbox = stage("groups-witness");
     let mut random = Random::announced();
     let cluster = Cluster::builder(&sandbox)
@@ -83,7 +83,7 @@ fn with_substitute(sandbox: &Sandbox) -> (Cluster<'_>, usize) {
 }
 
 #[test]
-fn p2_a_member_without_groups_is_removed_only_when_the_holders_have_its_replicas() {
+fn p2_removal_waits_for_holders() {
     let sandbox = stage("groups-leaving");
     let (cluster, away) = with_substitute(&sandbox);
     cluster

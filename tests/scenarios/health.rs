@@ -22,7 +22,7 @@ fn entry(report: &Value, list: &str, slot: usize) -> Value {
 }
 
 #[test]
-fn a_dead_node_is_named_and_healthy_again_when_it_is_back() {
+fn dead_node_is_reported_until_back() {
     let sandbox = stage("health-dead");
     // Use the default probe interval.
     let cluster = Cluster::start(&sandbox);
@@ -156,7 +156,7 @@ fn without_a_quorum_the_last_node_says_why() {
 }
 
 #[test]
-fn a_node_that_waits_for_its_cluster_is_alive_but_not_ready() {
+fn waiting_node_is_alive_but_unready() {
     let sandbox = stage("health-waits");
     let cluster = Cluster::builder(&sandbox).build();
     cluster.start_node(1);
@@ -168,7 +168,7 @@ fn a_node_that_waits_for_its_cluster_is_alive_but_not_ready() {
 }
 
 #[test]
-fn a_single_node_is_healthy_and_ready_however_long_it_is_idle() {
+fn idle_single_node_stays_healthy() {
     let sandbox = stage("health-single");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     wait_for("ready", HANG, || not_ready(&cluster, 1).is_none());

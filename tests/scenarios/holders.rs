@@ -86,7 +86,7 @@ fn write_to_spare_holders(cluster: &Cluster, lan: &Lan) -> (String, Vec<usize>) 
 }
 
 #[test]
-fn a_read_outlasts_a_pause_of_all_holders_and_fails_if_they_stay_silent() {
+fn read_outlasts_paused_holders() {
     let sandbox = stage("holders-paused");
     let cluster = Cluster::builder(&sandbox).nodes(8).start();
     let lan = Lan::new(&cluster, 1);
@@ -109,7 +109,7 @@ fn a_read_outlasts_a_pause_of_all_holders_and_fails_if_they_stay_silent() {
 }
 
 #[test]
-fn a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down() {
+fn read_outlasts_restarted_holders() {
     let sandbox = stage("holders-down");
     let cluster = Cluster::builder(&sandbox).nodes(8).start();
     let lan = Lan::new(&cluster, 1);
@@ -157,7 +157,7 @@ fn read_waits_for_maintenance() {
 }
 
 #[test]
-fn p6_members_without_a_vote_do_not_keep_a_mount_with_a_deposed_leader() {
+fn p6_learners_do_not_prolong_deposed_leader() {
     let sandbox = stage("holders-deposed");
     let cluster = Cluster::builder(&sandbox).nodes(10).start();
     let mount = Mount::new(&cluster);

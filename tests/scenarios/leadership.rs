@@ -89,7 +89,7 @@ fn a_leader_stays_while_a_slow_write_has_not_committed_anything() {
 }
 
 #[test]
-fn the_highest_priority_leads_unless_an_administrator_or_a_slow_disk_prevents_it() {
+fn highest_priority_leads() {
     let sandbox = stage("leader-priority");
     let cluster = Cluster::builder(&sandbox)
         .for_faults()

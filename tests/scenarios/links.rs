@@ -55,34 +55,34 @@ fn write_and_read_at(mbit: u64, nodes: usize, total_bytes: usize) {
 }
 
 #[test]
-fn links_of_2_mbit_are_used_fully_and_nothing_is_sent_twice() {
+fn links_of_2_mbit_are_filled() {
     write_and_read_at(2, 3, 12 * MIB);
 }
 
 #[test]
 #[ignore = "slow; `scripts/test.sh soak` runs it"]
-fn links_of_10_mbit_are_used_fully_and_nothing_is_sent_twice() {
+fn links_of_10_mbit_are_filled() {
     write_and_read_at(10, 3, 24 * MIB);
 }
 
 #[test]
-fn links_of_100_mbit_are_used_fully_and_nothing_is_sent_twice() {
+fn links_of_100_mbit_are_filled() {
     write_and_read_at(100, 3, 48 * MIB);
 }
 
 #[test]
-fn links_of_10_mbit_are_used_fully_with_more_nodes_than_replicas() {
+fn groups_fill_10_mbit_links() {
     write_and_read_at(10, 5, 24 * MIB);
 }
 
 #[test]
 #[ignore = "slow; `scripts/test.sh soak` runs it"]
-fn links_of_2_mbit_are_used_fully_with_more_nodes_than_replicas() {
+fn groups_fill_2_mbit_links() {
     write_and_read_at(2, 5, 24 * MIB);
 }
 
 #[test]
-fn one_stream_is_written_to_five_nodes_at_2_mbit_without_an_election() {
+fn slow_stream_causes_no_election() {
     let sandbox = stage("links-2-5-write");
     let cluster = Cluster::builder(&sandbox).nodes(5).start();
     let lan = Lan::new(&cluster, 1);
@@ -100,7 +100,7 @@ fn one_stream_is_written_to_five_nodes_at_2_mbit_without_an_election() {
 }
 
 #[test]
-fn a_mount_that_feeds_several_stand_ins_over_a_slow_uplink_sends_each_chunk_once() {
+fn stand_ins_get_each_chunk_once() {
     let sandbox = stage("links-slow-uplink");
     let cluster = Cluster::builder(&sandbox).nodes(5).start();
     let lan = Lan::new(&cluster, 1);
@@ -112,7 +112,7 @@ fn a_mount_that_feeds_several_stand_ins_over_a_slow_uplink_sends_each_chunk_once
 }
 
 #[test]
-fn several_mounts_write_faster_than_the_link_of_the_leader_unless_all_data_must_pass_it() {
+fn writers_exceed_leader_link() {
     let sandbox = stage("links-stand-ins");
     let link_times = |name: &str, arguments: &[&str]| {
         let cluster = Cluster::builder(&sandbox)
@@ -157,7 +157,7 @@ fn an_upload_does_not_return_to_its_node() {
 }
 
 #[test]
-fn a_slow_follower_delays_no_write_gets_each_chunk_once_and_is_named() {
+fn slow_follower_delays_no_write() {
     let sandbox = stage("links-slow-follower");
     let cluster = Cluster::start(&sandbox);
     let lan = Lan::new(&cluster, 1);
@@ -198,7 +198,7 @@ fn a_slow_follower_delays_no_write_gets_each_chunk_once_and_is_named() {
 }
 
 #[test]
-fn recovery_over_a_slow_link_ends_and_leaves_most_of_the_link_to_a_writer() {
+fn recovery_yields_slow_link() {
     let sandbox = stage("links-recovery");
     let cluster = Cluster::start(&sandbox);
     let lan = Lan::new(&cluster, 1);
@@ -219,7 +219,7 @@ fn recovery_over_a_slow_link_ends_and_leaves_most_of_the_link_to_a_writer() {
 }
 
 #[test]
-fn a_leader_keeps_its_quorum_over_round_trips_that_are_longer_than_its_heartbeat_interval() {
+fn leader_survives_long_round_trips() {
     let sandbox = stage("links-far");
     let cluster = Cluster::start(&sandbox);
     let lan = Lan::new(&cluster, 1);
@@ -236,7 +236,7 @@ fn a_leader_keeps_its_quorum_over_round_trips_that_are_longer_than_its_heartbeat
 }
 
 #[test]
-fn a_leader_that_stays_over_round_trips_longer_than_the_election_timeout_also_serves() {
+fn distant_leader_keeps_serving() {
     let sandbox = stage("links-very-far");
     let cluster = Cluster::start(&sandbox);
     let lan = Lan::new(&cluster, 0);

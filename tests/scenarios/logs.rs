@@ -29,7 +29,7 @@ fn log_files(cluster: &Cluster, slot: usize) -> Vec<PathBuf> {
 }
 
 #[test]
-fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
+fn p7_corrupt_log_keeps_node_data() {
     let sandbox = stage("bad-wal");
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);
@@ -105,7 +105,7 @@ fn p7_a_node_with_a_damaged_log_comes_back_with_its_content() {
 }
 
 #[test]
-fn a_torn_tail_of_the_log_is_cut_and_the_node_goes_on() {
+fn torn_log_tail_is_truncated() {
     let sandbox = stage("bad-torn-tail");
     let mut random = Random::announced();
     let cluster = Cluster::start(&sandbox);

@@ -328,7 +328,7 @@ fn changes_that_cannot_be_are_refused_in_words() {
 }
 
 #[test]
-fn p7_a_wiped_node_never_votes_while_the_majority_is_lost_and_says_so() {
+fn p7_wiped_node_never_votes_alone() {
     let sandbox = stage("p7-wiped");
     let cluster = Cluster::start(&sandbox);
     cluster.http(1).post("/upload/file", "kept").expect(&[201]);

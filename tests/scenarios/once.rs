@@ -66,7 +66,7 @@ fn append(client: &WireClient, lane: u16, inode: InodeNumber, text: &'static str
 }
 
 #[test]
-fn p4_a_repeated_request_is_answered_as_at_first_even_after_failover_and_restart() {
+fn p4_retry_gets_first_outcome() {
     let sandbox = stage("p4-wire");
     let cluster = Cluster::start(&sandbox);
     let client = WireClient::connect(&cluster.members());

@@ -50,7 +50,7 @@ pub fn set_replicas(cluster: &Cluster, slot: usize, replicas: u64) {
 }
 
 #[test]
-fn p7_each_chunk_lies_on_three_of_five_whatever_fails_or_leaves() {
+fn p7_three_of_five_hold_each_chunk() {
     let sandbox = stage("p7-placement");
     let mut random = Random::announced();
     let cluster = Cluster::builder(&sandbox).nodes(5).start();

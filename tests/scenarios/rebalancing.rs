@@ -104,7 +104,7 @@ fn silence_counts_across_leaders_but_not_during_an_outage_or_maintenance() {
 }
 
 #[test]
-fn two_dead_members_are_rebuilt_around_the_chunks_that_only_they_have() {
+fn dead_members_are_rebuilt_where_possible() {
     let sandbox = stage("rebalancing-two-dead");
     let cluster = Cluster::builder(&sandbox).nodes(4).start();
     let files = some_files(&cluster, 30);
@@ -133,7 +133,7 @@ fn two_dead_members_are_rebuilt_around_the_chunks_that_only_they_have() {
 }
 
 #[test]
-fn a_receiver_that_dies_or_fills_is_waited_for_and_a_new_leader_continues() {
+fn rebalance_survives_receiver_and_leader_faults() {
     let sandbox = stage("rebalancing-receiver");
     let disk = sandbox.path("disk");
     let cluster = Cluster::builder(&sandbox)

@@ -60,7 +60,7 @@ fn p7_a_node_without_its_content_folder_is_made_whole() {
 }
 
 #[test]
-fn p7_a_node_that_was_away_while_much_was_written_is_whole_again() {
+fn p7_absent_node_catches_up() {
     let sandbox = stage("repair-away");
     let mut random = Random::announced();
     let cluster = Cluster::start(&sandbox);
@@ -87,7 +87,7 @@ fn p7_a_node_that_was_away_while_much_was_written_is_whole_again() {
 }
 
 #[test]
-fn p7_a_pass_can_be_asked_for_and_costs_nothing_when_nothing_changed() {
+fn p7_requested_pass_is_free_when_unchanged() {
     let sandbox = stage("repair-sync");
     let mut random = Random::announced();
     let cluster = Cluster::start(&sandbox);

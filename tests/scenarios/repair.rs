@@ -81,7 +81,7 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
 }
 
 #[test]
-fn the_scrub_takes_its_time_for_small_files_too_and_says_how_long() {
+fn scrub_paces_small_files() {
     let sandbox = stage("repair-small");
     let slow = ["--scrub-mib-per-s", "1", "--scrub-interval-s", "1"];
     let cluster = Cluster::builder(&sandbox).arguments(&slow).start();
@@ -100,7 +100,7 @@ fn the_scrub_takes_its_time_for_small_files_too_and_says_how_long() {
 }
 
 #[test]
-fn p7_a_bad_copy_met_by_a_read_is_repaired_and_counted() {
+fn p7_read_repairs_corrupt_replica() {
     let sandbox = stage("repair-read");
     let mut random = Random::announced();
     let cluster = Cluster::builder(&sandbox).arguments(&IDLE_SCRUB).start();

@@ -45,7 +45,7 @@ pub fn snapshots(mount: &Mount) -> Vec<String> {
 }
 
 #[test]
-fn a_date_that_is_a_year_ahead_on_all_nodes_leaves_no_damage() {
+fn future_date_does_no_harm() {
     let sandbox = stage("retention-date");
     let cluster = Cluster::builder(&sandbox).start();
     let mount = Mount::new(&cluster);
@@ -210,7 +210,7 @@ fn a_selected_snapshot_stays_if_it_becomes_protected_before_its_turn() {
 }
 
 #[test]
-fn without_ntp_a_wrong_date_costs_no_protected_snapshot_on_a_full_disk() {
+fn wrong_date_spares_protected_snapshot() {
     jump_a_year_on_full_disks(3);
 }
 
@@ -235,7 +235,7 @@ fn jump_a_year_on_full_disks(nodes: usize) {
 }
 
 #[test]
-fn a_small_witness_limits_writes_only_while_it_stands_in_and_costs_no_snapshot() {
+fn small_witness_limits_only_while_needed() {
     let sandbox = stage("retention-witness");
     let card = sandbox.path("card");
     let cluster = Cluster::builder(&sandbox)

@@ -145,7 +145,7 @@ fn interrupted_conditional_writes_have_one_winner() {
 }
 
 #[test]
-fn an_interrupted_completion_leaves_the_upload_or_the_object_and_can_be_repeated() {
+fn interrupted_completion_can_be_repeated() {
     let sandbox = stage("s3-completion");
     let cluster = start_with_bucket(&sandbox);
     let other = cluster.s3(3);
@@ -262,7 +262,7 @@ fn an_index_that_is_filled_across_restarts_misses_no_change() {
 }
 
 #[test]
-fn an_upload_whose_client_has_gone_does_not_replace_a_later_one() {
+fn abandoned_upload_spares_later_one() {
     let sandbox = stage("s3-abandoned");
     let cluster = start_with_bucket(&sandbox);
     let s3 = cluster.s3(cluster.followers()[0]);

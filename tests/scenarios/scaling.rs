@@ -120,12 +120,12 @@ fn assert_cheap_growth(nodes: usize, mounts: usize, stored_mib: usize, work_mib:
 }
 
 #[test]
-fn a_fifth_node_gets_only_its_share_and_leaves_mounts_half_their_speed() {
+fn fifth_node_gets_its_share() {
     assert_cheap_growth(4, 2, 32, 8);
 }
 
 #[test]
 #[ignore = "slow; `scripts/test.sh soak` runs it"]
-fn a_ninth_node_gets_only_its_share_and_leaves_mounts_half_their_speed() {
+fn ninth_node_gets_its_share() {
     assert_cheap_growth(8, 4, 192, 24);
 }

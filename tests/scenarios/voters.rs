@@ -97,7 +97,7 @@ fn p7_the_leader_is_removed_until_one_node_is_left() {
 }
 
 #[test]
-fn p7_all_voters_are_removed_in_favour_of_a_learner_that_lacks_data() {
+fn p7_empty_learner_replaces_all_voters() {
     let sandbox = stage("voters-all");
     let cluster = Cluster::builder(&sandbox).nodes(4).start();
     let files = some_files(&cluster, "f");
@@ -108,7 +108,7 @@ fn p7_all_voters_are_removed_in_favour_of_a_learner_that_lacks_data() {
 }
 
 #[test]
-fn p7_wiped_members_return_to_their_roles_and_a_dead_voter_is_replaced() {
+fn p7_wiped_members_regain_their_roles() {
     let sandbox = stage("voters-wiped");
     let cluster = Cluster::builder(&sandbox).nodes(4).start();
     let files = some_files(&cluster, "f");
@@ -124,7 +124,7 @@ fn p7_wiped_members_return_to_their_roles_and_a_dead_voter_is_replaced() {
 }
 
 #[test]
-fn p7_a_removal_waits_for_the_last_replica_until_it_is_cancelled_or_the_loss_is_accepted() {
+fn p7_removal_waits_for_last_replica() {
     let sandbox = stage("voters-lost");
     let cluster = Cluster::builder(&sandbox).nodes(2).start();
     let files = some_files(&cluster, "f");
@@ -161,7 +161,7 @@ fn p7_a_removal_waits_for_the_last_replica_until_it_is_cancelled_or_the_loss_is_
 }
 
 #[test]
-fn a_witness_makes_two_nodes_tolerate_a_failure_and_hands_leadership_back() {
+fn witness_gives_two_nodes_tolerance() {
     let sandbox = stage("voters-witness");
     let builder = Cluster::builder(&sandbox).founders(2);
     let cluster = builder.variable(3, "QUORUMFS_WITNESS", "true").start();
@@ -179,7 +179,7 @@ fn a_witness_makes_two_nodes_tolerate_a_failure_and_hands_leadership_back() {
 }
 
 #[test]
-fn p7_a_dead_voter_is_removed_although_its_successor_needs_replicas_in_two_zones() {
+fn p7_dead_voter_is_replaced_across_zones() {
     let sandbox = stage("voters-dead-in-zone");
     let cluster = Cluster::builder(&sandbox)
         .nodes(4)
@@ -203,7 +203,7 @@ fn p7_a_dead_voter_is_removed_although_its_successor_needs_replicas_in_two_zones
 }
 
 #[test]
-fn a_third_zone_gets_a_vote_and_the_cluster_then_survives_the_first() {
+fn third_zone_gets_a_vote() {
     let sandbox = stage("voters-zones");
     let mut builder = Cluster::builder(&sandbox).nodes(4).founders(3);
     for (slot, zone) in (1..).zip(["a", "a", "b", "c"]) {

@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn no_node_gets_far_ahead_of_another_even_after_the_cluster_has_grown() {
+    fn load_stays_even_after_growth() {
         let mut balance = Balance::default();
         let mut next = ChunkId {
             session: SessionId(9),

@@ -71,7 +71,7 @@ mod tests {
     use crate::chunk::SessionChunks;
 
     #[tokio::test]
-    async fn a_chunk_is_hashed_with_the_oldest_that_wait_and_each_gets_its_own_digest() {
+    async fn waiting_chunks_are_hashed_together() {
         let (session, checksums) = (SessionChunks::new(SessionId(9)), Checksums::default());
         let create = |byte| {
             let chunk = FreshChunk::new(&session, vec![byte; BULK_BYTES_MIN].into(), None, None);

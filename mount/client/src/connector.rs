@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_from_ten_to_at_most_five_hundred_milliseconds_for_ever() {
+    fn backoff_grows_to_its_limit() {
         let mut backoff = Backoff::new();
         let delays: Vec<u128> = (0..200).map(|_| backoff.next_delay().as_millis()).collect();
         assert!((10..=20).contains(&delays[0]), "{delays:?}");

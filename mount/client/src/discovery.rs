@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_names_itself_or_a_majority_decides_at_the_start() {
+    fn leader_or_majority_decides_at_start() {
         assert_eq!(early(Search::AnyLeader, 0, &[]), None);
         assert_eq!(early(Search::AnyLeader, 0, &[(1, 0)]), None);
         assert_eq!(early(Search::AnyLeader, 0, &[(2, 1)]), None);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_leader_is_replaced_only_by_one_with_as_many_votes() {
+    fn silent_leader_needs_equal_votes_to_replace() {
         assert_eq!(early(Search::OtherLeader, 1, &[(2, 2)]), None);
         assert_eq!(early(Search::OtherLeader, 1, &[(2, 2), (3, 2)]), Some(2));
         assert_eq!(early(Search::OtherLeader, 1, &[(1, 1), (2, 1), (3, 1)]), None);

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_kept_only_if_the_session_has_a_lease_on_all_that_it_shows() {
+    fn only_covered_replies_are_cached() {
         let lease = Lease::default();
         let before = boot_time();
         std::thread::sleep(Duration::from_millis(1));

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_fetched_once_and_within_the_window_of_a_sequential_reader() {
+    fn sequential_reader_fetches_once() {
         let mut readahead = Readahead::default();
         let mut fetched_to = 0;
         for at in 0..512u64 {
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_whose_end_is_known_gets_the_whole_window_at_its_first_read() {
+    fn known_end_gets_full_window() {
         let limits = ReadaheadLimits {
             chunks: 4,
             end: Some(12 * CHUNK),

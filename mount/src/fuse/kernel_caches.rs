@@ -339,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_counts_as_told_for_as_long_as_the_kernel_may_keep_it() {
+    fn names_are_tracked_until_expiry() {
         let mut names = RecentKeys::new();
         let lease = Duration::from_millis(LEASE_MS.into());
         let start = names.since;

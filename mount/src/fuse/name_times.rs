@@ -111,7 +111,7 @@ mod tests {
     const OTHER: INodeNo = INodeNo(8);
 
     #[test]
-    fn a_directory_has_names_in_the_kernel_until_the_last_one_expires() {
+    fn directory_is_tracked_until_last_expiry() {
         let (mut times, start) = (NameTimes::default(), Instant::now());
         let expired = start + times.keep(BUSY, LEASE, start) + LATE;
         assert!(times.keeps_any(BUSY, expired));

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn payloads_beyond_the_memory_limit_wait_on_disk_and_return_in_order() {
+    async fn excess_payloads_spill_to_disk() {
         let payloads = WaitingPayloads::bounded(2 * MIB, Some(tempfile::tempfile().unwrap()));
         let file = Arc::clone(payloads.file.as_ref().unwrap());
         let mut waiting: Vec<Payload> = (0..5).map(|number| payloads.take(&payload(number))).collect();

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_runs_sleeps_or_has_ended_is_not_waited_for() {
+    fn idle_thread_is_not_awaited() {
         let (sender, receiver) = std::sync::mpsc::channel();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let sleeping = thread::spawn(move || {

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_has_a_number_for_each_entrance_and_leaves_by_that_one() {
+    fn each_entrance_has_its_own_number() {
         let entrances = Entrances::default();
         let [outer, inner] = [2, 3].map(|number| InodeNumber(number).in_snapshot(SnapshotId(7)));
         let list = |directory: InodeNumber| directory.in_snapshot(SnapshotId::LIST);

@@ -410,7 +410,7 @@ fn two_mounts_see_each_others_closed_files() {
 }
 
 #[test]
-fn a_shared_mapping_is_written_back_and_never_makes_the_file_longer() {
+fn mapping_is_written_back_without_growing() {
     let cluster = MemoryCluster::new();
     let mount = mount(&cluster, 1);
     fs::write(mount.path("file"), pattern(10_000)).unwrap();
@@ -532,7 +532,7 @@ fn a_sub_directory_is_the_root_of_its_mount() {
 }
 
 #[test]
-fn a_busy_mount_is_detached_and_served_until_it_is_let_go() {
+fn busy_mount_is_served_after_detach() {
     let cluster = MemoryCluster::new();
     let mut mount = mount(&cluster, 1);
     let mut open = File::create(mount.path("file")).unwrap();

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_wrong_from_the_start_is_found_by_the_comparison() {
+    fn initially_wrong_clock_is_found() {
         let story = Trace::begin();
         let right = story.wall - HOUR;
         assert!(story.clock.compare(story.wall, story.now, vec![right; 2]));
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_behind_or_alone_is_used_as_it_is() {
+    fn slow_or_lone_clock_is_used() {
         let story = Trace::begin();
         let later = story.wall + HOUR;
         assert!(!story.clock.compare(story.wall, story.now, vec![later; 2]));

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_pause_follows_the_flushes_and_grows_while_there_is_no_leader() {
+    fn pause_adapts_to_flushes_and_elections() {
         let ms = Duration::from_millis;
         assert_eq!(pause(ms(2), 1), ms(6));
         assert_eq!(pause(ms(300), 2), ms(900));

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn an_acknowledgement_stands_in_only_on_a_slow_link_for_a_short_time_and_without_doubt() {
+    async fn acknowledgement_substitutes_only_on_slow_links() {
         const NEVER: u64 = 100_000;
         let liveness_epoch = LivenessEpoch::default();
         let heartbeats = Heartbeats::new(liveness_epoch.clone(), SlowLinks::default());

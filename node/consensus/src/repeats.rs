@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_direct_repetition_of_a_small_message_is_abbreviated_and_all_arrive_intact() {
+    fn only_direct_repeats_are_abbreviated() {
         let (mut sender, mut receiver) = (Previous::default(), Previous::default());
         let sent_bytes = [1, 1, 1, 2, 1, 600, 600, 1, 1].map(|length| {
             let message = RaftMessage {

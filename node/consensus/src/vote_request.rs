@@ -49,7 +49,7 @@ mod tests {
     use crate::network::{from_wire, to_wire};
 
     #[test]
-    fn a_transfer_is_one_flag_that_overrides_only_the_lease_of_the_preceding_term() {
+    fn transfer_overrides_only_preceding_lease() {
         let leader_of = |term| Vote::new_committed(term, 1.into());
         let request = VoteRequest {
             leadership_transfer_from: Some(leader_of(4)),

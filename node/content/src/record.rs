@@ -408,7 +408,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_record_is_read_as_it_was_written_and_no_changed_byte_passes(
+        fn record_round_trips_and_detects_changes(
             id in chunk_ids(),
             payload in prop::collection::vec(any::<u8>(), 1..20_000),
             salt: u64,

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_folder_has_a_page_and_each_script_of_it_is_served_once() {
+    async fn pages_and_scripts_are_served() {
         for path in ["/", "/browse", "/browse/a%20b/c/"] {
             assert_eq!(
                 get(path, "\"other\"").await.headers()[CONTENT_TYPE],

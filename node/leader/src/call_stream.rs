@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_without_a_key_gets_one_only_on_the_stream_that_opened_it() {
+    fn keyless_session_needs_its_own_stream() {
         let (opened, _) = CallStream::new(None, None);
         let key = opened.key_of_new(SESSION, &SECRET);
         assert_eq!(opened.key_of_opened(SESSION), None, "it was there before");

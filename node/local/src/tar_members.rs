@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_applies_to_a_long_name_and_not_to_file_data() {
+    fn limit_excludes_file_data() {
         let count = |kind| {
             let mut header = tar::Header::new_gnu();
             header.set_entry_type(kind);

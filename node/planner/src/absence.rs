@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_goes_out_after_an_unbroken_hour_and_returns_when_it_follows_the_log() {
+    fn member_goes_out_after_an_hour() {
         let mut cluster = Cluster::new(4);
         assert_eq!(
             cluster.pass(3000, 4, None) + cluster.pass(1, 4, Some(present(1000))),

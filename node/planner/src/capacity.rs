@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_of_three_bounds_the_free_space_until_it_is_full() {
+    fn smallest_node_bounds_free_space() {
         let before = predict(&[900, 100, 700], &[]);
         assert_eq!((before.available_bytes(0), before.data_bytes), (100, 700));
         assert_eq!((before.limiting_slot, before.stored_bytes), (Some(2), 30));

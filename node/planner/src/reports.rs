@@ -291,7 +291,7 @@ pub(crate) mod tests {
     const JOINT: &[&[u16]] = &[&[1, 2, 3], &[1, 4, 5]];
 
     #[test]
-    fn writes_need_the_log_on_a_majority_and_their_data_on_enough_members() {
+    fn writes_need_log_and_data_quorums() {
         for (letters, voters, holders, expected) in [
             ("rrf", THREE, None, Available),
             ("rsr", THREE, None, Available),

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_may_fail_only_if_a_majority_and_every_chunk_are_elsewhere() {
+    fn zone_failure_needs_majority_and_replicas() {
         let rooms = listed(&[&[1, 2, 3], &[2, 3, 4]]);
         assert_eq!(survives("wwwww", "aabbc", 5, &rooms).2, "");
         assert_eq!(survives("wwww", "aabb", 3, &rooms).2, "a");

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn an_anticipating_quorum_needs_the_replicas_for_voters_that_are_yet_to_come() {
+    fn anticipating_quorum_counts_future_voters() {
         let nodes = |last| (1..=last).map(|slot| quorumfs_proto::NodeId { slot, incarnation: 1 });
         let quorum = ContentQuorum {
             voter_sets: vec![nodes(3).collect()],

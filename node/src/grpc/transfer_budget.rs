@@ -92,7 +92,7 @@ mod tests {
     const MIB: u32 = 1 << 20;
 
     #[tokio::test]
-    async fn streams_share_a_budget_and_each_carries_one_chunk_in_any_case() {
+    async fn streams_share_a_budget() {
         let budget = Arc::new(Semaphore::new(4 << 20));
         let (greedy, modest) = (
             StreamBudget::new(&budget, |_| MIB),

@@ -79,7 +79,7 @@ fn corrupt(store: &Store, id: ChunkId) {
 }
 
 #[tokio::test]
-async fn large_chunks_follow_the_free_space_and_small_ones_stay_at_home() {
+async fn large_chunks_follow_free_space() {
     let root = tempfile::tempdir().unwrap();
     let (Mover { disks, .. }, stores) = three_stores(root.path(), [26, 25, 75]);
     for counter in 0..100 {
@@ -96,7 +96,7 @@ async fn large_chunks_follow_the_free_space_and_small_ones_stay_at_home() {
 }
 
 #[tokio::test]
-async fn the_mover_never_gives_up_a_good_copy_for_a_corrupt_one() {
+async fn mover_keeps_good_replica() {
     for is_drain in [false, true] {
         let root = tempfile::tempdir().unwrap();
         let (mover, stores) = three_stores(root.path(), [20, 10, 90]);
@@ -122,7 +122,7 @@ async fn the_mover_never_gives_up_a_good_copy_for_a_corrupt_one() {
 }
 
 #[tokio::test]
-async fn a_read_that_waits_for_a_disk_finds_a_chunk_that_was_moved_meanwhile() {
+async fn waiting_read_finds_moved_chunk() {
     let root = tempfile::tempdir().unwrap();
     let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
     stores[1].put(chunk(1, 100)).await.unwrap();
@@ -163,7 +163,7 @@ async fn a_source_is_kept_if_its_copy_has_gone_meanwhile() {
 }
 
 #[tokio::test]
-async fn a_drain_without_space_says_so_and_continues_when_there_is_some() {
+async fn drain_waits_for_space() {
     let root = tempfile::tempdir().unwrap();
     let (mover, stores) = three_stores(root.path(), [0, 50, 0]);
     stores[1].put(chunk(1, 100)).await.unwrap();
@@ -219,7 +219,7 @@ async fn a_full_home_store_gives_up_its_large_chunks_first() {
 }
 
 #[tokio::test]
-async fn hanging_reads_delay_only_their_disk_and_end_when_it_is_taken_out() {
+async fn hanging_reads_delay_only_their_disk() {
     let root = tempfile::tempdir().unwrap();
     let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
     stores[1].put(chunk(1, 100)).await.unwrap();
@@ -250,7 +250,7 @@ async fn hanging_reads_delay_only_their_disk_and_end_when_it_is_taken_out() {
 }
 
 #[tokio::test]
-async fn a_discard_gives_up_on_a_silent_disk_and_removes_nothing_later() {
+async fn discard_gives_up_on_silent_disk() {
     let root = tempfile::tempdir().unwrap();
     let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
     for store in &stores {

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn a_write_waits_only_beside_a_waiting_read_or_at_the_limit_and_the_bytes_stay_in_order() {
+    async fn paced_writes_stay_in_order() {
         let (near, mut far) = tokio::io::duplex(4);
         let mut near = crate::Watched::any(near, None, Duration::from_hours(1), Default::default());
         near.write_all(b"full").await.unwrap();

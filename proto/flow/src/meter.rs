@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn a_link_is_avoided_only_if_another_is_known_to_be_much_faster() {
+    async fn only_much_slower_link_is_avoided() {
         let [slow, alike, fast, unknown] = std::array::from_fn(|_| LinkMeter::default());
         carry(&alike, 1, SECOND / 2).await;
         carry(&fast, 1, SECOND / 100).await;
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn a_link_has_slowed_down_if_a_transfer_takes_much_longer_than_those_before_it() {
+    async fn long_transfer_shows_slowdown() {
         let (meter, always_slow) = (LinkMeter::default(), LinkMeter::default());
         assert!(meter.is_untried());
         carry(&meter, 1, SECOND / 10).await;

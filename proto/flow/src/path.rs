@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn connections_share_the_minimum_until_it_is_old_or_all_of_them_have_ended() {
+    async fn connections_share_the_minimum() {
         let path = |peer: u8| Path::between([192, 0, 2, 1].into(), [192, 0, 2, peer].into());
         let (short, long) = (Duration::from_micros(100), Duration::from_millis(300));
         let first = path(2);

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_that_limits_the_throughput_grows_and_long_paths_have_no_limit() {
+    fn limiting_window_grows() {
         for round_trip in [50, 500].map(Duration::from_micros) {
             let limited_rate = WINDOW_BYTES_MIN as f64 / round_trip.as_secs_f64();
             assert!(window_for(limited_rate, round_trip) > Some(2 * WINDOW_BYTES_MIN));

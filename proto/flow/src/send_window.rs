@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_used_fully_with_a_short_queue_at_any_speed_and_distance() {
+    fn link_is_filled_with_short_queue() {
         for mbit in [2.0, 10.0, 100.0, 1_000.0] {
             for (connections, base_s) in [(1, 0.000_2), (5, 0.000_2), (1, 0.04), (5, 0.04)] {
                 let outcome = share_link(connections, mbit, base_s, 0.0);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn other_programs_that_keep_a_long_queue_do_not_get_the_whole_link() {
+    fn competing_traffic_leaves_a_share() {
         for foreign_s in [0.05, 0.3, 1.0] {
             let share = share_link(1, 10.0, 0.002, foreign_s).bytes_per_s / 1.25e6;
             assert!(share > 0.2, "{foreign_s} s: {share}");
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn many_connections_on_a_slow_link_do_not_raise_each_others_tolerance_without_end() {
+    fn tolerance_is_bounded_on_slow_link() {
         assert!(share_link(12, 2.0, 0.000_2, 0.0).delay_max_s < 0.7);
     }
 }

@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn a_connection_lives_while_bytes_trickle_in_either_direction_and_ends_in_silence() {
+    async fn connection_ends_only_in_silence() {
         let (near, mut far) = tokio::io::duplex(1);
         let (mut reader, mut writer) =
             tokio::io::split(Watched::any(near, None, SILENCE, Activity::default()));

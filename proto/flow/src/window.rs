@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test(crate = "quorumfs_machines")]
-    async fn the_window_follows_the_speed_of_the_link_and_small_transfers_overtake() {
+    async fn window_follows_link_speed() {
         let (window, mut in_flight) = (Window::new(4 * MIB, 32 * MIB), VecDeque::new());
         let mut after = async |ms| in_flight_after(&window, &mut in_flight, Duration::from_millis(ms)).await;
         assert_eq!(after(5).await, 32);

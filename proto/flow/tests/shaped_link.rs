@@ -47,7 +47,7 @@ async fn connection() -> (Watched, TcpStream) {
 }
 
 #[tokio::test]
-async fn bulk_transfers_arrive_intact_and_keep_the_queue_of_a_slow_link_short() {
+async fn bulk_transfers_keep_queue_short() {
     enter_slow_network();
     let content = Vec::from_iter((0..3 * LINK_BYTES_PER_S).map(|at| (at % 251) as u8));
     let transfer = async |(mut near, mut far): (Watched, TcpStream)| {

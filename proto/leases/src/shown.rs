@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_to_a_known_file_is_shown_beside_a_name_that_was_held_back() {
+    fn write_is_shown_beside_deferred_name() {
         let new = InodeNumber(4);
         let deferred = Operation::Deferred {
             at: Timestamp::default(),

@@ -44,7 +44,7 @@ fn set_xattr(bytes: usize) -> Operation {
 }
 
 #[test]
-fn the_largest_command_of_a_client_has_less_than_half_of_the_bytes() {
+fn largest_command_leaves_headroom() {
     // The largest flush of a mount in one command, with its accompanying operation.
     let inline = ChunkBody::Inline(vec![7; limits::INLINE_BYTES_MAX as usize].into());
     let whole = limits::COMMAND_INLINE_BYTES_MAX as u64 / u64::from(limits::INLINE_BYTES_MAX);

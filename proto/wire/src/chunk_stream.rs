@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_arrive_whole_in_frames_of_any_size_and_whole_pages_are_aligned() {
+    fn chunks_survive_any_framing() {
         let bytes = Vec::from_iter(chunks().into_iter().flat_map(encoded).flatten());
         for frame_bytes in [1, 3, 1_000, 1 << 20] {
             let received = decoded(&bytes, frame_bytes).unwrap();

@@ -163,7 +163,7 @@ fn credentials_grant_only_their_scope() {
 }
 
 #[test]
-fn a_token_for_a_directory_cannot_remove_it_or_release_a_lock_above_it() {
+fn directory_token_cannot_reach_above() {
     let sandbox = Sandbox::light("token-directory");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
     let http = cluster.http(1);
@@ -189,7 +189,7 @@ fn a_token_for_a_directory_cannot_remove_it_or_release_a_lock_above_it() {
 }
 
 #[test]
-fn a_client_without_a_token_cannot_keep_a_connection_by_sending_its_login_slowly() {
+fn slow_login_cannot_hold_connection() {
     use std::io::{Read as _, Write as _};
 
     let sandbox = Sandbox::light("slow-login");

@@ -14,7 +14,7 @@ use quorumfs_tests::{Cluster, Random, Sandbox, shell};
 use serde_json::json;
 
 #[test]
-fn a_token_file_is_enough_for_tls_until_the_token_is_revoked() {
+fn token_file_suffices_for_tls() {
     let sandbox = Sandbox::light("confined-tls");
     let tls = format!(
         "'{}' tls --dir '{}'",

@@ -188,7 +188,7 @@ fn assert_invalid(session: &mut Session, call: &ClientRequest) {
 }
 
 #[test]
-fn a_client_that_ignores_the_checks_of_a_mount_stays_in_its_directory() {
+fn modified_client_stays_confined() {
     let sandbox = Sandbox::light("confinement");
     let setting = Setting::start(&sandbox);
     let rest = setting.cluster.http(1);

@@ -96,7 +96,7 @@ fn ports_in_use_are_named() {
 }
 
 #[test]
-fn a_data_folder_is_used_by_its_own_slot_and_by_one_process_only() {
+fn data_directory_has_one_owner() {
     let sandbox = Sandbox::light("bad-slot");
     let cluster = Cluster::start_for_faults(&sandbox);
     cluster.kill(3);

@@ -220,7 +220,7 @@ fn on_a_node_the_command_needs_no_options_and_handles_folders() {
 }
 
 #[test]
-fn get_writes_through_no_link_and_copies_odd_directories_for_any_user() {
+fn get_follows_no_links() {
     let sandbox = Sandbox::light("admin-get");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
@@ -242,7 +242,7 @@ fn get_writes_through_no_link_and_copies_odd_directories_for_any_user() {
 }
 
 #[test]
-fn a_path_inside_a_mount_is_not_taken_for_another_file_of_the_cluster() {
+fn mounted_path_is_not_misread() {
     let sandbox = Sandbox::light("local-paths");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();

@@ -181,7 +181,7 @@ fn promtool(arguments: &[&str], folder: &Path, text: &str) {
 }
 
 #[test]
-fn metrics_of_a_mount_are_told_by_it_and_by_the_leader() {
+fn mount_and_leader_report_metrics() {
     const FILES: u64 = 12;
     let sandbox = Sandbox::light("metrics-mount");
     let cluster = Cluster::start(&sandbox);

@@ -131,7 +131,7 @@ fn each_node_tells_the_free_space_of_the_smallest() {
 }
 
 #[test]
-fn a_check_of_the_settings_refuses_a_data_path_that_is_a_file() {
+fn check_refuses_file_as_data_path() {
     let sandbox = Sandbox::light("check-file");
     std::fs::write(sandbox.path("file"), "").expect("write");
     let mut check = Command::new(binary("quorumfs-node"));
@@ -154,7 +154,7 @@ fn a_check_of_the_settings_refuses_a_data_path_that_is_a_file() {
 }
 
 #[test]
-fn a_node_survives_that_the_kernel_is_short_of_memory_for_a_write_of_its_log() {
+fn log_write_survives_enomem() {
     let sandbox = Sandbox::light("submit-again");
     let cluster = Cluster::builder(&sandbox).nodes(1).for_faults().start();
     cluster.terminate(1);

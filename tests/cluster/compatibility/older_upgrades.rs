@@ -208,7 +208,7 @@ fn stop_leader(cluster: &Cluster<'_>) -> usize {
 }
 
 #[test]
-fn audits_agree_at_every_step_of_an_upgrade_to_a_new_row_layout() {
+fn audits_agree_during_layout_upgrade() {
     let sandbox = Sandbox::heavy("upgrade-records");
     let cluster = start_old(&sandbox, EXPIRING_LEASES);
     wait_for("the cluster has its feature level", HANG, || {
@@ -374,7 +374,7 @@ fn p1_a_mount_with_expiring_write_leases_works_and_defers_nothing() {
 }
 
 #[test]
-fn a_new_mount_on_nodes_without_locks_says_why_it_has_none() {
+fn old_nodes_explain_missing_locks() {
     let sandbox = Sandbox::light("upgrade-mount-first");
     let cluster = start_old(&sandbox, FIRST);
     let mount = cluster.mount();

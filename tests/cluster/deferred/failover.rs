@@ -11,7 +11,7 @@ use quorumfs_tests::prober::Prober;
 use quorumfs_tests::{Cluster, Sandbox, Stopwatch};
 
 #[test]
-fn p5_a_pause_of_the_quorum_does_not_end_a_write_lease() {
+fn p5_quorum_pause_keeps_write_lease() {
     /// Whether the followers are restarted instead of paused, for how many seconds, and whether the holder is
     /// paused meanwhile too. The first outage is longer than a read lease, and the others are longer than the
     /// eviction time.
@@ -70,7 +70,7 @@ fn p5_a_pause_of_the_quorum_does_not_end_a_write_lease() {
 }
 
 #[test]
-fn p6_a_machine_that_dies_with_the_leader_and_a_busy_mount_blocks_only_that_mounts_directory() {
+fn p6_dead_mount_blocks_only_its_directory() {
     /// Clearly more than an election and a read lease take, and clearly less than the eviction time of 15 s.
     const BEFORE_EVICTION: Duration = Duration::from_secs(10);
     let sandbox = Sandbox::light("deferred-dead-machine");

@@ -13,7 +13,7 @@ use quorumfs_tests::{Cluster, Sandbox, shell};
 use serde_json::{Value, json};
 
 #[test]
-fn a_mount_has_the_durability_of_its_cluster_unless_it_chooses_one() {
+fn durability_defaults_to_cluster_setting() {
     const DIRECTORIES: u64 = 300;
     let sandbox = Sandbox::light("held-back-default");
     let cluster = Cluster::start(&sandbox);
@@ -268,7 +268,7 @@ fn p6_abandoned_fsync_still_commits() {
 }
 
 #[test]
-fn p1_a_mount_that_was_taken_away_commits_when_the_cluster_is_back() {
+fn p1_detached_mount_commits_after_outage() {
     let sandbox = Sandbox::light("held-back-unmount");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mut mount = cluster.mount_with(MountOptions::options("durability=fsync"));

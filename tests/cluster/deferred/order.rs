@@ -51,17 +51,17 @@ fn close_files_behind_uplink(megabits_per_second: u64) {
 }
 
 #[test]
-fn p5_files_closed_behind_an_uplink_of_2_mbit_are_found_by_other_mounts() {
+fn p5_closed_files_are_visible_at_2_mbit() {
     close_files_behind_uplink(2);
 }
 
 #[test]
-fn p5_files_closed_behind_an_uplink_of_10_mbit_are_found_by_other_mounts() {
+fn p5_closed_files_are_visible_at_10_mbit() {
     close_files_behind_uplink(10);
 }
 
 #[test]
-fn p5_a_mount_whose_link_gets_slow_is_waited_for_beyond_the_eviction_time() {
+fn p5_slow_mount_is_not_evicted() {
     // The slow link needs 20 s for these files.
     const FILES: usize = 100;
     const FILE_BYTES: usize = 50_000;
@@ -93,7 +93,7 @@ fn p5_a_mount_whose_link_gets_slow_is_waited_for_beyond_the_eviction_time() {
 }
 
 #[test]
-fn p5_a_link_survives_a_concurrent_unlink_of_its_source_on_another_mount() {
+fn p5_link_survives_concurrent_unlink() {
     const RACE_TIME: Duration = Duration::from_secs(8);
     let sandbox = Sandbox::light("deferred-link");
     let cluster = Cluster::start(&sandbox);

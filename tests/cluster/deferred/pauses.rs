@@ -341,7 +341,7 @@ fn run_conflicts(cluster: &Cluster<'_>, other: &Mount, pause: Pause) {
 }
 
 #[test]
-fn p5_other_mounts_wait_for_the_deferred_changes_of_a_briefly_paused_mount() {
+fn p5_others_wait_for_paused_mount() {
     let sandbox = Sandbox::light("deferred-pause");
     let cluster = Cluster::start(&sandbox);
     let other = cluster.mount_by_default();
@@ -350,7 +350,7 @@ fn p5_other_mounts_wait_for_the_deferred_changes_of_a_briefly_paused_mount() {
 }
 
 #[test]
-fn p1_late_changes_of_an_evicted_mount_destroy_nothing_and_are_recovered() {
+fn p1_late_changes_destroy_nothing() {
     let sandbox = Sandbox::light("deferred-eviction");
     let cluster = Cluster::start(&sandbox);
     run_conflicts(&cluster, &cluster.mount_by_default(), Pause::UntilEviction);

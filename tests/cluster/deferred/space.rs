@@ -66,7 +66,7 @@ fn assert_each_file_has_a_copy(mount: &Mount, other: &Mount) {
 }
 
 #[test]
-fn p1_no_source_is_removed_without_its_copy_when_another_mount_takes_the_space() {
+fn p1_source_survives_competition_for_space() {
     let sandbox = Sandbox::heavy("deferred-space-taken");
     let cluster = start_on_small_disks(&sandbox);
     let (mount, other) = (cluster.mount_by_default(), cluster.mount());
@@ -78,7 +78,7 @@ fn p1_no_source_is_removed_without_its_copy_when_another_mount_takes_the_space()
 }
 
 #[test]
-fn p1_no_source_is_removed_without_its_copy_when_one_node_is_full_and_another_dies() {
+fn p1_source_survives_full_and_dead_nodes() {
     let sandbox = Sandbox::heavy("deferred-space-dead");
     let cluster = start_on_small_disks(&sandbox);
     let (mount, other) = (cluster.mount_by_default(), cluster.mount());
@@ -137,7 +137,7 @@ fn a_program_that_only_writes_gets_enospc_from_write() {
 }
 
 #[test]
-fn a_quota_holds_for_a_directory_that_was_just_moved_below_it() {
+fn quota_covers_moved_directory() {
     const INODES_MAX: usize = 10;
     let sandbox = Sandbox::light("deferred-quota");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

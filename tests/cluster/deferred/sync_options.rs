@@ -25,7 +25,7 @@ fn kill_after(cluster: &Cluster<'_>, option: &str, name: &str, calls: impl FnOnc
 }
 
 #[test]
-fn p1_with_dirsync_or_sync_changes_of_directories_survive_a_kill_of_the_mount() {
+fn p1_dirsync_survives_killed_mount() {
     let sandbox = Sandbox::light("sync-directories");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let observer = cluster.mount();

@@ -109,7 +109,7 @@ fn full_disks_are_enospc_and_deleting_makes_room_again() {
 }
 
 #[test]
-fn one_full_disk_stops_nobody_and_is_made_whole_when_it_has_room() {
+fn one_full_disk_stops_nobody() {
     let sandbox = Sandbox::heavy("bad-one-full-disk");
     let cluster = Cluster::builder(&sandbox)
         .data_directory(3, sandbox.small_disk("disk", 512))
@@ -136,7 +136,7 @@ fn one_full_disk_stops_nobody_and_is_made_whole_when_it_has_room() {
 }
 
 #[test]
-fn a_small_disk_full_of_small_files_takes_deletes_and_is_made_whole_by_itself() {
+fn disk_full_of_small_files_recovers() {
     const LARGE_BYTES: u64 = 8 << 20;
     const LARGE_FILES: u64 = 48;
     // These files are inlined in commands. They total twice the former in-memory backlog, and more than the
@@ -402,7 +402,7 @@ fn a_filesystem_quota_is_like_a_full_disk() {
 }
 
 #[test]
-fn a_node_whose_disk_is_frozen_is_alive_and_continues_after_the_thaw() {
+fn node_survives_frozen_disk() {
     /// Processes that wait for a frozen filesystem cannot be killed, so a failed test must thaw it too.
     struct Frozen(String);
     impl Drop for Frozen {

@@ -326,7 +326,7 @@ fn p7_a_lost_disk_costs_only_its_own_chunks() {
 }
 
 #[test]
-fn a_frozen_disk_is_taken_out_and_does_not_prevent_a_start() {
+fn frozen_disk_is_taken_out() {
     let sandbox = Sandbox::light("disks-frozen");
     let names = ["early", "later"];
     let cluster = build(&sandbox, 3, &names);

@@ -150,7 +150,7 @@ fn numbered_content(number: usize) -> Content {
 }
 
 #[test]
-fn p1_with_durability_fsync_a_crash_leaves_a_prefix_and_all_that_was_synced() {
+fn p1_crash_leaves_synced_prefix() {
     let sandbox = Sandbox::light("p1-prefix");
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);

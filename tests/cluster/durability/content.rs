@@ -9,7 +9,7 @@ use quorumfs_tests::tree::{self, TreeSize};
 use quorumfs_tests::{Cluster, Random, Sandbox, healing, shell};
 
 #[test]
-fn p2_every_node_holds_every_named_chunk_and_any_two_serve_everything() {
+fn p2_any_two_nodes_serve_everything() {
     let sandbox = Sandbox::heavy("p2-copies");
     let mut random = Random::announced();
     let original = sandbox.path("original");

@@ -30,7 +30,7 @@ fn recover(cluster: &Cluster, slot: usize, more: &[&str]) -> (bool, String) {
 }
 
 #[test]
-fn p7_two_nodes_with_damaged_logs_wait_and_say_so_until_somebody_decides() {
+fn p7_two_corrupt_logs_wait_for_decision() {
     let sandbox = Sandbox::light("two-logs");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount();
@@ -138,7 +138,7 @@ fn mount_finds_recovered_cluster() {
 }
 
 #[test]
-fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_are_listed() {
+fn p7_recovery_merges_survivors_and_lists_losses() {
     let sandbox = Sandbox::light("two-of-five");
     let cluster = Cluster::builder(&sandbox).nodes(5).for_faults().start();
     let files = upload(
@@ -205,7 +205,7 @@ fn p7_the_survivors_of_five_nodes_contribute_all_their_content_and_lost_files_ar
 }
 
 #[test]
-fn p7_a_survivor_that_has_rejoined_is_not_removed_before_the_cluster_has_its_content() {
+fn p7_rejoined_survivor_stays_until_copied() {
     let sandbox = Sandbox::light("survivor-removed");
     let builder = Cluster::builder(&sandbox).for_faults();
     let cluster = builder.arguments(&["--recovery-mib-per-s", "1"]).start();

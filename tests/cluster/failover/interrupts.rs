@@ -312,7 +312,7 @@ fn waits_for_a_page(process: i32) -> bool {
 }
 
 #[test]
-fn p6_programs_end_when_their_mount_is_killed_while_it_takes_pages_back() {
+fn p6_killed_mount_releases_programs() {
     let sandbox = Sandbox::light("p6-killed-mount");
     let cluster = Cluster::start_for_faults(&sandbox);
     let file = upload(

@@ -112,7 +112,7 @@ fn p6_three_kills_of_the_leader_under_load_go_unnoticed() {
 }
 
 #[test]
-fn p6_calls_wait_while_there_is_no_quorum_and_go_on_when_there_is_one() {
+fn p6_calls_wait_for_quorum() {
     let sandbox = Sandbox::light("p6-wait");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount();
@@ -141,7 +141,7 @@ fn p6_calls_wait_while_there_is_no_quorum_and_go_on_when_there_is_one() {
 }
 
 #[test]
-fn p6_with_a_timeout_calls_fail_in_time_and_work_again_later() {
+fn p6_timeout_fails_calls_until_quorum_returns() {
     let sandbox = Sandbox::light("p6-timeout");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount_with(MountOptions::options("timeout=2"));
@@ -165,7 +165,7 @@ fn p6_with_a_timeout_calls_fail_in_time_and_work_again_later() {
 }
 
 #[test]
-fn p6_a_timeout_does_not_end_a_write_that_makes_progress_over_a_slow_link() {
+fn p6_timeout_spares_slow_write() {
     let sandbox = Sandbox::light("p6-timeout-slow");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let link = SlowLink::start(&sandbox, cluster.grpc_address(1), 2_000_000);

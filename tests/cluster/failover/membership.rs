@@ -29,7 +29,7 @@ fn assert_files(folder: &Path, count: u64) {
 }
 
 #[test]
-fn p7_a_wiped_node_comes_back_by_itself_and_is_whole_again() {
+fn p7_wiped_node_rejoins_and_recovers() {
     let sandbox = Sandbox::heavy("p7-rejoin");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount();

@@ -11,7 +11,7 @@ use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::{Cluster, Random, Sandbox};
 
 #[test]
-fn p5_of_two_mounts_that_create_one_file_one_succeeds_while_leaders_are_killed() {
+fn p5_exclusive_create_survives_leader_kills() {
     const FILES: usize = 400;
     /// The number of files that one mount creates before the other's turn: enough for it to start deferring
     /// creations.

@@ -48,7 +48,7 @@ fn a_sub_directory_can_be_mounted() {
 }
 
 #[test]
-fn the_mount_program_returns_when_the_mount_is_ready_and_ends_with_umount() {
+fn mount_returns_when_ready() {
     let sandbox = Sandbox::light("mount-background");
     let cluster = Cluster::start(&sandbox);
     let place = sandbox.make_directory("mnt");

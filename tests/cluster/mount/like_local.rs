@@ -280,7 +280,7 @@ impl Trace {
 }
 
 #[test]
-fn p5_two_mounts_behave_like_one_local_directory_while_leaders_are_killed() {
+fn p5_two_mounts_agree_through_leader_kills() {
     let sandbox = Sandbox::light("like-local");
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);

@@ -91,7 +91,7 @@ const INSERT: &str = "import os, sqlite3, sys, time\n\
     \x20   db.close()\n";
 
 #[test]
-fn p5_sqlite_on_two_mounts_loses_no_row_while_leaders_are_killed() {
+fn p5_sqlite_survives_leader_kills() {
     const ROWS: usize = 40;
     let sandbox = Sandbox::light("p5-sqlite");
     let cluster = Cluster::start_for_faults(&sandbox);

@@ -106,7 +106,7 @@ fn assert_a_killed_mount_is_noticed(cluster: &Cluster, mount: &Mount, meanwhile:
 }
 
 #[test]
-fn p7_a_killed_mount_is_not_waited_for_even_by_a_leader_that_was_alone() {
+fn p7_killed_mount_is_not_awaited() {
     let sandbox = Sandbox::light("killed-mount");
     // Make node 1 the leader. It soon notices that no follower responds, and the others do not start an
     // election meanwhile.

@@ -55,7 +55,7 @@ pub fn keys_of(token: &Value) -> Keys {
 }
 
 #[test]
-fn s3_keys_have_the_rights_of_their_token_and_end_with_it() {
+fn s3_keys_follow_their_token() {
     let sandbox = Sandbox::light("s3-keys");
     let cluster = Cluster::builder(&sandbox).s3().guarded().start();
     let http = cluster.http(1);
@@ -178,7 +178,7 @@ fn a_node_that_lags_knows_new_and_revoked_s3_keys() {
 }
 
 #[test]
-fn an_open_node_accepts_any_keys_but_keeps_a_token_in_its_directory() {
+fn open_node_still_confines_tokens() {
     let sandbox = Sandbox::light("s3-open");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
     let anybody = cluster.s3(1).with_keys(keys("any", "thing"));
@@ -238,7 +238,7 @@ fn share_link_keeps_type_and_encoding() {
 }
 
 #[test]
-fn a_share_link_serves_one_path_on_every_node_until_it_ends() {
+fn share_link_works_until_expiry() {
     let sandbox = Sandbox::light("share-links");
     let cluster = Cluster::builder(&sandbox).guarded().start();
     let (http, stranger) = (cluster.http(1), cluster.http(2).clone().without_token());

@@ -44,7 +44,7 @@ fn etag_of_file(s3: &S3, file: &Path, what: &str) -> String {
 }
 
 #[test]
-fn s3_and_a_mount_see_each_others_changes_and_each_change_gives_a_new_etag() {
+fn s3_and_mount_are_coherent() {
     let sandbox = Sandbox::light("s3-and-mount");
     let cluster = Cluster::builder(&sandbox).s3().start();
     let nodes = [1, 2, 3].map(|slot| cluster.s3(slot));

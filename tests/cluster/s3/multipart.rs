@@ -238,7 +238,7 @@ fn an_upload_ends_without_waiting_for_a_mount_that_works_elsewhere() {
 }
 
 #[test]
-fn the_quota_of_parts_is_available_as_soon_as_their_upload_ends() {
+fn finished_upload_frees_its_quota() {
     let sandbox = Sandbox::light("s3-part-quota");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
     let (s3, mount) = (cluster.s3(1), cluster.mount());

@@ -21,7 +21,7 @@ fn with_bucket(sandbox: &Sandbox) -> (Cluster<'_>, S3) {
 }
 
 #[test]
-fn an_object_is_verified_before_it_is_named_and_keeps_its_description() {
+fn object_is_verified_before_naming() {
     let sandbox = Sandbox::light("s3-objects");
     let (_cluster, s3) = with_bucket(&sandbox);
     let described = [

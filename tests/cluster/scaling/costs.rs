@@ -149,7 +149,7 @@ fn listed_files_are_recalled_in_batches() {
 }
 
 #[test]
-fn the_removal_of_a_tree_takes_fewer_entries_than_it_has_branches() {
+fn tree_removal_takes_few_entries() {
     const BRANCHES: u64 = 100;
     let sandbox = Sandbox::alone("costs-tree");
     let cluster = Cluster::start(&sandbox);
@@ -173,7 +173,7 @@ fn the_removal_of_a_tree_takes_fewer_entries_than_it_has_branches() {
 }
 
 #[test]
-fn content_on_a_local_disk_is_not_sent_again_to_the_next_mount() {
+fn disk_cache_outlasts_mount() {
     // The files are small, because a mount reads larger ones directly from the disk of a node on the same
     // machine.
     const FILES: usize = 20;

@@ -39,7 +39,7 @@ fn assert_memory_is_bounded(cluster: &Cluster, mounts: &[&Mount]) {
 }
 
 #[test]
-fn p8_a_large_file_through_the_mount_and_by_rest_does_not_fill_memory() {
+fn p8_large_file_needs_bounded_memory() {
     let sandbox = Sandbox::heavy("p8-large-file");
     let mut random = Random::announced();
     let bytes = scaled(4 << 30);
@@ -197,7 +197,7 @@ fn extents(client: &WireClient, inode: InodeNumber) -> (Attributes, usize) {
 }
 
 #[test]
-fn p8_small_extents_are_put_together_unnoticed_and_give_way_to_a_write() {
+fn p8_compaction_is_invisible_and_yields() {
     let sandbox = Sandbox::light("p8-small-extents");
     let mut random = Random::announced();
     let cluster = Cluster::start(&sandbox);
@@ -278,7 +278,7 @@ const BLOCKED_WRITERS: usize = 400;
 const BLOCKED_RESIDENT_BYTES_MAX: u64 = 224 << 20;
 
 #[test]
-fn p8_many_writers_that_are_blocked_do_not_fill_the_mounts_memory() {
+fn p8_blocked_writers_need_bounded_memory() {
     let sandbox = Sandbox::light("p8-blocked-writers");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount();
@@ -346,7 +346,7 @@ fn log_growth(cluster: &Cluster, slots: &[usize]) -> Vec<usize> {
 }
 
 #[test]
-fn p8_a_node_that_is_away_does_not_fill_the_logs_of_the_others() {
+fn p8_absent_node_does_not_fill_logs() {
     // Enough for each warning of the consensus library once plus one line from the node, but not for two
     // lines per second.
     const GROWTH_BYTES_MAX: usize = 6_000;
@@ -361,7 +361,7 @@ fn p8_a_node_that_is_away_does_not_fill_the_logs_of_the_others() {
 }
 
 #[test]
-fn p8_nodes_that_wait_for_each_other_do_not_quote_each_other_for_ever() {
+fn p8_waiting_nodes_log_bounded_messages() {
     const GROWTH_BYTES_MAX: usize = 10_000;
     let sandbox = Sandbox::light("log-waiting");
     let cluster = Cluster::start_for_faults(&sandbox);

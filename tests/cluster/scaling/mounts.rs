@@ -78,7 +78,7 @@ fn p9_cached_reads_send_no_requests() {
 }
 
 #[test]
-fn p9_mounts_that_change_one_directory_do_not_wait_for_each_others_leases() {
+fn p9_shared_directory_avoids_lease_waits() {
     const FILES: u64 = 100;
     let sandbox = Sandbox::light("p9-crossing");
     let cluster = Cluster::start(&sandbox);

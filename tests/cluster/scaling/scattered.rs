@@ -35,7 +35,7 @@ fn served(cluster: &Cluster) -> [u64; 2] {
 }
 
 #[test]
-fn a_scattered_file_is_read_with_few_requests_and_without_its_overwritten_data() {
+fn scattered_file_needs_few_requests() {
     const PIECE: usize = 16 << 10;
     let sandbox = Sandbox::light("scattered");
     // With five nodes, none has all chunks.

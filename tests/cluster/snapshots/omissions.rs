@@ -113,7 +113,7 @@ fn a_copy_from_a_snapshot_does_not_delete_a_purged_path() {
 }
 
 #[test]
-fn a_lost_chunk_is_reported_and_does_not_hold_up_later_purges() {
+fn lost_chunk_does_not_block_purges() {
     let sandbox = Sandbox::light("purge-lost-chunk");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();

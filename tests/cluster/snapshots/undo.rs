@@ -158,7 +158,7 @@ fn backup_follows_snapshots_and_rejects_wrong_streams() {
 }
 
 #[test]
-fn a_backup_that_is_interrupted_anywhere_has_every_file_in_its_old_or_new_version() {
+fn interrupted_backup_keeps_complete_files() {
     let sandbox = Sandbox::light("backup-interrupted");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
@@ -180,7 +180,7 @@ fn a_backup_that_is_interrupted_anywhere_has_every_file_in_its_old_or_new_versio
 }
 
 #[test]
-fn a_backup_on_a_small_filesystem_of_its_own_follows_a_replacement_if_it_may_remove_first() {
+fn small_backup_disk_removes_first() {
     let sandbox = Sandbox::light("backup-small");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
@@ -194,7 +194,7 @@ fn a_backup_on_a_small_filesystem_of_its_own_follows_a_replacement_if_it_may_rem
 }
 
 #[test]
-fn both_kinds_of_tar_unpack_a_stream_with_long_links_and_access_control_lists() {
+fn tar_unpacks_long_links_and_acls() {
     let sandbox = Sandbox::light("backup-tar");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
@@ -213,7 +213,7 @@ fn both_kinds_of_tar_unpack_a_stream_with_long_links_and_access_control_lists() 
 }
 
 #[test]
-fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
+fn folder_token_restores_only_its_folder() {
     let sandbox = Sandbox::light("browser-undo");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
     let (mount, http) = (cluster.mount(), cluster.http(1));
@@ -294,7 +294,7 @@ fn a_token_for_a_folder_undoes_there_in_a_browser_and_nowhere_else() {
 }
 
 #[test]
-fn a_dry_run_lists_the_changes_and_a_restore_in_place_keeps_hard_links() {
+fn restore_previews_and_keeps_hard_links() {
     let sandbox = Sandbox::light("restore-links");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();
@@ -439,7 +439,7 @@ fn a_dry_run_counts_hard_links_as_the_restore_does() {
 }
 
 #[test]
-fn a_path_through_a_real_snapshots_directory_never_rolls_back_its_parent() {
+fn real_snapshots_directory_is_ordinary() {
     let sandbox = Sandbox::light("restore-real");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount_with(quorumfs_tests::mount::MountOptions::options("nosnapdir"));
@@ -451,7 +451,7 @@ fn a_path_through_a_real_snapshots_directory_never_rolls_back_its_parent() {
 }
 
 #[test]
-fn a_backup_does_not_change_generations_that_share_its_files_by_hard_links() {
+fn backup_spares_linked_generations() {
     let sandbox = Sandbox::light("backup-generations");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();

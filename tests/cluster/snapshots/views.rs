@@ -31,7 +31,7 @@ fn snapshot_includes_deferred_changes() {
 }
 
 #[test]
-fn a_mounted_snapshot_is_read_only_and_has_the_live_inode_numbers() {
+fn mounted_snapshot_is_read_only() {
     let sandbox = Sandbox::light("snapshots-mounted");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (mount, members) = (cluster.mount(), cluster.members());
@@ -106,7 +106,7 @@ fn random_change(random: &mut Random) -> String {
 }
 
 #[test]
-fn each_snapshot_equals_the_copy_of_its_moment_while_leaders_are_killed() {
+fn snapshots_are_exact_through_leader_kills() {
     let sandbox = Sandbox::heavy("snapshots-model");
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);
@@ -208,7 +208,7 @@ fn p7_snapshot_data_is_repaired_and_rebuilt() {
 }
 
 #[test]
-fn snapshots_come_by_themselves_and_a_full_disk_leaves_the_way_back() {
+fn automatic_snapshots_survive_full_disk() {
     let sandbox = Sandbox::light("snapshots-schedule");
     let builder = Cluster::builder(&sandbox)
         .nodes(1)
@@ -281,7 +281,7 @@ fn schedule_records_time_zone() {
 }
 
 #[test]
-fn setting_only_the_time_zone_of_a_new_cluster_keeps_the_usual_schedule() {
+fn time_zone_alone_keeps_schedule() {
     let sandbox = Sandbox::light("snapshots-early");
     let builder = Cluster::builder(&sandbox).nodes(1);
     let cluster = builder.arguments(&["--usual-schedule", "true"]).start();

@@ -111,7 +111,7 @@ fn quotas_hold_on_every_mount_and_are_told() {
 }
 
 #[test]
-fn a_close_tells_of_a_quota_that_was_set_after_the_first_look_at_the_file() {
+fn close_reports_new_quota() {
     let sandbox = Sandbox::light("quota-later");
     let cluster = Cluster::start(&sandbox);
     let (mount, other) = (

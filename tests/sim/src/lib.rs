@@ -44,15 +44,15 @@
 //!
 //! - Holders confirm a chunk under the same epoch: `p2_a_member_with_an_outdated_table_deletes_no_replica`.
 //! - The replicas of a leaving member do not count:
-//!   `only_distinct_staying_members_count_and_they_must_satisfy_each_voter_set`.
+//!   `quorum_counts_distinct_staying_members`.
 //! - A step is committed only after its receivers have confirmed it:
-//!   `a_receiver_that_dies_or_fills_is_waited_for_and_a_new_leader_continues`.
+//!   `rebalance_survives_receiver_and_leader_faults`.
 //! - A chunk on unreachable holders is not reported as deleted:
-//!   `a_read_outlasts_a_restart_of_all_holders_and_fails_if_they_stay_down`.
+//!   `read_outlasts_restarted_holders`.
 //! - A mount's silence counts only with a quorum, and a running mount keeps its connection open:
-//!   `p5_a_pause_of_the_quorum_does_not_end_a_write_lease`.
+//!   `p5_quorum_pause_keeps_write_lease`.
 //! - The queue holds only what can be committed in a second:
-//!   `p5_files_closed_behind_an_uplink_of_2_mbit_are_found_by_other_mounts`.
+//!   `p5_closed_files_are_visible_at_2_mbit`.
 
 #![allow(missing_docs, reason = "the modules are public only for tests/scenarios")]
 

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_value_may_be_read_until_anybody_knows_the_new_one() {
+    fn old_value_is_valid_until_superseded() {
         assert!(allows(&[(1, 3, 4), (1, 50, 51), (2, 60, 61)]));
         assert!(allows(&[(2, 2, 4), (1, 3, 5)]));
         assert!(!allows(&[(2, 2, 3), (1, 4, 5)]));

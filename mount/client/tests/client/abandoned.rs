@@ -40,7 +40,7 @@ fn void() -> Command {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_timed_out_call_that_took_effect_is_settled_before_the_next_is_sent() {
+async fn timed_out_call_is_settled_first() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, Some(300 * MS)).await;
     fake.on_call(first_mutation(|| Act::DoAndSwallow));
@@ -67,7 +67,7 @@ async fn a_timed_out_call_that_was_lost_takes_effect_never() {
 
 /// As when a cluster regains its quorum: an abandoned call would be sent again after later ones.
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_call_in_back_off_that_timed_out_is_not_sent_again() {
+async fn timed_out_call_is_not_resent() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, Some(1_500 * MS)).await;
     fake.on_call(|_, call| match is_of(call, &make("old")) {

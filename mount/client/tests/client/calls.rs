@@ -175,7 +175,7 @@ async fn a_node_that_does_not_lead_names_the_one_that_does() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn nodes_that_name_each_other_are_not_believed_for_ever_nor_asked_without_pause() {
+async fn circular_leader_hints_back_off() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     {
@@ -200,7 +200,7 @@ async fn nodes_that_name_each_other_are_not_believed_for_ever_nor_asked_without_
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_swallowed_answer_is_asked_for_again_and_is_the_first_one() {
+async fn lost_reply_is_requested_again() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     fake.on_call(first_mutation(|| Act::DoAndSwallow));
@@ -214,7 +214,7 @@ async fn a_swallowed_answer_is_asked_for_again_and_is_the_first_one() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_lost_call_and_a_stream_broken_after_the_effect_are_both_sent_again() {
+async fn lost_calls_are_resent() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     fake.on_call(first_mutation(|| Act::DoAndBreak));
@@ -345,7 +345,7 @@ async fn without_a_leader_calls_wait_or_end_at_the_time_out() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn chunks_are_put_again_when_a_new_leader_is_not_sure_of_them() {
+async fn new_leader_gets_chunks_again() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     let chunk = client.new_chunk(Bytes::from_static(b"content"), None);
@@ -370,7 +370,7 @@ async fn chunks_are_put_again_when_a_new_leader_is_not_sure_of_them() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_call_that_cannot_go_on_is_voided_so_that_its_lane_counts_on() {
+async fn abandoned_call_frees_its_lane() {
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;
     let chunk = client.new_chunk(Bytes::from_static(b"content"), None);

@@ -116,7 +116,7 @@ async fn puts_survive_a_stopped_leader() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_read_after_an_election_does_not_wait_for_the_stopped_leader() {
+async fn read_skips_stopped_leader() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     put(&client, 100).await;
@@ -234,7 +234,7 @@ async fn missing_chunk_is_stale() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_chunk_of_which_every_copy_is_damaged_is_an_error_after_a_while() {
+async fn all_corrupt_replicas_fail_the_read() {
     let fake = Fake::start(3).await;
     let client = connect(&fake, None).await;
     let chunk = put(&client, 10).await;

@@ -123,7 +123,7 @@ async fn session_is_announced_once_per_stream() {
 }
 
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_session_that_ends_before_its_opening_is_answered_gives_way_to_another() {
+async fn session_ended_while_opening_is_replaced() {
     let fake = Fake::start(1).await;
     let mut ended = None;
     fake.on_call(move |_, call| match call {
@@ -138,7 +138,7 @@ async fn a_session_that_ends_before_its_opening_is_answered_gives_way_to_another
 
 /// The leader behaves like one that has lost its quorum.
 #[tokio::test(crate = "quorumfs_machines")]
-async fn a_leader_that_answers_keep_alives_and_refuses_the_rest_is_not_called_without_pause() {
+async fn refusing_leader_causes_backoff() {
     const STREAMS_MAX: usize = 40;
     let fake = Fake::start(1).await;
     let client = connect(&fake, None).await;

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_read_while_pages_are_dropped_counts_for_the_next_size() {
+    fn short_read_during_drop_counts() {
         let mut tail = PageTail::default();
         tail.record_short_read(10, EARLY);
         tail.begin_drop(20);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_does_not_replace_zeros_in_a_page_that_was_read_after_it_was_sent() {
+    fn write_keeps_zeros_read_later() {
         let (mut tail, now) = (PageTail::default(), Instant::now());
         tail.record_short_read(10, LATE);
         tail.record_write(10, 10, 30, sent(now, EARLY));
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_of_several_pages_does_not_replace_zeros_soon_after_one_was_dropped() {
+    fn long_write_keeps_zeros_after_drop() {
         let (mut tail, dropped) = (PageTail::default(), Instant::now());
         tail.record_short_read(10, EARLY);
         assert_eq!(tail.begin_drop(10), 10);

@@ -274,7 +274,7 @@ mod tests {
     const KEPT_MS: u64 = 2_000;
 
     #[test]
-    fn a_looked_up_inode_can_be_opened_for_a_while_unless_it_is_revoked() {
+    fn recent_lookup_can_be_opened() {
         let mut recent = RecentSet::new(KEPT_MS);
         let (start, inode) = (recent.since, InodeNumber(7));
         let after = |ms| start + Duration::from_millis(ms);

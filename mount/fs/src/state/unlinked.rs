@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn inodes_that_others_unlinked_take_no_room_from_those_of_this_mount() {
+    fn unlinked_limits_are_separate() {
         let unlinked = Unlinked::default();
         for inode in 0..=UNLINKED_MAX as u64 {
             unlinked.add(InodeNumber(inode), UnlinkedBy::Another);

@@ -109,7 +109,7 @@ async fn a_close_of_another_program_does_not_split_an_append() {
 }
 
 #[tokio::test]
-async fn a_second_part_waits_for_queued_closes_and_is_not_split_by_them() {
+async fn second_part_waits_for_queued_closes() {
     let options = FsOptions {
         durability: Durability::Fsync,
         ..without_commits_by_age()
@@ -144,7 +144,7 @@ async fn a_second_part_waits_for_queued_closes_and_is_not_split_by_them() {
 }
 
 #[tokio::test]
-async fn whole_appends_that_look_like_first_parts_do_not_delay_each_other() {
+async fn whole_appends_do_not_delay_each_other() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (log, _) = create(&fs, "log").await;

@@ -46,7 +46,7 @@ async fn committed_content_counts_although_the_clock_of_the_mount_was_ahead() {
 }
 
 #[tokio::test]
-async fn the_return_of_an_idle_lease_exposes_only_the_new_files_below_it() {
+async fn idle_lease_exposes_only_its_files() {
     let fs = mount_with(&MemoryCluster::new(), 1, Durability::Fsync);
     let queue = Holder(Arc::downgrade(fs.write_back()), Durability::Fsync);
     let is_private = |inode| fs.leases().lock().queue.is_private(inode);
@@ -395,7 +395,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 80, ..ProptestConfig::default() })]
 
     #[test]
-    fn p5_changes_that_are_held_back_are_like_those_that_are_not(
+    fn p5_deferred_changes_match_direct_ones(
         steps in prop::collection::vec(
             (prop_oneof![8 => Just(0_usize), 1 => Just(1), 1 => Just(2)], place(), change(), prop::bool::weighted(0.1)),
             1..60,

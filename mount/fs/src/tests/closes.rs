@@ -61,7 +61,7 @@ async fn p5_mounts_see_each_others_closed_files() {
 }
 
 #[tokio::test]
-async fn p5_the_close_of_a_new_file_waits_once_others_may_know_it() {
+async fn p5_close_waits_for_exposed_file() {
     for way in ["none", "lookup", "link", "rename", "eviction"] {
         let (cluster, one, other) = two_mounts();
         let directory = directory_of(&one, "d").await;
@@ -123,7 +123,7 @@ async fn p1_late_close_keeps_newer_write() {
 }
 
 #[tokio::test]
-async fn a_late_chmod_takes_effect_unless_another_mount_has_changed_the_permissions() {
+async fn late_chmod_yields_to_conflict() {
     let change = |mode, uid| AttributeChanges {
         mode,
         uid,
@@ -202,14 +202,14 @@ async fn a_new_file_outlasts_the_session_that_held_it_back() {
 }
 
 #[tokio::test]
-async fn a_close_waits_if_a_recall_could_not_wait_for_its_bytes() {
+async fn close_waits_after_recall() {
     let (_cluster, one, _) = two_mounts();
     let file = leased_file(&one).await;
     assert!(!overwrite(&one, file, &pattern(QUEUE_BYTES_MAX as usize + 1, 1)).await);
 }
 
 #[tokio::test]
-async fn p9_a_path_recalls_the_directories_that_it_passes_and_no_others() {
+async fn p9_path_recalls_only_its_directories() {
     let (_cluster, one, other) = two_mounts();
     let directory = directory_of(&one, "d").await;
     let path = |names: [&'static str; 2]| names.map(|name| Name::new(name).unwrap());
@@ -264,7 +264,7 @@ async fn bytes_whose_commit_timed_out_are_not_overtaken_and_not_forgotten() {
 }
 
 #[tokio::test]
-async fn a_request_to_commit_is_not_answered_when_the_timeout_of_calls_ends() {
+async fn commit_request_outlasts_call_timeout() {
     const CALL_TIMEOUT: Duration = Duration::from_millis(100);
     let cluster = MemoryCluster::new();
     let options = FsOptions {
@@ -286,7 +286,7 @@ async fn a_request_to_commit_is_not_answered_when_the_timeout_of_calls_ends() {
 }
 
 #[tokio::test]
-async fn one_dead_chunk_does_not_use_up_the_retries_of_a_batch_of_files() {
+async fn dead_chunk_spares_batch_retries() {
     let (cluster, one, other) = two_mounts();
     let directory = directory_of(&one, "d").await;
     let mut files = Vec::new();

@@ -9,7 +9,7 @@ use quorumfs_memory::MemoryCluster;
 use super::support::{MIB, close, create, mount_with, without_commits_by_age, write};
 
 #[tokio::test]
-async fn a_large_copy_leaves_room_and_the_way_to_the_cluster_to_other_files() {
+async fn large_copy_does_not_starve_others() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let ((_, copy), (_, small)) = (create(&fs, "copy").await, create(&fs, "small").await);

@@ -14,7 +14,7 @@ use crate::{AtRisk, Durability, Filesystem, FsOptions, Handle, Transfer, WritePo
 use quorumfs_memory::{Connection, MemoryCluster};
 
 #[tokio::test]
-async fn a_failure_after_the_last_close_is_reported_to_the_next_handle() {
+async fn late_failure_reaches_next_handle() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (inode, handle) = create(&fs, "mapped").await;
@@ -75,7 +75,7 @@ async fn a_closed_file_waits_for_space_and_is_not_lost() {
 }
 
 #[tokio::test]
-async fn the_next_write_after_a_failed_commit_fails_and_so_does_the_close() {
+async fn failed_commit_fails_write_and_close() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (_, handle) = create(&fs, "file").await;
@@ -176,7 +176,7 @@ async fn truncation_clears_lost_write() {
 }
 
 #[tokio::test]
-async fn a_late_commit_of_an_earlier_open_does_not_hide_new_bytes() {
+async fn late_commit_keeps_new_bytes() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (inode, first) = create(&fs, "file").await;

@@ -96,7 +96,7 @@ pub(super) async fn directory_of(mount: &Mount, name: &str) -> InodeNumber {
 }
 
 #[tokio::test]
-async fn a_removal_works_while_full_disks_reject_the_creation_of_an_open_file() {
+async fn removal_works_on_full_disks() {
     let cluster = MemoryCluster::new();
     let fs = mount(&cluster, 1);
     let directory = directory_of(&fs, "d").await;

@@ -93,7 +93,7 @@ async fn an_existing_file_is_not_opened_by_a_create() {
 }
 
 #[tokio::test]
-async fn pages_are_kept_only_after_older_ones_are_known_to_be_dropped() {
+async fn pages_are_kept_after_confirmed_drop() {
     let cluster = MemoryCluster::new();
     let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
     let (inode, handle) = create(&fs, "file").await;
@@ -278,7 +278,7 @@ impl PageCache for RecordedCalls {
 }
 
 #[tokio::test]
-async fn p3_a_larger_size_is_reported_after_readers_have_copied_the_dropped_pages() {
+async fn p3_larger_size_waits_for_readers() {
     let cluster = MemoryCluster::new();
     let (fs, other) = (
         mount_with(&cluster, 1, without_commits_by_age()),

@@ -111,7 +111,7 @@ async fn mode<C: Cluster>(leased: &Filesystem<C>, cluster: &MemoryCluster) -> (u
 }
 
 #[tokio::test]
-async fn nothing_is_cached_from_a_timed_out_change_until_it_is_settled() {
+async fn unsettled_change_disables_cache() {
     let cluster = MemoryCluster::new();
     let timing_out = TimingOut {
         connection: cluster.connect(1),

@@ -151,7 +151,7 @@ async fn nonblocking_lock_succeeds_during_release() {
 }
 
 #[tokio::test]
-async fn a_handle_that_lost_its_lock_is_of_no_use_and_cannot_overwrite() {
+async fn lost_lock_fences_handle() {
     let cluster = MemoryCluster::new();
     let [(one, first), (other, second)] = open_on_two(&cluster).await;
     let process = LockOwner::Process(1);
@@ -239,7 +239,7 @@ async fn a_mount_whose_session_has_ended_grants_no_lock_by_itself() {
 }
 
 #[tokio::test]
-async fn a_lock_on_a_new_file_that_found_no_space_fails_with_enospc() {
+async fn lock_without_space_fails_with_enospc() {
     let cluster = MemoryCluster::new();
     let mount = held::mount_with(&cluster, 1, Durability::Close);
     let directory = held::directory_of(&mount, "d").await;

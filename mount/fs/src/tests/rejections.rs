@@ -179,7 +179,7 @@ async fn p1_a_rejected_directory_keeps_its_files_and_their_sources_stay() {
 }
 
 #[tokio::test]
-async fn p1_a_late_rmdir_spares_a_directory_that_another_mount_has_used() {
+async fn p1_late_rmdir_spares_used_directory() {
     let (cluster, one, other) = two_mounts();
     let parent = directory_of(&one, "d").await;
     let directory = make_directory(&one, parent, "spool").await;
@@ -194,7 +194,7 @@ async fn p1_a_late_rmdir_spares_a_directory_that_another_mount_has_used() {
 }
 
 #[tokio::test]
-async fn p1_a_late_close_is_saved_when_its_file_was_changed_or_removed() {
+async fn p1_conflicting_late_close_is_saved() {
     for removes in [false, true] {
         let (cluster, one, other) = two_mounts();
         let file = leased_file(&one).await;
@@ -230,7 +230,7 @@ async fn p1_after_a_rejection_no_later_close_overwrites_anything() {
 }
 
 #[tokio::test]
-async fn p1_without_space_no_source_is_removed_before_its_copy_is_committed() {
+async fn p1_source_outlives_uncommitted_copy() {
     let (cluster, one, other) = two_mounts();
     let directory = directory_of(&one, "d").await;
     save(&one, directory, "source", b"only copy").await;

@@ -45,7 +45,7 @@ async fn a_linked_tmpfile_is_complete_and_stays() {
 }
 
 #[tokio::test]
-async fn a_tmpfile_is_freed_after_its_close_or_the_end_of_its_session() {
+async fn tmpfile_is_freed() {
     for is_closed in [true, false] {
         let cluster = MemoryCluster::new();
         let fs = mount(&cluster, 1);

@@ -115,7 +115,7 @@ async fn an_unused_inode_is_released_soon_after_its_unlink() {
 }
 
 #[tokio::test]
-async fn an_inode_in_use_by_the_kernel_is_kept_and_can_be_opened_again() {
+async fn inode_known_to_kernel_is_kept() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, fast_release());
     let known = kernel_inodes(&fs);

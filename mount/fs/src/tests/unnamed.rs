@@ -242,7 +242,7 @@ async fn an_object_is_opened_with_one_query_and_outlives_its_name() {
 }
 
 #[tokio::test]
-async fn an_object_can_be_opened_after_a_late_poll_for_its_upload() {
+async fn object_opens_after_late_poll() {
     let cluster = MemoryCluster::new();
     let fs = mount(&cluster, 1);
     let destination = at(ROOT, &[], "file", IfExists::Refuse);
@@ -255,7 +255,7 @@ async fn an_object_can_be_opened_after_a_late_poll_for_its_upload() {
 }
 
 #[tokio::test]
-async fn an_upload_can_be_read_before_the_reply_to_its_link_arrives() {
+async fn upload_is_readable_before_link_reply() {
     let mut overtaken = 0;
     // The in-memory cluster delays most replies, depending on the number of earlier calls.
     for earlier_calls in 0..3 {

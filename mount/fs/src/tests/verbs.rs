@@ -35,7 +35,7 @@ async fn a_small_file_costs_two_commands_and_no_put() {
 }
 
 #[tokio::test]
-async fn a_large_file_is_put_in_whole_chunks_while_it_is_written() {
+async fn large_file_is_put_while_written() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (inode, handle) = create(&fs, "large").await;
@@ -57,7 +57,7 @@ async fn a_large_file_is_put_in_whole_chunks_while_it_is_written() {
 }
 
 #[tokio::test]
-async fn random_small_writes_of_one_flush_become_one_chunk_and_one_command() {
+async fn small_writes_share_one_chunk() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (_, handle) = create(&fs, "database").await;
@@ -100,7 +100,7 @@ async fn attributes_are_set_in_one_command_with_earlier_writes() {
 }
 
 #[tokio::test]
-async fn mtime_is_that_of_the_write_and_is_seen_before_the_flush() {
+async fn mtime_is_time_of_write() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let (inode, handle) = create(&fs, "file").await;

@@ -692,7 +692,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_replaced_for_every_ended_session_and_a_few_times_in_one() {
+    fn chunk_retries_are_counted_per_session() {
         let mut retries = ChunkRetries::default();
         for session in 1..20 {
             assert_eq!(retries.record(SessionId(session)), Ok(()));

@@ -103,7 +103,7 @@ fn appends_of_up_to_one_mib_are_whole_from_any_buffer() {
 }
 
 #[test]
-fn appends_are_whole_while_other_files_fill_the_room_of_dirty_bytes() {
+fn appends_stay_atomic_with_full_buffers() {
     for durability in [Durability::Close, Durability::Fsync] {
         let cluster = MemoryCluster::new();
         let mounts = [1, 2].map(|session| {
@@ -139,7 +139,7 @@ fn appends_are_whole_while_other_files_fill_the_room_of_dirty_bytes() {
 }
 
 #[test]
-fn larger_appends_are_all_there_and_whole_by_the_mib_from_aligned_buffers() {
+fn large_appends_are_atomic_per_mib() {
     // No bytes are lost, wherever the writes are split.
     torn(3 * MIB + 5, |file, record| write_from(1, file, record));
     let split = torn(3 * MIB, |file, record| write_from(0, file, record));
@@ -147,7 +147,7 @@ fn larger_appends_are_all_there_and_whole_by_the_mib_from_aligned_buffers() {
 }
 
 #[test]
-fn an_append_is_seen_and_kept_although_more_of_it_may_follow() {
+fn held_append_is_visible_and_kept() {
     let cluster = MemoryCluster::new();
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     let bytes = pattern(MIB - 1);

@@ -103,7 +103,7 @@ fn a_file_that_is_open_for_appending_can_be_mapped() {
     let mount = mount(&MemoryCluster::new(), 1);
     fs::write(mount.path("file"), pattern(5000)).unwrap();
     let path = c_path(&mount.path("file"));
-    // In a separate process, see `a_shared_mapping_is_written_back_and_never_makes_the_file_longer`.
+    // In a separate process, see `mapping_is_written_back_without_growing`.
     let failed_call = in_child(|| unsafe {
         let file = libc::open(path.as_ptr(), libc::O_RDWR | libc::O_APPEND);
         let memory = libc::mmap(
@@ -170,7 +170,7 @@ fn a_file_that_another_mount_makes_meanwhile_is_opened() {
 }
 
 #[test]
-fn attributes_that_a_change_returned_are_asked_for_before_they_are_used() {
+fn attributes_are_refreshed_after_change() {
     let cluster = MemoryCluster::new();
     let mount = mount(&cluster, 1);
     let asked = || requests(&mount, "getattr").0 + requests(&mount, "lookup").0;

@@ -70,7 +70,7 @@ fn p5_a_lock_on_one_mount_excludes_the_other() {
 }
 
 #[test]
-fn p5_flock_converts_and_ends_with_close_as_on_a_local_filesystem() {
+fn p5_flock_behaves_as_locally() {
     let cluster = MemoryCluster::new();
     let mounts = [cluster.mount(), cluster.mount()];
     // The shared lock is released first, so two processes that both upgrade do not deadlock.
@@ -106,7 +106,7 @@ fn p5_flock_converts_and_ends_with_close_as_on_a_local_filesystem() {
 }
 
 #[test]
-fn p5_a_program_waits_for_the_lock_of_another_mount_unless_that_waits_for_it() {
+fn p5_lock_waits_unless_deadlocked() {
     let cluster = MemoryCluster::new();
     let mounts = [cluster.mount(), cluster.mount()];
     let firsts = open_on_both(&mounts, "first");

@@ -69,7 +69,7 @@ async fn put(fs: &Arc<Filesystem<Connection>>, name: &[u8], bytes: &[u8]) {
 }
 
 #[test]
-fn each_open_of_a_name_that_is_replaced_gives_a_whole_version() {
+fn replaced_name_opens_complete_version() {
     open_replaced_name(600);
 }
 
@@ -157,7 +157,7 @@ fn create_vanishing_name(rounds: usize) {
 }
 
 #[test]
-fn a_name_that_a_creation_found_is_not_seen_after_its_removal() {
+fn found_name_vanishes_after_removal() {
     let cluster = MemoryCluster::new();
     let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
     for round in 0..500 {
@@ -344,7 +344,7 @@ fn a_directory_and_its_parent_can_change_places() {
 }
 
 #[test]
-fn a_directory_that_this_mount_moves_stays_the_same_to_its_kernel() {
+fn moved_directory_keeps_its_identity() {
     let mount = mount(&MemoryCluster::new(), 1);
     fs::create_dir_all(mount.path("p/sub/below")).unwrap();
     fs::create_dir(mount.path("q")).unwrap();
@@ -373,7 +373,7 @@ fn a_directory_that_this_mount_moves_stays_the_same_to_its_kernel() {
 }
 
 #[test]
-fn a_removed_working_directory_answers_stat_although_another_mount_moved_it_before() {
+fn removed_working_directory_supports_stat() {
     let cluster = MemoryCluster::new();
     // The other mount does not cache its lookups.
     let forgetful = FsOptions {

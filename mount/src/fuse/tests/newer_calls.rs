@@ -52,7 +52,7 @@ fn a_temporary_file_is_invisible_until_it_is_linked() {
 }
 
 #[test]
-fn the_birth_time_survives_changes_and_is_the_same_on_every_mount() {
+fn birth_time_is_stable() {
     let cluster = MemoryCluster::new();
     let (one, other) = (cluster.mount_holding_back(), cluster.mount());
     for name in ["first", "second", "third"] {

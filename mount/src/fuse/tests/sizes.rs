@@ -88,7 +88,7 @@ fn p3_a_file_that_another_mount_makes_longer_shows_no_zeros() {
 }
 
 #[test]
-fn p3_a_file_that_its_own_mount_makes_longer_shows_no_zeros() {
+fn p3_own_growth_shows_no_zeros() {
     let mount = mount(&MemoryCluster::new(), 1);
     let (reads, with_zeros) = follow_each_way(&mount, &mount);
     assert_eq!(with_zeros, 0, "of {reads} reads");

@@ -110,7 +110,7 @@ fn every_directory_shows_itself_as_it_was_and_refuses_changes() {
 }
 
 #[test]
-fn a_snapshot_exposes_nothing_that_was_out_of_reach_and_grants_no_privileges() {
+fn snapshot_grants_no_new_access() {
     let cluster = MemoryCluster::new();
     let mount = cluster.mount();
     shell_in(

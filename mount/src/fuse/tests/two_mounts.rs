@@ -105,7 +105,7 @@ fn p5_open_file_shows_remote_writes() {
 
 /// A file that is constantly changed and read is not leased, so no mount is notified of changes.
 #[test]
-fn p5_a_file_that_is_changed_all_the_time_is_read_as_it_is() {
+fn p5_busy_file_reads_are_current() {
     let cluster = MemoryCluster::new();
     let [writer, reader] = [cluster.mount(), cluster.mount()];
     let path = writer.path("file");

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_differing_node_is_a_problem_even_if_the_queried_node_agrees_with_the_majority() {
+    fn any_differing_node_is_a_problem() {
         let report = |different: Vec<u16>| AuditReport {
             index: 7,
             outcome: Some(AuditOutcome::Agreed),

@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_has_a_line_also_if_an_older_one_was_asked() {
+    fn older_node_still_lists_all_nodes() {
         let says = json!({"available_bytes": 5_u64 << 30, "chunk_bytes_held": 0, "operations_per_s": 7.4, "capacity_bytes": 0, "has_room": true, "chunks_held": 0, "chunks_missing": 0, "applied_index": 0,
             "read_bytes_per_s": 0.0, "written_bytes_per_s": 0.0, "commit_p50_us": 0, "commit_p99_us": 0,
             "mounts": ["mount on desk:/mnt"]});

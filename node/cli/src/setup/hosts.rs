@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_has_one_spelling_and_never_names_the_files_of_the_ca() {
+    fn host_names_are_normalized_and_safe() {
         assert_eq!(host("B.example.org.").unwrap(), "b.example.org");
         assert_eq!(host("[fd00:0::1]").unwrap(), "fd00::1");
         for text in [

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn uncertainty_is_half_the_delay_the_servers_own_and_grows_with_age() {
+    fn uncertainty_includes_delay_and_age() {
         let one = estimate("a", 0, 400);
         let at = one.at;
         assert_eq!(one.uncertainty_us(at), 200 + 100);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_is_skewed_above_a_second_in_either_direction_and_does_not_flap() {
+    fn skew_is_symmetric_and_stable() {
         let mut filter = ClockFilter::new(false);
         assert_eq!(filter.state, ClockState::Unsynchronized);
         assert!(filter.record(Ok(estimate("a", 999_000, 10))));

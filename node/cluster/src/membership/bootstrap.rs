@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_made_only_when_all_answer_and_all_are_empty() {
+    fn bootstrap_needs_all_nodes_empty() {
         let own = member(1, 11);
         let Ok(Decision::Bind { membership: made, .. }) =
             decide(&[empty(1), empty(2), empty(3)], &own, &config(), true)

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_never_answered_is_not_decided_before_the_third_failure() {
+    fn unknown_peer_gets_three_attempts() {
         let start = Instant::now();
         let mut peer = PeerHealth::new(start);
         fails(&mut peer, start, "refused");

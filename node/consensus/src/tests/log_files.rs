@@ -218,7 +218,7 @@ async fn closed_log_is_never_truncated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_of_a_later_program_is_refused_and_left_as_it_is() {
+async fn newer_log_is_refused_unchanged() {
     let folder = tempfile::tempdir().unwrap();
     let (path, ends) = three_batches(folder.path()).await;
     let whole = std::fs::read(&path).unwrap();
@@ -341,7 +341,7 @@ async fn appends_that_wait_together_share_a_flush() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_entry_is_readable_before_it_is_flushed_and_only_the_next_is_taken() {
+async fn unflushed_entry_is_readable() {
     let folder = tempfile::tempdir().unwrap();
     let mut log = open(folder.path(), &small()).unwrap();
     let noop = openraft::storage::IOFlushed::noop;

@@ -174,7 +174,7 @@ fn a_torn_segment_with_a_bad_sector_is_salvaged_too() {
 }
 
 #[test]
-fn a_folder_that_cannot_be_listed_is_set_aside_where_others_have_its_content() {
+fn unlistable_directory_is_quarantined() {
     let parent = tempfile::tempdir().unwrap();
     let folder = parent.path().join("content");
     sealed(&folder, 3);

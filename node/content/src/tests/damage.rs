@@ -330,7 +330,7 @@ fn wrong_bytes_with_right_crcs_are_found_by_their_digest() {
 }
 
 #[test]
-fn a_sealed_segment_with_a_damaged_footer_is_scanned_and_the_dead_stay_dead() {
+fn corrupt_footer_revives_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let chunks: Vec<Chunk> = (0..40).map(|counter| chunk(counter, 30_000)).collect();
     {
@@ -367,7 +367,7 @@ fn a_sealed_segment_with_a_damaged_footer_is_scanned_and_the_dead_stay_dead() {
 }
 
 #[test]
-fn a_copy_of_a_segment_inside_a_chunk_is_not_mistaken_for_records() {
+fn nested_segment_is_not_scanned() {
     let folder = tempfile::tempdir().unwrap();
     let inner = chunk(1, 3000);
     {

@@ -66,7 +66,7 @@ async fn put_until_full(store: &ContentStore, first: u64, length: usize) -> Vec<
 }
 
 #[tokio::test]
-async fn a_full_disk_is_an_error_to_the_writer_and_the_store_goes_on() {
+async fn store_survives_full_disk() {
     for length in [1 << 20, 20_000] {
         let disk = TinyDisk::new(79);
         let (store, _) = ContentStore::open(&disk.content(), ContentOptions::default()).unwrap();
@@ -94,7 +94,7 @@ async fn a_full_disk_is_an_error_to_the_writer_and_the_store_goes_on() {
 }
 
 #[tokio::test]
-async fn on_a_disk_without_a_free_byte_chunks_are_read_and_deleted_and_the_store_opens() {
+async fn full_disk_allows_reads_and_deletes() {
     let disk = TinyDisk::new(24);
     let (store, _) = ContentStore::open(&disk.content(), options()).unwrap();
     let chunks: Vec<Chunk> = (0..12).map(|counter| chunk(counter, 1 << 20)).collect();

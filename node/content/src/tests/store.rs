@@ -364,7 +364,7 @@ async fn a_place_leads_to_the_payload() {
 }
 
 #[tokio::test]
-async fn holes_are_punched_at_the_next_opening_if_a_crash_came_before() {
+async fn opening_punches_leftover_holes() {
     let folder = tempfile::tempdir().unwrap();
     let chunks: Vec<Chunk> = (0..3).map(|counter| chunk(counter, 1 << 20)).collect();
     {

@@ -15,7 +15,7 @@ fn directory_on_disk() -> tempfile::TempDir {
 }
 
 #[tokio::test]
-async fn whole_chunks_have_segments_of_their_own_and_are_there_after_a_kill() {
+async fn full_size_chunks_survive_kill() {
     let folder = directory_on_disk();
     let (store, _) = open(folder.path());
     // Three full-size chunks fill a segment. Each is put twice, and its neighbours are read while the next
@@ -43,7 +43,7 @@ async fn whole_chunks_have_segments_of_their_own_and_are_there_after_a_kill() {
 }
 
 #[tokio::test]
-async fn the_copy_that_replaces_a_bad_one_counts_whichever_segment_is_older() {
+async fn replacement_wins_in_any_segment() {
     for small_first in [false, true] {
         let folder = directory_on_disk();
         let (store, _) = open(folder.path());

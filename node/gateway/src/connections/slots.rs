@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_at_its_limit_loses_its_own_connection_that_is_idle_longest() {
+    fn client_at_limit_loses_idlest_connection() {
         let slots = slots(10, 2);
         let other = slots.admit(B).unwrap();
         std::thread::sleep(PAUSE);

@@ -178,7 +178,7 @@ async fn a_client_that_waits_for_the_node_is_not_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_read_is_closed_and_a_slow_one_is_not() {
+async fn only_stalled_client_is_closed() {
     let server = serve_with(limits(100)).await;
     let ask = "GET /large HTTP/1.1\r\nhost: x\r\n\r\n";
     let mut slow = server.sends(ask);

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_and_targets_of_any_length_are_read_back_byte_for_byte() {
+    fn long_paths_round_trip() {
         for length in [1, 99, 100, 101, 511, 512, 4_000] {
             let path = vec![0xe9; length];
             let target = Vec::from_iter(b"/./x//".iter().copied().cycle().take(length));

@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recursive_listing_has_files_and_links_and_a_flat_one_everything() {
+    fn recursive_and_flat_listings_differ() {
         let tree = ListParameters::from_query("").unwrap();
         assert!(
             tree.includes(b"a", FileKind::File)

@@ -9,7 +9,7 @@ use super::*;
 use crate::connections::{self, ClientTimeouts, Limits};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_everything_is_503_in_time_and_works_again_after() {
+async fn lost_quorum_gives_503_until_restored() {
     let mut rest = Rest::start().await;
     rest.put("f", bytes(2_000_000)).await;
     let patient = rest.hasten(Duration::from_millis(400));

@@ -109,7 +109,7 @@ async fn a_page_begins_after_the_path_that_the_last_one_gave() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pattern_that_is_too_long_or_too_deeply_nested_is_rejected() {
+async fn oversized_pattern_is_rejected() {
     let rest = Rest::start().await;
     for levels in [250, 5_000] {
         let pattern = format!("{}{}", "%7Ba,".repeat(levels), "%7D".repeat(levels));

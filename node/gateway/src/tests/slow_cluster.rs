@@ -7,7 +7,7 @@ use futures::{StreamExt as _, stream};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_is_read_only_a_few_chunks_ahead_of_the_cluster() {
+async fn body_readahead_is_bounded() {
     let mut rest = Rest::start().await;
     let _patient = rest.hasten(Duration::from_secs(2));
     rest.state().puts.forget_permits(usize::MAX);

@@ -275,7 +275,7 @@ async fn normalization_stays_in_permitted_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listing_is_as_deep_as_asked_and_fails_as_a_whole() {
+async fn listing_honours_depth_and_fails_atomically() {
     let rest = Rest::start().await;
     rest.make_files(&["a/b/c/f", "a/g"]).await;
     for (depth, count) in [(Some("0"), 1), (Some("1"), 3), (Some("infinity"), 5), (None, 5)] {

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_best_node_is_chosen_only_if_the_best_is_unstable() {
+    fn unstable_best_node_is_skipped() {
         let (leader, others) = (voter(1, 50, 300), [voter(2, 60, 300), voter(3, 80, 300)]);
         let mut trial = Trial::new();
         assert_eq!(trial.run(5, &leader, &others[..1]), None);
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn an_administrators_choice_holds_for_an_hour_or_until_the_next_election() {
+    fn chosen_leader_holds_for_an_hour() {
         let (leader, others) = (voter(1, 50, 20_000), [voter(2, 60, 300)]);
         for (elections, expected_s) in [(0, 3_599), (1, 30)] {
             let mut trial = Trial::new();

@@ -234,7 +234,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn each_list_is_in_the_order_of_its_enum_and_names_are_unique() {
+    fn lists_match_their_enums() {
         for (index, kind) in OperationKind::ALL.into_iter().enumerate() {
             assert_eq!(kind as usize, index);
         }

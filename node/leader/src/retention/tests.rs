@@ -94,7 +94,7 @@ fn a_busy_cluster_keeps_minutes_hours_and_local_days() {
 }
 
 #[test]
-fn the_state_of_quiet_months_stays_for_a_month_after_it_has_changed() {
+fn quiet_state_is_kept_after_change() {
     let change = 100 * DAY + 600;
     let mut retention = after([77].into_iter().chain(change..change + 200));
     assert!(retention.protected().contains(&77));
@@ -103,7 +103,7 @@ fn the_state_of_quiet_months_stays_for_a_month_after_it_has_changed() {
 }
 
 #[test]
-fn a_full_disk_keeps_the_state_before_the_flood_protected_until_it_expires() {
+fn full_disk_spares_protected_snapshot() {
     let flood = 5 * DAY + 600;
     let mut retention = after([DAY, 2 * DAY, flood, flood + 1]);
     retention.record.state.short_since = Some(retention.now);
@@ -113,7 +113,7 @@ fn a_full_disk_keeps_the_state_before_the_flood_protected_until_it_expires() {
 }
 
 #[test]
-fn snapshots_expire_with_the_schedule_off_but_not_immediately_after_an_upgrade() {
+fn snapshots_expire_without_schedule() {
     let mut retention = after([DAY, 2 * DAY]);
     retention.schedule = Schedule::default();
     retention.record.state.stalled_since = Some(retention.at(400 * DAY).now);
@@ -140,7 +140,7 @@ fn a_wrong_date_neither_expires_snapshots_nor_keeps_them() {
 }
 
 #[test]
-fn a_snapshot_with_a_wrong_date_is_kept_for_the_midnight_that_it_shows() {
+fn misdated_snapshot_is_kept() {
     let mut retention = after([1]);
     retention.now.date_s += 2 * DAY_S;
     retention.run([500]);

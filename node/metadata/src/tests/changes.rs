@@ -21,7 +21,7 @@ fn changed(node: &mut Node, operation: Operation) -> Vec<(u64, usize)> {
 }
 
 #[test]
-fn a_change_names_the_inodes_that_it_touched_and_the_names_in_them() {
+fn change_lists_its_inodes_and_names() {
     let mut node = Node::with_sessions(1);
     let root = InodeNumber::ROOT;
     let directory = node.entry(create(root, "directory", NewKind::Directory));

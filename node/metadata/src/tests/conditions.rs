@@ -92,7 +92,7 @@ fn allows(node: &mut Node, seconds: i64, text: &str, change: PathUse, tokens: &[
 }
 
 #[test]
-fn a_command_takes_effect_only_if_the_name_is_as_it_was_seen() {
+fn entry_condition_guards_command() {
     let mut node = Node::at_newest_level(1);
     let file = node.entry(create(ROOT, "f", NewKind::File));
     let seen = |node: &Node| {

@@ -103,7 +103,7 @@ fn corruption_is_reported_and_never_served() {
 }
 
 #[test]
-fn a_database_of_an_earlier_version_is_taken_over_if_it_is_in_order() {
+fn earlier_database_is_adopted_if_intact() {
     let folder = tempfile::tempdir().unwrap();
     let (sound, plain) = (folder.path().join("sound"), folder.path().join("plain"));
     make(&sound);

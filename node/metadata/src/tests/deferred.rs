@@ -65,7 +65,7 @@ fn a_creation_has_its_number_and_its_time() {
 }
 
 #[test]
-fn a_snapshot_has_nothing_of_a_number_that_was_reserved_before_it() {
+fn snapshot_omits_reserved_numbers() {
     let mut node = Node::at_newest_level(1);
     let reserved = node.operate(Operation::ReserveInodes { count: 2 }).unwrap();
     let [OperationResult::Reserved { first }] = reserved.results[..] else {

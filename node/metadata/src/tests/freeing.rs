@@ -199,7 +199,7 @@ fn ended_session_drops_pins_in_steps() {
 }
 
 #[test]
-fn a_chunk_that_is_overwritten_by_its_own_command_is_dead_at_once() {
+fn self_overwritten_chunk_is_dead() {
     let mut node = Node::with_sessions(1);
     let file = node.entry(create(ROOT, "f", NewKind::File));
     let mut command = write_chunks(Target::Inode(file), 1, 1, &[0, 0], 10);

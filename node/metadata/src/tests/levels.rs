@@ -64,7 +64,7 @@ fn a_new_cluster_has_fsync_and_an_upgraded_one_keeps_close() {
 }
 
 #[test]
-fn a_write_from_a_clock_that_is_ahead_is_stamped_with_its_command() {
+fn future_mtime_is_capped() {
     let mut node = Node::with_sessions(1);
     let file = node.entry(create(ROOT, "file", NewKind::File));
     let stamp = |seconds| Timestamp {
@@ -124,7 +124,7 @@ fn equal_states_have_equal_digests_wherever_their_rows_lie() {
 }
 
 #[test]
-fn the_layout_table_needs_its_level_and_its_epoch_and_is_in_the_digest() {
+fn layout_table_needs_level_and_epoch() {
     use quorumfs_proto::layout::{Group, LayoutChange, MemberRecord};
     let digest_with_holder = |holder| {
         let mut node = Node::with_sessions(0);

@@ -68,7 +68,7 @@ fn filled(node: &mut Node, creation: Operation) -> InodeNumber {
 }
 
 #[test]
-fn every_change_of_the_data_ends_the_record_and_gives_a_new_etag() {
+fn data_change_gives_new_etag() {
     let mut node = Node::at_newest_level(1);
     let file = filled(&mut node, create(ROOT, "file", NewKind::File));
     let (inode, range, privileges) = (
@@ -123,7 +123,7 @@ fn every_change_of_the_data_ends_the_record_and_gives_a_new_etag() {
 }
 
 #[test]
-fn the_rows_are_hidden_have_a_fixed_layout_and_are_freed_with_the_file() {
+fn object_rows_are_hidden_and_freed() {
     let mut node = Node::at_newest_level(1);
     let file = filled(&mut node, create(ROOT, "file", NewKind::File));
     let inode = Target::Inode(file);
@@ -182,7 +182,7 @@ fn the_rows_are_hidden_have_a_fixed_layout_and_are_freed_with_the_file() {
 }
 
 #[test]
-fn a_lookup_shows_every_inode_up_to_the_end_of_the_path() {
+fn lookup_shows_whole_path() {
     let mut node = Node::at_newest_level(1);
     let bucket = directory(&mut node, ROOT, "bucket");
     let file = filled(&mut node, create(bucket, "file", NewKind::File));
@@ -433,7 +433,7 @@ fn an_upload_completes_once_and_its_parts_count_once() {
 }
 
 #[test]
-fn records_and_the_cluster_key_need_their_level_and_the_key_never_changes() {
+fn records_and_key_need_their_level() {
     let mut node = Node::with_sessions(1);
     node.apply(LogBody::RaiseFeatureLevel {
         level: level::OBJECTS - 1,

@@ -146,7 +146,7 @@ fn stored_results_and_replies_keep_their_released_bytes() {
 }
 
 #[test]
-fn the_rows_and_log_entries_of_mount_tokens_keep_their_released_bytes() {
+fn mount_token_encoding_is_stable() {
     let time = |seconds, nanoseconds| Timestamp { seconds, nanoseconds };
     let (id, cluster_key, secret) = (TokenId(20), ClusterKey([21; 32]), Sha256([2; 32]));
     let token = MountToken {
@@ -231,7 +231,7 @@ fn raft_snapshot(node: &Node) -> Vec<Row> {
 }
 
 #[test]
-fn a_row_gets_the_new_layout_when_it_changes_at_the_new_level() {
+fn changed_row_gets_new_layout() {
     let (mut node, file) = earlier_node();
     let newer_rows = |node: &Node| raft_snapshot(node).iter().filter(|row| row.value[0] != 1).count();
     let before = node.attributes(file);
@@ -258,7 +258,7 @@ fn a_row_gets_the_new_layout_when_it_changes_at_the_new_level() {
 }
 
 #[test]
-fn below_the_new_level_the_digest_is_that_of_the_raw_rows() {
+fn old_level_digests_raw_rows() {
     let (node, _) = earlier_node();
     let mut hashed = codec::encode(&node.view().counters()).to_vec();
     for row in raft_snapshot(&node).iter().filter(|row| row.table != 0) {
@@ -280,7 +280,7 @@ fn digest_with<R: Rows>(view: &View, key: &R::Key, value: &R::Value) -> Sha256 {
 }
 
 #[test]
-fn the_digest_depends_on_the_content_of_a_record_and_not_on_its_layout() {
+fn digest_ignores_record_layout() {
     let (mut node, file) = earlier_node();
     node.apply(LogBody::RaiseFeatureLevel {
         level: level::RECORDS,

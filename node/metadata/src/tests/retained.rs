@@ -169,7 +169,7 @@ proptest! {
 }
 
 #[test]
-fn a_restored_file_is_not_held_by_the_snapshots_that_lack_it() {
+fn older_snapshots_do_not_hold_restored_file() {
     let mut node = Node::at_newest_level(1);
     let file = node.file(ROOT, "file");
     let first = take(&mut node, "first");
@@ -211,7 +211,7 @@ fn the_overwritten_part_of_a_live_chunk_needs_compaction() {
 }
 
 #[test]
-fn a_snapshot_holds_the_part_of_a_chunk_that_a_live_clone_does_not_use() {
+fn snapshot_holds_unshared_part() {
     let mut node = Node::at_newest_level(1);
     let file = node.file(ROOT, "original");
     clone_file(&mut node, file, "clone", 10);

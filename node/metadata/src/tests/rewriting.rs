@@ -165,7 +165,7 @@ fn holes_within_a_run_are_filled() {
 }
 
 #[test]
-fn a_rewrite_is_refused_below_its_level_and_for_a_session_that_ended() {
+fn rewrite_needs_level_and_session() {
     let mut node = Node::with_sessions(2);
     let file = node.entry(create(ROOT, "log", NewKind::File));
     append(&mut node, file, 1, 9, 10);

@@ -270,7 +270,7 @@ fn nothing_outside_is_changed_or_shown() {
 }
 
 #[test]
-fn a_token_works_from_the_end_of_its_count_until_it_is_revoked() {
+fn token_works_until_revoked() {
     let rejected = |error| ApplyResult::Outcome(Err(error));
     assert_eq!(
         create_token(&mut Node::new(), 2, writable(ROOT)),
@@ -410,7 +410,7 @@ fn snapshots_are_judged_by_their_own_rows() {
 }
 
 #[test]
-fn a_read_token_takes_only_shared_locks_and_can_always_give_them_up() {
+fn read_token_takes_only_shared_locks() {
     let (mut node, [a, b, own, _]) = projects();
     mount(
         &mut node,

@@ -143,7 +143,7 @@ fn time_zone_is_recorded_once() {
 }
 
 #[test]
-fn mounts_of_an_upgraded_cluster_keep_their_rights_until_the_setting_changes() {
+fn upgraded_mounts_keep_their_rights() {
     let mut node = Node::with_sessions(1);
     node.apply(LogBody::RaiseFeatureLevel {
         level: level::RECORDS,

@@ -284,7 +284,7 @@ fn only_visible_rows_are_saved_once() {
 }
 
 #[test]
-fn a_snapshot_does_not_keep_a_file_that_was_removed_before_it_and_freed_after() {
+fn snapshot_omits_unlinked_file() {
     let mut node = Node::at_newest_level(1);
     node.file(ROOT, "large");
     node.snapshot("with");

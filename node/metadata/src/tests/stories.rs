@@ -80,7 +80,7 @@ fn retry_returns_the_stored_result() {
 }
 
 #[test]
-fn a_session_that_ended_is_not_opened_again_and_is_forgotten_on_request() {
+fn ended_session_stays_ended() {
     let mut node = Node::with_sessions(1);
     let session = SessionId(1);
     let open = || LogBody::OpenSession {
@@ -114,7 +114,7 @@ fn a_session_that_ended_is_not_opened_again_and_is_forgotten_on_request() {
 }
 
 #[test]
-fn a_command_with_a_chunk_below_the_low_water_mark_is_refused() {
+fn chunk_below_low_water_is_refused() {
     let mut node = Node::with_sessions(1);
     let file = node.entry(create(ROOT, "f", NewKind::File));
     let target = Target::Inode(file);

@@ -178,7 +178,7 @@ fn detached_directory_ends_with_its_session() {
 }
 
 #[test]
-fn a_detached_file_inherits_its_group_and_counts_for_the_quota_once_it_is_linked() {
+fn detached_file_inherits_group_and_quota() {
     let mut node = Node::with_sessions(1);
     node.apply(LogBody::RaiseFeatureLevel {
         level: level::RECORDS - 1,

@@ -47,7 +47,7 @@ fn an_unlink_costs_the_same_however_many_sessions_there_are() {
 }
 
 #[test]
-fn an_unlinked_file_lives_until_every_session_has_answered_and_let_go() {
+fn unlinked_file_waits_for_all_sessions() {
     let mut node = Node::at_newest_level(3);
     let file = unlinked_file(&mut node, "f", 1);
     for session in [1, 2] {

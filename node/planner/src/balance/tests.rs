@@ -467,7 +467,7 @@ fn a_sole_voter_holds_every_group_until_the_voters_grow() {
 }
 
 #[test]
-fn a_member_is_spared_only_if_the_others_can_keep_all_replicas() {
+fn sparing_needs_space_elsewhere() {
     let mut cluster = Cluster::equal(3);
     assert!(!cluster.goal().can_spare(&cluster.table, 3));
     cluster.add(member(100));

@@ -74,7 +74,7 @@ fn a_hashed_group_is_as_durable_as_its_worst_chunk() {
 }
 
 #[test]
-fn only_distinct_staying_members_count_and_they_must_satisfy_each_voter_set() {
+fn quorum_counts_distinct_staying_members() {
     let mut table = table(0);
     table.members.get_mut(&4).unwrap().participation = Participation::Leaving;
     assert!(!is_group_durable(

@@ -76,7 +76,7 @@ fn closed_session_blocks_no_call() {
 }
 
 #[test]
-fn a_change_is_answered_when_the_other_holders_have_forgotten_the_inode() {
+fn change_waits_for_recalls() {
     let mut table = leading();
     for session in [A, B, C] {
         assert!(table.grant(session, &[FILE], 0, ms(1)));
@@ -116,7 +116,7 @@ fn a_change_is_answered_when_the_other_holders_have_forgotten_the_inode() {
 }
 
 #[test]
-fn a_holder_that_does_not_answer_is_waited_for_until_its_lease_lapses() {
+fn silent_holder_is_awaited_until_expiry() {
     let mut table = leading();
     assert!(table.grant(B, &[FILE], 0, ms(0)));
     let recalls = table.changed(1, A, &file_changed(), ms(500));
@@ -153,7 +153,7 @@ fn a_state_that_is_outdated_is_not_leased() {
 }
 
 #[test]
-fn a_lapsed_session_has_no_leases_and_new_ones_do_not_revive_old_ones() {
+fn expired_leases_stay_void() {
     let mut table = leading();
     assert!(table.grant(B, &[FILE, DIRECTORY], 0, ms(0)));
     assert!(!table.grant(B, &[FILE], 0, ms(2000)), "it has lapsed");
@@ -202,7 +202,7 @@ fn a_directory_stays_contended_only_while_sessions_take_turns_at_it() {
 }
 
 #[test]
-fn a_directory_is_released_unless_it_was_leased_again_after_the_recall() {
+fn release_spares_later_grant() {
     let mut table = leading();
     assert!(table.grant(B, &[DIRECTORY], 0, ms(0)));
     assert_eq!(table.changed(1, A, &name_changed("a"), ms(1)).len(), 1);
@@ -254,7 +254,7 @@ fn new_leader_waits_for_earlier_leases() {
 }
 
 #[test]
-fn a_session_with_too_many_leases_gives_all_up_and_starts_again() {
+fn full_share_recalls_all_leases() {
     let mut table = leading();
     let share = OPTIONS.grants_max / 4;
     let many = |from: usize| {

@@ -51,7 +51,7 @@ fn a_seed_decides_the_order_of_threads_and_their_random_numbers() {
 }
 
 #[test]
-fn each_machine_has_its_clock_which_runs_on_while_its_process_is_paused() {
+fn clock_runs_during_pause() {
     simulate(1, || {
         let fast = Machine::new(
             "fast",
@@ -114,7 +114,7 @@ fn a_full_disk_takes_as_much_as_is_removed() {
 }
 
 #[test]
-fn a_connection_waits_out_a_cut_and_learns_of_a_kill_but_not_of_a_loss_of_power() {
+fn connections_notice_kills_but_not_power_loss() {
     async fn echo_of(server: Machine) -> TcpStream {
         server.start(move || {
             block_on(async {
@@ -162,7 +162,7 @@ fn a_connection_waits_out_a_cut_and_learns_of_a_kill_but_not_of_a_loss_of_power(
 }
 
 #[test]
-fn connections_share_the_bandwidth_of_an_uplink_and_a_small_message_overtakes_bulk_data() {
+fn connections_share_an_uplink() {
     simulate(1, || {
         block_on(async {
             let server = machine();
@@ -222,7 +222,7 @@ fn a_volume_fails_hangs_fills_and_is_unmounted_on_its_own() {
 }
 
 #[test]
-fn bytes_count_as_durable_only_after_they_and_their_name_are_flushed() {
+fn durability_needs_data_and_name_flushed() {
     simulate(1, || {
         let volume = Machine::current().unwrap().add_volume("/a", 1 << 20);
         let is_durable = |bytes: std::ops::Range<u64>| {

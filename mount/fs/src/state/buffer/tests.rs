@@ -129,7 +129,7 @@ proptest! {
 }
 
 #[test]
-fn small_sequential_writes_become_one_range_and_a_full_cell_is_sealed() {
+fn sequential_writes_merge_and_seal() {
     let mut buffer = WriteBuffer::default();
     for at in 0..255u64 {
         assert!(

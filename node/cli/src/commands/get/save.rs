@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_copy_survives_a_broken_download_and_keeps_its_mode_and_other_names() {
+    fn broken_download_keeps_earlier_copy() {
         for has_other_name in [false, true] {
             let directory = tempfile::tempdir().unwrap();
             let (file, other) = (directory.path().join("file"), directory.path().join("other"));

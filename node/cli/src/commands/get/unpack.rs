@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_get_their_times_and_keep_an_inherited_group_and_a_broken_stream_leaves_the_earlier_file() {
+    fn unpacking_preserves_directories_and_earlier_files() {
         let mut archive = tar::Builder::new(Vec::new());
         for (path, kind, size) in [
             ("top", tar::EntryType::Directory, 0),

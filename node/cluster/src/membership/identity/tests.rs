@@ -99,7 +99,7 @@ fn discarding_state_starts_new_incarnation() {
 }
 
 #[test]
-fn a_wiped_folder_is_a_new_incarnation_and_a_foreign_one_is_refused() {
+fn wiped_directory_is_new_incarnation() {
     let dir = tempfile::tempdir().unwrap();
     let first = DataDirectory::open(dir.path(), 1).unwrap().id();
     std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_receivers_together_take_a_quarter_of_the_time_of_a_busy_cluster() {
+    fn receivers_share_a_quarter_of_the_time() {
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let mut yielding = Yielding::new(now, 0);
         assert!(yielding.is_log_busy(now + second, 100));

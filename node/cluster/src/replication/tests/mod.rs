@@ -459,7 +459,7 @@ async fn a_full_peer_reports_no_space() {
 }
 
 #[tokio::test]
-async fn a_peer_that_does_not_answer_fills_its_queue_and_is_given_up() {
+async fn silent_peer_is_given_up() {
     let transport = Arc::new(Transport::new(None));
     let impatient = PeerChunks::with_progress_timeout(transport, Duration::from_millis(500));
     let pair = Pair::with(Manner::Silent, impatient).await;
@@ -492,7 +492,7 @@ async fn a_peer_that_does_not_answer_fills_its_queue_and_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_cancelled_push_keeps_its_room_until_its_bytes_have_left_the_queue() {
+async fn cancelled_push_keeps_its_queue_share() {
     let pair = Pair::new(Manner::Silent).await;
     // Create the chunks in advance, because hashing takes time and the client gives up on the peer after a
     // while.

@@ -203,7 +203,7 @@ async fn a_wiped_node_is_replaced_by_its_next_incarnation() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn the_next_leader_completes_a_change_of_voters_that_stopped_half_way() {
+async fn next_leader_completes_voter_change() {
     let mut cluster = Cluster::start(3, steady).await;
     cluster.open_sessions(1..2).await;
     let leader = cluster.leader().await;
@@ -448,7 +448,7 @@ async fn readers_share_barrier_rounds() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn readers_in_a_row_share_a_stream_which_is_replaced_when_its_voter_restarts() {
+async fn readers_share_a_replaceable_stream() {
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
     cluster.barrier().await;
@@ -521,7 +521,7 @@ async fn a_leader_whose_disk_is_slow_hands_leadership_on() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn a_node_without_its_log_does_not_start_under_its_old_name() {
+async fn lost_log_needs_new_incarnation() {
     let mut cluster = Cluster::start(1, |options| options.flush_age_ms = 50).await;
     cluster.open_sessions(1..5).await;
     let only = cluster.ids()[0];

@@ -26,7 +26,7 @@ async fn write(cluster: &Cluster, next: &mut u64) {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn p6_there_is_a_next_leader_where_every_flush_takes_longer_than_an_election() {
+async fn p6_election_succeeds_with_slow_flushes() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.open_sessions(1..2).await;
     for id in cluster.ids() {
@@ -44,7 +44,7 @@ async fn p6_there_is_a_next_leader_where_every_flush_takes_longer_than_an_electi
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn p8_a_slow_follower_does_not_keep_the_log_and_catches_up_under_load() {
+async fn p8_slow_follower_does_not_pin_log() {
     const WRITTEN_BYTES: u64 = 10 << 20;
     const LOG_BYTES_MAX: u64 = 4 << 20;
     let mut cluster = Cluster::start(3, |options| {
@@ -146,7 +146,7 @@ async fn log_regains_reserve_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p8_a_node_whose_state_is_damaged_looks_for_room_for_its_log() {
+async fn p8_corrupt_node_finds_space_for_log() {
     let disk = SmallDisk::of_kibibytes(4096);
     let cluster = Cluster::start(1, |options| {
         options.directory = disk.0.path().join("log");

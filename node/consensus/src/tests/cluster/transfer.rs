@@ -42,7 +42,7 @@ async fn a_node_that_has_stood_down_is_not_made_leader() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn a_node_that_has_stood_down_refuses_leadership_that_comes_to_it_all_the_same() {
+async fn resigned_node_refuses_leadership() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     let leader = cluster.leader().await;
     cluster.open_sessions(1..5).await;
@@ -108,7 +108,7 @@ async fn p1_node_stays_until_entries_are_replicated() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn a_leader_whose_transfer_finds_no_successor_is_elected_again_without_a_restart() {
+async fn failed_transfer_reelects_leader() {
     let mut cluster = Cluster::start(3, |_| {}).await;
     cluster.open_sessions(1..5).await;
     let leader = cluster.leader().await;
@@ -136,7 +136,7 @@ async fn a_leader_whose_transfer_finds_no_successor_is_elected_again_without_a_r
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn a_leader_is_elected_although_saving_a_vote_takes_longer_than_the_leader_lease() {
+async fn election_succeeds_with_slow_vote_saves() {
     for flush_ms in [500, 900] {
         let mut cluster = Cluster::start(3, |_| {}).await;
         cluster.open_sessions(1..3).await;

@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn utf_8_and_utf_16_are_read_with_or_without_a_byte_order_mark() {
+    fn utf_8_and_utf_16_are_read() {
         let plain = r#"<?xml version="1.0" encoding="UTF-16"?><x>é😀</x>"#;
         for sent in [plain.to_string(), format!("\u{feff}{plain}")] {
             let utf_16 = |unit: fn(u16) -> [u8; 2]| Vec::from_iter(sent.encode_utf16().flat_map(unit));

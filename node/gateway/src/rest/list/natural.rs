@@ -24,7 +24,7 @@ mod tests {
     use super::natural_key;
 
     #[test]
-    fn numbers_of_any_length_are_compared_by_value_and_case_is_ignored() {
+    fn natural_order_compares_numbers() {
         let longest = "1".repeat(255);
         let names =
             format!(".x 0 2 010 11 99999999999999999999999 {longest} a a.txt A1 a1.9 a1.10 a2 ab B ä1 Ä2");

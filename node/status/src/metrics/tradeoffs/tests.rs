@@ -121,7 +121,7 @@ fn more_nodes_tolerate_more_and_cost_more() {
 }
 
 #[test]
-fn where_there_are_more_nodes_than_copies_the_copies_can_be_chosen() {
+fn replica_count_can_be_chosen() {
     let five = Inputs {
         nodes: 5,
         replicas: 5,

@@ -101,7 +101,7 @@ fn needed_inode_gets_no_write_lease() {
 }
 
 #[test]
-fn a_write_lease_outlasts_the_read_leases_and_ends_with_an_eviction() {
+fn write_lease_ends_with_eviction() {
     let mut table = leading();
     assert!(grant_write(&mut table, A, DIRECTORY, 0, ms(1)));
     assert!(recall_writes(&mut table, B, ms(1_000_000)).0);
@@ -154,7 +154,7 @@ fn a_holder_is_asked_about_idle_leases_until_it_answers() {
 }
 
 #[test]
-fn a_lease_that_was_granted_again_is_not_returned_by_an_earlier_answer() {
+fn earlier_return_spares_new_grant() {
     let mut table = leading();
     assert!(grant_write(&mut table, A, FILE, 0, ms(1)));
     let asked = table.pass_time(ms(250), ms(750));
@@ -164,7 +164,7 @@ fn a_lease_that_was_granted_again_is_not_returned_by_an_earlier_answer() {
 }
 
 #[test]
-fn a_directory_that_another_session_has_used_gets_no_write_lease_for_a_while() {
+fn shared_directory_gets_no_write_lease() {
     let mut table = leading();
     table.note_use(B, DIRECTORY, ms(0));
     table.note_use(B, DIRECTORY, ms(1_000));
@@ -192,7 +192,7 @@ fn new_leader_blocks_only_recorded_leases() {
 }
 
 #[test]
-fn no_lease_is_granted_on_a_record_that_may_have_been_trimmed() {
+fn trimmed_record_grants_no_lease() {
     let mut table = leading();
     assert!(
         !table.grant_write(A, FILE, (0, None), (&[], 0), ms(1)),
@@ -259,7 +259,7 @@ fn a_new_leader_reserves_the_maximum_allowance_for_inherited_leases() {
 }
 
 #[test]
-fn a_holder_owes_a_requested_commit_until_it_answers_or_is_evicted() {
+fn holder_owes_requested_commit() {
     let mut table = leading();
     assert!(grant_write(&mut table, A, DIRECTORY, 0, ms(1)));
     let of_reader = table.request_to_commit(B, ms(2)).number;

@@ -63,7 +63,7 @@ async fn answers_come_in_any_order_and_each_ends_its_own_call() {
 }
 
 #[tokio::test]
-async fn calls_wait_for_a_stream_and_enter_every_stream_in_the_order_of_submission() {
+async fn calls_keep_their_order() {
     let calls = calls(LIMITS);
     let waiting: Vec<_> = (0..3).map(|offset| submit(&calls, offset)).collect();
     calls.calls_outstanding().await;
@@ -172,7 +172,7 @@ async fn a_call_is_resent_on_the_same_stream_with_growing_delays() {
 }
 
 #[tokio::test]
-async fn after_a_progress_report_only_a_call_whose_answer_is_lost_is_resent() {
+async fn only_lost_calls_are_resent() {
     let resend = Some(Resend {
         after: Duration::ZERO,
         after_max: Duration::from_secs(3600),
