@@ -236,7 +236,7 @@ fn damage_names(sandbox: &Sandbox, cluster: &Cluster, slot: usize) {
 
 /// Starts all nodes, of which 1 and 3 are corrupt. Both must be rebuilt without a wrong result, and node 2
 /// must keep its incarnation.
-fn assert_both_are_made_anew(cluster: &Cluster, mount: &Mount, before: &[Option<String>]) {
+fn assert_both_are_rebuilt(cluster: &Cluster, mount: &Mount, before: &[Option<String>]) {
     let began = Instant::now();
     cluster.start_all();
     assert_tree(mount);
@@ -265,6 +265,6 @@ fn p7_corrupt_nodes_rebuild_in_turn() {
     cluster.kill_all();
     damage_names(&sandbox, &cluster, 1);
     damage_names(&sandbox, &cluster, 3);
-    assert_both_are_made_anew(&cluster, &mount, &before);
+    assert_both_are_rebuilt(&cluster, &mount, &before);
     mount.unmount();
 }

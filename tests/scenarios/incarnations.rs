@@ -39,7 +39,7 @@ fn damage_row(database: &Path, table: &str, is_it: impl Fn(&[u8]) -> bool) -> bo
 }
 
 /// Asserts that the node in `slot` detects the corruption and becomes a voter again under a new incarnation.
-fn assert_made_anew(cluster: &Cluster, slot: usize, before: Option<String>) {
+fn assert_rebuilt(cluster: &Cluster, slot: usize, before: Option<String>) {
     cluster.wait_log(
         slot,
         "quarantined, and the node rejoins as a new incarnation",
@@ -56,7 +56,7 @@ fn assert_made_anew(cluster: &Cluster, slot: usize, before: Option<String>) {
 }
 
 #[test]
-fn p7_a_node_with_damaged_metadata_makes_it_anew() {
+fn p7_a_node_with_damaged_metadata_rebuilds_it() {
     let sandbox = stage("damaged-metadata");
     let cluster = Cluster::start(&sandbox);
     let mount = Mount::new(&cluster);
@@ -74,7 +74,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
     cluster.terminate(slot);
     assert!(damage_row(&database(slot), "meta", |key| key == b"state"));
     cluster.start_node(slot);
-    assert_made_anew(&cluster, slot, before);
+    assert_rebuilt(&cluster, slot, before);
 
     // A row that is read only when a command refers to it.
     let slot = followers[1];
@@ -90,7 +90,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
     mount
         .at("file", async |files, path| files.chown(path, 7).await)
         .expect("chown");
-    assert_made_anew(&cluster, slot, before);
+    assert_rebuilt(&cluster, slot, before);
 
     // Corrupt the entire database file.
     let slot = followers[0];
@@ -99,7 +99,7 @@ fn p7_a_node_with_damaged_metadata_makes_it_anew() {
     let bytes = std::fs::metadata(database(slot)).expect("look").len();
     std::fs::write(database(slot), vec![0; bytes as usize]).expect("overwrite");
     cluster.start_node(slot);
-    assert_made_anew(&cluster, slot, before);
+    assert_rebuilt(&cluster, slot, before);
 
     assert_eq!(mount.read("file").expect("read"), content);
     assert_eq!(mount.stat("file").expect("stat").uid, 7);

@@ -1,4 +1,4 @@
-//! Keeps a sequential reader on one holder for a *run* of neighbouring chunks.
+//! Keeps a sequential reader on one holder for a *holder run* of neighbouring chunks.
 //!
 //! The chunks that a session has written one after another lie together on each holder's disk. If each of
 //! them were read from another holder, every hard disk would pass over the whole file.

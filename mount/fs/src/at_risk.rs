@@ -1,8 +1,8 @@
 //! Tells another process whether a crash of this one would lose something that applications rely on.
 //!
-//! Invariant: a component sets its [`Mark`] before the call that creates the risk returns. If a risk moves
-//! from one component to another, as when dirty data becomes a recorded loss, the second mark is set before
-//! the first is cleared.
+//! Invariant: a component sets its [`RiskFlag`] before the call that creates the risk returns. If a risk
+//! moves from one component to another, as when dirty data becomes a recorded loss, the second flag is set
+//! before the first is cleared.
 
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
@@ -58,11 +58,11 @@ impl AtRisk {
 
 /// One flag of [`AtRisk`]. The default publishes nothing.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Mark(Option<(&'static AtRisk, Risk)>);
+pub(crate) struct RiskFlag(Option<(&'static AtRisk, Risk)>);
 
-impl Mark {
-    pub(crate) fn new(at_risk: Option<&'static AtRisk>, risk: Risk) -> Mark {
-        Mark(at_risk.map(|at_risk| (at_risk, risk)))
+impl RiskFlag {
+    pub(crate) fn new(at_risk: Option<&'static AtRisk>, risk: Risk) -> RiskFlag {
+        RiskFlag(at_risk.map(|at_risk| (at_risk, risk)))
     }
 
     /// The caller holds the lock of the state that `is_present` describes.

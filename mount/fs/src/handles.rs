@@ -23,7 +23,7 @@ use quorumfs_proto::{Attributes, FsError, InodeNumber};
 use tokio::sync::{MutexGuard, Notify};
 
 pub(crate) use self::fencing::WriteKind;
-use crate::at_risk::Mark;
+use crate::at_risk::RiskFlag;
 use crate::caches::extent_cache::{ExtentBudget, ExtentCache};
 use crate::caches::page_tail::PageTail;
 use crate::caches::page_versions::{DropId, PageVersions};
@@ -370,13 +370,13 @@ struct Tables<Put> {
 pub struct OpenFiles<Put> {
     tables: Mutex<Tables<Put>>,
     extents: ExtentBudget,
-    has_mappable: Mark,
+    has_mappable: RiskFlag,
     pub(crate) page_versions: PageVersions,
     pub(crate) failures: Failures,
 }
 
 impl<Put> OpenFiles<Put> {
-    pub(crate) fn new(extents: ExtentBudget, has_mappable: Mark, has_losses: Mark) -> OpenFiles<Put> {
+    pub(crate) fn new(extents: ExtentBudget, has_mappable: RiskFlag, has_losses: RiskFlag) -> OpenFiles<Put> {
         OpenFiles {
             tables: Mutex::new(Tables {
                 inodes: HashMap::new(),

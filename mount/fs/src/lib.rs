@@ -10,7 +10,7 @@
 //! | [`handles::dirty::DirtyData`] | uncommitted data, its puts and its memory limit |
 //! | [`Leases`] | cached metadata, and the commands in flight that affect it |
 //! | [`mount::Mount`] | the state that the components below share, and commands that carry file data ([`write::send`]) |
-//! | [`WriteBack`] | deferred changes: admission, ordered commit and recovery |
+//! | [`WriteBack`] | deferred changes: admission, ordered commit and rejections |
 //! | [`commit::Committer`] | when a file is committed; appends |
 //! | [`prefetch::Prefetcher`] | listings, small files and write leases ahead of their use |
 //! | [`Metadata`] | queries and changes of metadata |

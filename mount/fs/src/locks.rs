@@ -42,7 +42,7 @@ use crate::handles::{Handle, OpenFile};
 use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
 use crate::metadata::Metadata;
 use crate::mount::Mount;
-use crate::mount::lock_table::{Decider, LockState, LockedFile};
+use crate::mount::lock_table::{LockManager, LockState, LockedFile};
 use crate::pages::KernelPages;
 use crate::{Cluster, Put};
 
@@ -137,7 +137,7 @@ impl<C: Cluster> FileLocks<C> {
             let taken = self.take_lock(&file, handle, wanted, waits).await;
             if let Err(FsError::WouldBlock) = taken
                 && may_be_closing
-                && self.state_of(&file).await.decider == Decider::Cluster
+                && self.state_of(&file).await.manager == LockManager::Cluster
             {
                 may_be_closing = false;
                 tokio::time::sleep(CLOSE_TIME).await;
@@ -209,7 +209,7 @@ impl<C: Cluster> FileLocks<C> {
             let lock = lock_of(&state, wanted);
             // Samba tests for locks before each read and write. No other mount can have locked a file that it
             // does not know, and the absence of locks on other files is cached.
-            if state.decider == Decider::Mount || self.mount.leases.is_private(inode) {
+            if state.manager == LockManager::Mount || self.mount.leases.is_private(inode) {
                 return Ok(state.held().first_conflict(&lock));
             }
             let known = self.metadata.ask(Query::locks(inode)).await.map_err(for_locks)?;
@@ -270,7 +270,7 @@ impl<C: Cluster> FileLocks<C> {
         let mut state = self.certain_state(file).await?;
         self.require_caller(handle)?;
         let lock = lock_of(&state, wanted);
-        if state.decider == Decider::Mount {
+        if state.manager == LockManager::Mount {
             self.drop_closed(file, &mut state);
             let is_free = state.held().conflicts(&lock).next().is_none();
             if is_free && state.held().len() < limits::FILE_LOCKS_MAX {
@@ -296,7 +296,7 @@ impl<C: Cluster> FileLocks<C> {
                 if decides.is_some() {
                     // Other grants in the reply are not adopted: their waiters, if they are still there,
                     // repeat their requests.
-                    state.decider = Decider::Mount;
+                    state.manager = LockManager::Mount;
                 }
                 self.accept(file, &mut state, handle, lock).await?
             }
@@ -306,7 +306,7 @@ impl<C: Cluster> FileLocks<C> {
             Err(error) => {
                 if error.is_undecided() {
                     keep_downgrades(&mut state, &lock);
-                    state.decider = Decider::Unknown;
+                    state.manager = LockManager::Unknown;
                     self.withdraw(file, lock);
                 }
                 return Err(for_locks(error));
@@ -322,7 +322,7 @@ impl<C: Cluster> FileLocks<C> {
         lock: Lock,
     ) -> Result<Progress, FsError> {
         let mut state = self.certain_state(file).await?;
-        if state.session != lock.session || state.decider == Decider::Mount {
+        if state.session != lock.session || state.manager == LockManager::Mount {
             return Ok(Progress::Open);
         }
         let known = uninterruptible(self.metadata.ask(Query::locks(file.inode))).await?;
@@ -386,16 +386,16 @@ impl<C: Cluster> FileLocks<C> {
         }
         state.held().release(session, owner, range);
         self.finish_release(file, &mut state);
-        let told = match state.decider {
-            Decider::Mount => Ok(()),
-            Decider::Cluster => match self.commit_for_others(file.inode).await {
+        let told = match state.manager {
+            LockManager::Mount => Ok(()),
+            LockManager::Cluster => match self.commit_for_others(file.inode).await {
                 Ok(()) => self
                     .send_locks(file.inode, LockAction::Release { owner, range })
                     .await
                     .map(drop),
                 waits => waits,
             },
-            Decider::Unknown => self.report_locks(file, &mut state).await,
+            LockManager::Unknown => self.report_locks(file, &mut state).await,
         };
         if told.is_err() {
             self.report_locks_later(file, &mut state);
@@ -480,7 +480,7 @@ impl<C: Cluster> FileLocks<C> {
             let locks = Arc::clone(self);
             quorumfs_runtime::spawn(async move {
                 let mut state = locks.state_of(&file).await;
-                if state.decider != Decider::Cluster {
+                if state.manager != LockManager::Cluster {
                     locks.report_locks_eventually(&file, &mut state).await;
                 }
             });
@@ -497,7 +497,7 @@ impl<C: Cluster> FileLocks<C> {
                 for unused in unused.chunks_mut(limits::COMMAND_OPERATIONS_MAX) {
                     unused
                         .iter_mut()
-                        .for_each(|(_, state)| state.decider = Decider::Unknown);
+                        .for_each(|(_, state)| state.manager = LockManager::Unknown);
                     let operations = unused.iter().map(|(inode, _)| Operation::Locks {
                         inode: *inode,
                         action: LockAction::State { locks: Vec::new() },
@@ -506,7 +506,7 @@ impl<C: Cluster> FileLocks<C> {
                     if locks.metadata.mutate_all(command, &[]).await.is_ok() {
                         unused
                             .iter_mut()
-                            .for_each(|(_, state)| state.decider = Decider::Cluster);
+                            .for_each(|(_, state)| state.manager = LockManager::Cluster);
                     }
                 }
             });
@@ -530,15 +530,15 @@ impl<C: Cluster> FileLocks<C> {
     /// Like [`FileLocks::state_of`], after reconciling the state with the cluster.
     async fn certain_state(&self, file: &LockedFile) -> Result<OwnedMutexGuard<LockState>, FsError> {
         let mut state = self.state_of(file).await;
-        if state.decider == Decider::Mount && !self.has_lease(&state) {
+        if state.manager == LockManager::Mount && !self.has_lease(&state) {
             // This mount was paused or partitioned. Its session may have expired, and another mount may hold
             // the lock.
             let known = self.metadata.ask(Query::locks(file.inode)).await?;
             if known.decider != Some(state.session) {
-                state.decider = Decider::Unknown;
+                state.manager = LockManager::Unknown;
             }
         }
-        if state.decider == Decider::Unknown {
+        if state.manager == LockManager::Unknown {
             self.report_locks(file, &mut state).await?;
         }
         Ok(state)
@@ -570,7 +570,7 @@ impl<C: Cluster> FileLocks<C> {
     async fn try_withdraw(&self, file: &LockedFile, lock: Lock) -> Result<(), FsError> {
         let mut state = self.certain_state(file).await?;
         // Requests end with their session, and a file is delegated only while none is queued.
-        if state.session != lock.session || state.decider == Decider::Mount {
+        if state.session != lock.session || state.manager == LockManager::Mount {
             return Ok(());
         }
         if let LockResult::Taken { .. } = self
@@ -603,14 +603,14 @@ impl<C: Cluster> FileLocks<C> {
     async fn report_locks(&self, file: &LockedFile, state: &mut LockState) -> Result<(), FsError> {
         loop {
             self.commit_for_others(file.inode).await?;
-            state.decider = Decider::Unknown;
+            state.manager = LockManager::Unknown;
             self.drop_closed(file, state);
             Box::pin(self.commit_for_next_host(file)).await?;
             let locks = state.held().iter().copied().collect();
             let sent = self.send_locks(file.inode, LockAction::State { locks }).await;
             if !self.follow_session(file, state) {
                 sent?;
-                state.decider = Decider::Cluster;
+                state.manager = LockManager::Cluster;
                 return Ok(());
             }
         }
@@ -626,7 +626,7 @@ impl<C: Cluster> FileLocks<C> {
     /// Reports the locks on a file in the background, because the cluster's view of them may differ from this
     /// mount's.
     fn report_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
-        state.decider = Decider::Unknown;
+        state.manager = LockManager::Unknown;
         let (locks, file) = (Arc::clone(self), Arc::clone(file));
         quorumfs_runtime::spawn(async move {
             let retry = Retry::every(REPORT_RETRY_PAUSE);

@@ -7,7 +7,7 @@ pub(crate) mod lock_table;
 
 use std::sync::Arc;
 
-use crate::at_risk::{Mark, Risk};
+use crate::at_risk::{Risk, RiskFlag};
 use crate::caches::chunk_cache::ChunkCache;
 use crate::caches::extent_cache::ExtentBudget;
 use crate::handles::OpenFiles;
@@ -40,14 +40,14 @@ pub(crate) struct Mount<C: Cluster> {
 
 impl<C: Cluster> Mount<C> {
     pub(crate) fn new(cluster: Arc<C>, options: FsOptions, takes_leases: bool) -> Self {
-        let mark = |risk| Mark::new(options.at_risk, risk);
+        let flag = |risk| RiskFlag::new(options.at_risk, risk);
         Mount {
             open: OpenFiles::new(
                 ExtentBudget::new(options.extent_cache_bytes),
-                mark(Risk::MappableFiles),
-                mark(Risk::UnreportedLoss),
+                flag(Risk::MappableFiles),
+                flag(Risk::UnreportedLoss),
             ),
-            lock_table: LockTable::new(mark(Risk::Locks)),
+            lock_table: LockTable::new(flag(Risk::Locks)),
             unlinked: Unlinked::default(),
             tenures: Tenures::default(),
             space: SpaceReports::default(),
@@ -55,7 +55,7 @@ impl<C: Cluster> Mount<C> {
             recent_lookups: RecentLookups::new(options.lookup_grace_ms),
             access_times: AccessTimes::default(),
             dirty: DirtyData::new(cluster.clone(), options.clone()),
-            leases: Leases::new(cluster.clone(), takes_leases, mark(Risk::DeferredChanges)),
+            leases: Leases::new(cluster.clone(), takes_leases, flag(Risk::DeferredChanges)),
             cluster,
             options,
         }

@@ -1,7 +1,7 @@
 //! Distinguishes sequential from random readers, and decides what to fetch ahead.
 //!
-//! A handle has several *runs* of adjacent reads, because all programs of a guest share one handle. What is
-//! fetched beyond a read stays in proportion to the bytes of its run: first nothing, then growing blocks,
+//! A handle has several *read runs* of adjacent reads, because all programs of a guest share one handle. What
+//! is fetched beyond a read stays in proportion to the bytes of its run: first nothing, then growing blocks,
 //! then whole chunks ahead. Only a reader that begins at the start of the file, or states where it will stop,
 //! gets whole chunks at once.
 //!

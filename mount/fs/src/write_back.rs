@@ -66,7 +66,7 @@ use self::recovery::Recovery;
 pub use self::recovery::RecoveryDirectory;
 use self::rejection::Incident;
 use self::reports::Reports;
-use crate::at_risk::{Mark, Risk};
+use crate::at_risk::{Risk, RiskFlag};
 use crate::call_time::{Awaited, Uploads, spawn_commit};
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
@@ -171,7 +171,7 @@ impl<C: Cluster> WriteBack<C> {
             direct_recovery: tokio::sync::Mutex::default(),
             is_stalled: AtomicBool::default(),
             rejections: AtomicU64::default(),
-            reports: Mutex::new(Reports::new(Mark::new(
+            reports: Mutex::new(Reports::new(RiskFlag::new(
                 mount.options.at_risk,
                 Risk::UnreportedRejection,
             ))),

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lapse_soon_where_others_change_them() {
+    fn names_expire_soon_where_others_change_them() {
         let (mut times, start) = (NameTimes::default(), Instant::now());
         assert_eq!(times.keep(BUSY, LEASE, start), CALM);
         assert_eq!(

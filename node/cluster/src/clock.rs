@@ -32,7 +32,7 @@ pub struct ClockMonitor {
 
 /// The clock information that a node sends to the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClockBelief {
+pub struct ClockEstimate {
     /// State of the clock.
     pub state: ClockState,
     /// The value to add to the clock, in microseconds, if known.
@@ -106,7 +106,7 @@ impl ClockMonitor {
     }
 
     /// Returns the information for the other nodes.
-    pub fn belief(&self) -> ClockBelief {
+    pub fn estimate(&self) -> ClockEstimate {
         let ClockReport {
             state,
             offset_us,
@@ -114,7 +114,7 @@ impl ClockMonitor {
             reason,
             ..
         } = self.report();
-        ClockBelief {
+        ClockEstimate {
             state,
             offset_us,
             uncertainty_us,

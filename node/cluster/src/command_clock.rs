@@ -112,7 +112,7 @@ impl CommandClock {
     }
 
     /// Returns the time with which a client may timestamp its changes; `None` before the first comparison.
-    pub fn told(&self) -> Option<Timestamp> {
+    pub fn time_for_clients(&self) -> Option<Timestamp> {
         self.is_compared().then(|| self.advance())
     }
 
@@ -316,17 +316,17 @@ mod tests {
     async fn slow_clock_continues_from_applied_time() {
         let ahead = Timestamp::from(SystemTime::now() + HOUR);
         let clock = CommandClock::new(move || ahead);
-        assert_eq!(clock.told(), None, "nobody vouches for it");
+        assert_eq!(clock.time_for_clients(), None, "nobody vouches for it");
         clock.note_compared();
         let first = clock.stamp().await;
         assert!(first >= ahead);
         std::thread::sleep(SECOND / 20);
-        let told = clock.told().unwrap();
+        let time = clock.time_for_clients().unwrap();
         assert!(
-            told >= first.plus(SECOND / 80) && told < first.plus(HOUR / 2),
-            "it stands still, or leaps: {first:?}, {told:?}"
+            time >= first.plus(SECOND / 80) && time < first.plus(HOUR / 2),
+            "it stands still, or leaps: {first:?}, {time:?}"
         );
-        assert!(clock.stamp().await >= told);
+        assert!(clock.stamp().await >= time);
     }
 
     #[test]

@@ -3,13 +3,13 @@
 //!
 //! The monitor sends three kinds of request:
 //!
-//! - A *probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow the
-//!   log, even if it responds elsewhere. A probe queues like a heartbeat, so it measures heartbeat latency.
-//!   It also fails if the peer is still starting or a different incarnation responds. Probes carry each
-//!   node's view of its peers in both directions ([`merged`]), and the responses carry the peer's time for
-//!   [`crate::command_clock`].
-//! - A *status request* fetches a member's report on its space, load and recovery. It uses the control
-//!   connection, so it does not delay heartbeats or wait behind log entries.
+//! - A *health probe* tests the Raft connection, because a node whose Raft connection is stuck cannot follow
+//!   the log, even if it responds elsewhere. A probe queues like a heartbeat, so it measures heartbeat
+//!   latency. It also fails if the peer is still starting or a different incarnation responds. Probes carry
+//!   each node's view of its peers in both directions ([`merged`]), and the responses carry the peer's time
+//!   for [`crate::command_clock`].
+//! - A *status request* fetches a member's report on its space, load and replica recovery. It uses the
+//!   control connection, so it does not delay heartbeats or wait behind log entries.
 //! - A *large probe* tests whether file data can pass between a voter and the leader ([`bulk`]).
 //!
 //! Readers get the latest results and never wait for the network. Elections do not depend on this module.
@@ -38,7 +38,7 @@ use tracing::{info, warn};
 
 use self::encoding::{VIEWS_MAX, node_from_wire, view_from_wire, view_to_wire};
 use self::members::{Committed, Confirmation};
-use self::merged::{Belief, Merged, View};
+use self::merged::{Merged, ProbeResult, View};
 use crate::clock::ClockMonitor;
 use crate::replication::Context;
 use crate::replication::peer_health::{Change, PeerHealth};
@@ -332,9 +332,9 @@ impl HealthMonitor {
     pub fn unreachable_from(&self, observer: NodeId) -> Vec<NodeId> {
         let merged = self.merged(Instant::now());
         let view = merged.views.get(&observer);
-        let beliefs = view.into_iter().flat_map(|view| &view.beliefs);
-        let unhealthy = beliefs.filter(|belief| belief.state == HealthState::Unhealthy);
-        unhealthy.map(|belief| belief.subject).collect()
+        let results = view.into_iter().flat_map(|view| &view.results);
+        let unhealthy = results.filter(|result| result.state == HealthState::Unhealthy);
+        unhealthy.map(|result| result.subject).collect()
     }
 
     /// Stores the received views that come from members and are newer than the stored ones.
@@ -357,9 +357,9 @@ impl HealthMonitor {
 
     /// Returns this node's own view at `now`.
     fn own_view(&self, now: Instant) -> View {
-        let clock = self.clock.belief();
+        let clock = self.clock.estimate();
         let probed = self.probed(|health| Some(health.clone())).into_iter();
-        let beliefs = probed.map(|(subject, health)| Belief {
+        let results = probed.map(|(subject, health)| ProbeResult {
             subject,
             state: health.state,
             state_age: now.saturating_duration_since(health.since),
@@ -367,7 +367,7 @@ impl HealthMonitor {
             mean_us: health.times.mean_us(),
         });
         View {
-            beliefs: beliefs.collect(),
+            results: results.collect(),
             clock,
             age: Duration::ZERO,
         }
@@ -391,11 +391,11 @@ impl HealthMonitor {
         let mut views = self.views(Instant::now());
         views.retain(|_, view| view.age <= self.fresh());
         let of_receiver = receiver.and_then(|receiver| views.remove(&receiver));
-        for belief in of_receiver.iter().flat_map(|view| &view.beliefs) {
-            if belief.state == HealthState::Healthy
-                && (belief.subject != self.own || message == Message::Probe)
+        for result in of_receiver.iter().flat_map(|view| &view.results) {
+            if result.state == HealthState::Healthy
+                && (result.subject != self.own || message == Message::Probe)
             {
-                views.remove(&belief.subject);
+                views.remove(&result.subject);
             }
         }
         let mut views = Vec::from_iter(views);

@@ -2,8 +2,8 @@
 //! flushed, and only then are holes punched. A segment without a live record is unlinked; `rewrite` empties
 //! sparse ones.
 //!
-//! A record whose header is about to be punched out gets no mark, because the hole serves as one. On a hard
-//! disk, the marks of a large file would take twice as long as reading it.
+//! A record whose header is about to be punched out gets no dead mark, because the hole serves as one. On a
+//! hard disk, the marks of a large file would take twice as long as reading it.
 //!
 //! Small records in the active segment are not punched out until it is sealed, unless the disk is short of
 //! space: each hole delays the appends and flushes of its file, and most often the whole segment is soon dead

@@ -17,9 +17,9 @@
 //! - A record is recognised by its salt (random, in the segment's file name), its own position and a CRC over
 //!   header and block CRCs. So bytes of a payload that look like a record, even a copy of a segment, are
 //!   never taken for one.
-//! - Only the mark is outside the CRC: it changes in place when the chunk is discarded. It is eight aligned
-//!   bytes in one sector, so it is always one of the two marks. Discarding therefore needs no space on the
-//!   disk.
+//! - Only the *record mark* is outside the CRC: it changes in place when the chunk is discarded. It is eight
+//!   aligned bytes in one sector, so it is always the *live mark* or the *dead mark*. Discarding therefore
+//!   needs no space on the disk.
 //! - `flushed` is the length of the segment that was known to be on disk when the record was written: only
 //!   records above the highest such value may be torn.
 //! - Like the mark, a footer's states change in place when a chunk is discarded, so they are outside the

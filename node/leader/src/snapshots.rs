@@ -427,7 +427,7 @@ impl SnapshotKeeper {
     /// Adds the current time, and the protection and space of each snapshot. Uses only cached figures, so
     /// that a listing is cheap.
     pub fn complete(&self, details: &mut SnapshotDetails) {
-        details.now = self.context.stamps.told().unwrap_or(details.now);
+        details.now = self.context.stamps.time_for_clients().unwrap_or(details.now);
         for (id, protection) in self.protections() {
             if let Some(status) = details.states.get_mut(&id) {
                 status.protection = Some(protection.to_string());

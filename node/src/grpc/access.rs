@@ -188,7 +188,8 @@ impl Confinement {
             return Err(Status::unauthenticated(ended("was revoked")));
         }
         if self.token.expires.is_some() && self.token.has_expired(parts.context.stamps.now()) {
-            let is_certain = parts.context.consensus.is_leader() && parts.context.stamps.told().is_some();
+            let is_certain =
+                parts.context.consensus.is_leader() && parts.context.stamps.time_for_clients().is_some();
             let message = ended("has expired");
             return Err(if is_certain {
                 Status::unauthenticated(message)

@@ -106,7 +106,9 @@ pub(super) async fn answer(
     }
     // Only the leader's time may be sent, and a node that refuses a call might not be the leader.
     if !matches!(reply, ClientResponse::Refused(_)) {
-        let time = node.parts().and_then(|parts| parts.context.stamps.told());
+        let time = node
+            .parts()
+            .and_then(|parts| parts.context.stamps.time_for_clients());
         response.clock_ns = time.map_or(0, Timestamp::unix_ns);
         if request.validates_files
             && request.takes_leases
@@ -375,14 +377,14 @@ impl Execution<'_> {
             .heard(self.session, request.validates_files);
         parts.calls.enter_term().await?;
         let term = parts.context.consensus.term();
-        let lapse_in_ms = if request.lease_term == term {
+        let expire_in_ms = if request.lease_term == term {
             request.earlier_leases_lapse_in_ms
         } else {
             request.leases_lapse_in_ms
         };
         parts
             .leases
-            .report(self.session, Duration::from_millis(lapse_in_ms.into()));
+            .report(self.session, Duration::from_millis(expire_in_ms.into()));
         Ok(request.takes_leases.then(|| {
             parts
                 .leases

@@ -28,7 +28,7 @@ use quorumfs_local::output::complain;
 use serde_json::{Value, json};
 
 use self::caller::Caller;
-use self::catalog::{Catalog, Standing, static_suffix};
+use self::catalog::{Catalog, TokenStatus, static_suffix};
 use self::known::{KnownVolumes, Names};
 use self::restarts::DEFERRED;
 use super::cluster::QUORUM_TIMEOUT;
@@ -376,12 +376,12 @@ impl Plugin {
     fn acquire(self: &Arc<Self>, name: &VolumeName, user: Option<&str>) -> anyhow::Result<()> {
         let (stored, wanted) = (self.host.mount_string(name), name.clone());
         // A mount follows its directory, and another volume may have taken the name.
-        let standing = self.query(START_TIMEOUT, move |_, catalog| match stored {
-            Some(string) => catalog.standing(&wanted, &string),
-            None => catalog.exists(&wanted).map(|_| Standing::Rejected),
+        let token_status = self.query(START_TIMEOUT, move |_, catalog| match stored {
+            Some(string) => catalog.token_status(&wanted, &string),
+            None => catalog.exists(&wanted).map(|_| TokenStatus::Rejected),
         });
-        let standing = standing.context(DEFERRED)?;
-        if let Standing::Moved(path) = &standing {
+        let token_status = token_status.context(DEFERRED)?;
+        if let TokenStatus::Moved(path) = &token_status {
             self.host.unmount_if_unused(name)?;
             ensure!(
                 self.host
@@ -397,7 +397,7 @@ impl Plugin {
                 self.host.store(name, &single.take(&self.drafts)?)?;
             } else {
                 // A valid token is kept, so that a start changes nothing in a cluster that may be full.
-                if let (Standing::Valid, Some(string)) = (standing, self.host.mount_string(name)) {
+                if let (TokenStatus::Valid, Some(string)) = (token_status, self.host.mount_string(name)) {
                     self.host
                         .store(name, &catalog.cluster.directions()?.apply(&string))?;
                     if self.host.mount(name, "defaults").is_ok() {
@@ -436,7 +436,7 @@ impl Plugin {
             let _turn = turn.lock();
             if plugin.host.mounted(&name)?.is_none()
                 && let Some(string) = plugin.host.mount_string(&name)
-                && let Standing::Valid = catalog.standing(&name, &string)?
+                && let TokenStatus::Valid = catalog.token_status(&name, &string)?
                 && let Some(single) = catalog.single(&name)?
             {
                 single.release()?;

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lapsed_lease_gets_a_new_number() {
+    fn an_expired_lease_gets_a_new_number() {
         let mut lease = SessionLease::default();
         assert_eq!(lease.held(at(0)), None);
         lease.granted(at(0), at(60), 1, at(1));

@@ -24,7 +24,7 @@ use crate::changes::RecentChanges;
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 use contention::Contention;
-use guesses::Standing;
+use guesses::YieldState;
 use reserves::Reserves;
 use sharing::Sharing;
 use writes::Writes;
@@ -62,7 +62,7 @@ struct Grant {
     before_recall: u64,
     /// The holder has been told of all changes after this index.
     held_since: u64,
-    standing: Standing,
+    yield_state: YieldState,
 }
 
 /// Why a session gets a lease.
@@ -322,12 +322,12 @@ impl LeaseTable {
             epoch: holder.epoch,
             before_recall: self.next_recall,
             held_since: as_of,
-            standing: Standing::Spare,
+            yield_state: YieldState::Spare,
         };
         let (mut all, valid_from) = (true, holder.valid_from);
         for inode in inodes {
             let held = self.grants.get(inode).into_iter().flatten().find(|known| {
-                known.session == session && known.epoch >= valid_from && !known.standing.has_yielded()
+                known.session == session && known.epoch >= valid_from && !known.yield_state.has_yielded()
             });
             let held_since = held.map(|held| held.held_since);
             let uses_names = held.is_some() || need == Need::Names;
@@ -340,14 +340,14 @@ impl LeaseTable {
                 all = false;
                 continue;
             }
-            let standing = if self.writes.is_needed_by_others(*inode, session) {
-                Standing::Firm
+            let yield_state = if self.writes.is_needed_by_others(*inode, session) {
+                YieldState::Firm
             } else {
-                Standing::Spare
+                YieldState::Spare
             };
             let held_since = held_since.unwrap_or(as_of).min(as_of);
             let grant = Grant {
-                standing,
+                yield_state,
                 held_since,
                 ..grant
             };
@@ -356,9 +356,9 @@ impl LeaseTable {
                 Some(known) => {
                     let is_void = known.epoch < valid_from;
                     holder.grants += usize::from(is_void);
-                    let shows_use = !is_void && known.standing.shows_use(need == Need::Guess, now);
-                    let standing = if shows_use { Standing::Firm } else { standing };
-                    *known = Grant { standing, ..grant };
+                    let shows_use = !is_void && known.yield_state.shows_use(need == Need::Guess, now);
+                    let yield_state = if shows_use { YieldState::Firm } else { yield_state };
+                    *known = Grant { yield_state, ..grant };
                 }
                 None => {
                     grants.push(grant);
@@ -498,7 +498,7 @@ impl LeaseTable {
                         && let Some(grant) = grants.iter_mut().find(|grant| grant.session == session)
                         && grant.before_recall <= number
                     {
-                        grant.standing = Standing::yielded(open.since + self.options.shared_for);
+                        grant.yield_state = YieldState::yielded(open.since + self.options.shared_for);
                     }
                 }
                 for inode in released {
@@ -585,8 +585,8 @@ impl LeaseTable {
         {
             return false;
         }
-        if let Some(lapsed) = self.sessions.remove(&session) {
-            let open = lapsed.open.values().flat_map(|open| match &open.recall.scope {
+        if let Some(expired) = self.sessions.remove(&session) {
+            let open = expired.open.values().flat_map(|open| match &open.recall.scope {
                 RecallScope::Inodes(inodes) => inodes,
                 _ => &[][..],
             });
@@ -621,8 +621,8 @@ impl LeaseTable {
     fn drop_void_grants(&mut self, now: Time) {
         self.check_grants_count();
         self.swept_at = now;
-        let lapsed: Vec<SessionId> = self.sessions.keys().copied().collect();
-        for session in lapsed {
+        let expired: Vec<SessionId> = self.sessions.keys().copied().collect();
+        for session in expired {
             self.end_if_expired(session, now);
         }
         let mut left = 0;
@@ -637,7 +637,7 @@ impl LeaseTable {
 
 fn is_valid(sessions: &Map<SessionId, Session>, grant: &Grant, now: Time) -> bool {
     let holder = sessions.get(&grant.session);
-    !grant.standing.has_yielded()
+    !grant.yield_state.has_yielded()
         && holder.is_some_and(|holder| grant.epoch >= holder.valid_from && holder.until > now)
 }
 

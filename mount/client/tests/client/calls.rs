@@ -149,7 +149,7 @@ async fn a_cluster_that_is_not_there_is_reported_with_the_reason() {
     };
     let error = Client::connect(options()).await.unwrap_err().to_string();
     assert!(error.contains(&fake.addresses()[0]), "{error}");
-    fake.mend(0);
+    fake.heal(0);
     fake.world.lock().elect(None);
     let error = Client::connect(options()).await.unwrap_err().to_string();
     assert!(error.contains("knows no leader"), "{error}");

@@ -262,7 +262,7 @@ async fn reads_go_on_while_nodes_die_and_stop() {
         let pause = read().await;
         assert!(pause < 1_000 * MS, "{pause:?}");
     }
-    fake.mend(0);
+    fake.heal(0);
     fake.freeze(1);
     let mut pauses = Vec::new();
     for _ in 0..30 {
@@ -273,7 +273,7 @@ async fn reads_go_on_while_nodes_die_and_stop() {
     let slow = pauses.iter().filter(|pause| **pause > 200 * MS);
     assert!(slow.count() <= 1, "only the first to notice waits: {pauses:?}");
     // The node returns and is used again.
-    fake.mend(1);
+    fake.heal(1);
     fake.cut(0);
     fake.cut(2);
     let pause = read().await;
@@ -282,6 +282,6 @@ async fn reads_go_on_while_nodes_die_and_stop() {
     fake.cut(1);
     let hasty = tokio::time::timeout(700 * MS, client.get_chunk(chunk.id(), 0, 10_000)).await;
     assert!(hasty.is_err());
-    fake.mend(2);
+    fake.heal(2);
     read().await;
 }

@@ -328,7 +328,7 @@ impl Fake {
         self.wires[node].send_replace(Wire::Cut);
     }
 
-    pub fn mend(&self, node: usize) {
+    pub fn heal(&self, node: usize) {
         self.wires[node].send_replace(Wire::Open);
     }
 

@@ -115,7 +115,7 @@ async fn session_is_announced_once_per_stream() {
     while client.leader().is_some() {
         tokio::time::sleep(10 * MS).await;
     }
-    fake.mend(0);
+    fake.heal(0);
     created(next.await.unwrap());
     let hellos = fake.world.lock().hellos.clone();
     assert!(hellos.len() > 1, "the next stream is told too");

@@ -35,8 +35,7 @@ impl<C: Cluster> Filesystem<C> {
         last.at
     }
 
-    /// Called before a lookup, or another request that may only prepare the change for which the application
-    /// has asked.
+    /// Called before a lookup, or another request that may be part of path resolution.
     pub fn begin_path_step(&self) -> PathStep {
         PathStep(self.mount.tenures.period())
     }

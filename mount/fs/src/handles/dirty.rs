@@ -16,7 +16,7 @@ use quorumfs_proto::command::Privileges;
 use quorumfs_proto::{FsError, InodeNumber, Name};
 use tokio::sync::Notify;
 
-use crate::at_risk::{Mark, Risk};
+use crate::at_risk::{Risk, RiskFlag};
 use crate::handles::{InodeState, SharedInode};
 use crate::state::buffer::{Pack, Scope};
 use crate::state::drain_limit::DrainLimit;
@@ -91,7 +91,7 @@ impl<C: Cluster> DirtyData<C> {
                 .insert(open_inode.inode, Arc::clone(open_inode));
             self.added.notify_one();
         }
-        Mark::new(self.options.at_risk, Risk::DirtyData).set(!totals.open_inodes.is_empty());
+        RiskFlag::new(self.options.at_risk, Risk::DirtyData).set(!totals.open_inodes.is_empty());
         if after < before {
             self.freed.notify_waiters();
         }

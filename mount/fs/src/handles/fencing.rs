@@ -1,5 +1,5 @@
-//! Fences write handles, so that they fail with EIO until they are closed. [`crate::write::validation`] has
-//! the rules.
+//! *Handle fences*, which make write handles fail with EIO until they are closed.
+//! [`crate::write::validation`] has the rules.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

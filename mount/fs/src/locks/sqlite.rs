@@ -20,7 +20,7 @@ use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 use super::{FileLocks, NO_HANDLE, WantedLock};
 use crate::Cluster;
 use crate::handles::Handle;
-use crate::mount::lock_table::{Decider, LockState, LockedFile};
+use crate::mount::lock_table::{LockManager, LockState, LockedFile};
 
 const INDEX_SUFFIX: &[u8] = b"-shm";
 /// The byte of the index that each connection locks.
@@ -59,7 +59,7 @@ impl<C: Cluster> FileLocks<C> {
             // Safety rests on the host lock alone. But SQLite retries that for 10 s and then reports a
             // protocol error, whereas here it obeys its busy timeout and says that the database is locked.
             let file = self.locked_file(inode);
-            let is_alone = self.state_of(&file).await.decider == Decider::Mount;
+            let is_alone = self.state_of(&file).await.manager == LockManager::Mount;
             if !is_alone && Box::pin(self.has_other_host(inode, parent, &name)).await == Ok(true) {
                 explain_refusal(&file, &name);
                 self.unlock(handle, wanted.owner, wanted.range).await?;
@@ -123,7 +123,7 @@ impl<C: Cluster> FileLocks<C> {
         drop(entering);
         let mut state = self.state_of(file).await;
         self.finish_release(file, &mut state);
-        if state.decider == Decider::Unknown {
+        if state.manager == LockManager::Unknown {
             self.report_locks_later(file, &mut state);
         }
         taken
@@ -167,7 +167,7 @@ impl<C: Cluster> FileLocks<C> {
 }
 
 /// Drops the host lock from `state` if no application needs it. The caller must report the locks if that
-/// leaves the decider unknown.
+/// leaves the lock manager unknown.
 pub(super) fn drop_unused_host_lock(file: &LockedFile, state: &mut LockState) {
     let is_unused = {
         let held = state.held();
@@ -178,8 +178,8 @@ pub(super) fn drop_unused_host_lock(file: &LockedFile, state: &mut LockState) {
     if is_unused && file.hosting.entering.load(SeqCst) == 0 {
         state.held().release(state.session, HOST_OWNER, HOST);
         file.hosting.has_left.store(true, SeqCst);
-        if state.decider == Decider::Cluster {
-            state.decider = Decider::Unknown;
+        if state.manager == LockManager::Cluster {
+            state.manager = LockManager::Unknown;
         }
     }
 }

@@ -26,7 +26,7 @@ use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
 };
 
-use crate::at_risk::Mark;
+use crate::at_risk::RiskFlag;
 use crate::caches::file_extents::{EXTENTS_OF_FILE_MAX, FileExtents};
 use crate::caches::known_names::NameState;
 use crate::caches::lease_view::{LeaseNumber, LeaseView};
@@ -86,7 +86,7 @@ pub struct Leases<C: Cluster> {
 }
 
 impl<C: Cluster> Leases<C> {
-    pub(crate) fn new(cluster: Arc<C>, takes_leases: bool, deferred: Mark) -> Self {
+    pub(crate) fn new(cluster: Arc<C>, takes_leases: bool, deferred: RiskFlag) -> Self {
         Leases {
             cluster,
             takes_leases,

@@ -11,7 +11,7 @@ use quorumfs_proto::lock::{Lock, Locks};
 use quorumfs_proto::{FsError, InodeNumber, SessionId};
 use tokio::sync::{Notify, OwnedMutexGuard};
 
-use crate::at_risk::Mark;
+use crate::at_risk::RiskFlag;
 use crate::handles::{Handle, SharedInode};
 
 /// The number of tracked files at which those without locks are evicted.
@@ -54,13 +54,13 @@ struct Holdings {
 pub struct LockState {
     /// The session that has the locks.
     pub session: SessionId,
-    pub decider: Decider,
+    pub manager: LockManager,
     holdings: Arc<Mutex<Holdings>>,
 }
 
 /// The party that grants the locks on a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decider {
+pub enum LockManager {
     /// The cluster: each lock is a command.
     Cluster,
     /// This mount, until another one wants a lock.
@@ -74,7 +74,7 @@ impl LockedFile {
         let holdings = Arc::default();
         let state = LockState {
             session: SessionId(0),
-            decider: Decider::Cluster,
+            manager: LockManager::Cluster,
             holdings: Arc::clone(&holdings),
         };
         LockedFile {
@@ -131,11 +131,11 @@ pub struct LockTable {
     /// `handles`.
     successions: Mutex<HashMap<InodeNumber, Vec<SessionId>>>,
     /// Set while `handles` is not empty.
-    has_locks: Mark,
+    has_locks: RiskFlag,
 }
 
 impl LockTable {
-    pub(crate) fn new(has_locks: Mark) -> LockTable {
+    pub(crate) fn new(has_locks: RiskFlag) -> LockTable {
         LockTable {
             has_locks,
             ..LockTable::default()
@@ -161,7 +161,7 @@ impl LockTable {
                     return true;
                 }
                 match file.idle() {
-                    Some(state) if state.decider != Decider::Cluster => {
+                    Some(state) if state.manager != LockManager::Cluster => {
                         unused.push((file.inode, state));
                         true
                     }
@@ -232,10 +232,10 @@ impl LockTable {
         }
         if self.survives(inode, before, session) {
             state.held().transfer(before, session);
-            (state.session, state.decider) = (session, Decider::Unknown);
+            (state.session, state.manager) = (session, LockManager::Unknown);
         } else {
             *state.held() = Locks::default();
-            (state.session, state.decider) = (session, Decider::Cluster);
+            (state.session, state.manager) = (session, LockManager::Cluster);
         }
         true
     }
@@ -291,7 +291,7 @@ mod tests {
             let mut state = file.state().await;
             table.follow_session(InodeNumber(number), &mut state, SESSION);
             if number < 3 {
-                state.decider = Decider::Mount;
+                state.manager = LockManager::Mount;
             }
             if number == 0 {
                 state.grant(Lock {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorumfs_proto::{FsError, InodeNumber};
 
-use crate::at_risk::Mark;
+use crate::at_risk::RiskFlag;
 
 /// Maximum number of remembered files: about 3 MiB. Beyond that, the closed file with the lowest number is
 /// forgotten; it was logged.
@@ -43,7 +43,7 @@ pub(crate) struct Loss {
 struct Table {
     losses: BTreeMap<InodeNumber, Loss>,
     last_number: u64,
-    has_unsynced: Mark,
+    has_unsynced: RiskFlag,
 }
 
 impl Table {
@@ -61,7 +61,7 @@ impl Table {
 pub(crate) struct Failures(Arc<Mutex<Table>>);
 
 impl Failures {
-    pub(crate) fn new(has_unsynced: Mark) -> Failures {
+    pub(crate) fn new(has_unsynced: RiskFlag) -> Failures {
         Failures(Arc::new(Mutex::new(Table {
             has_unsynced,
             ..Table::default()

@@ -1,5 +1,5 @@
 //! The writes to one file that bypass its buffer and wait for a command. Whichever gets the commit lock first
-//! sends a *group* of them.
+//! sends a *write group* of them.
 //!
 //! Invariant: each write learns its own fate. It is in at most one group, and the holder of the commit lock
 //! records the outcome for all members before it releases the lock. A write that has left the queue without

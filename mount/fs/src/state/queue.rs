@@ -12,7 +12,7 @@ use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::rules::xattrs::Access;
 use quorumfs_proto::{Attributes, InodeNumber, Name, Operation, Outcome, Query, Timestamp};
 
-use crate::at_risk::Mark;
+use crate::at_risk::RiskFlag;
 use crate::caches::lease_view::LeaseView;
 use crate::counted::Counted;
 
@@ -121,11 +121,11 @@ pub(crate) struct WriteBackQueue<File> {
     /// Nothing is deferred until this time, because an unmount or the stop of a node is in progress.
     closed_until: Option<Instant>,
     /// Set while there are entries.
-    mark: Mark,
+    risk: RiskFlag,
 }
 
 impl<File> WriteBackQueue<File> {
-    pub(crate) fn new(mark: Mark) -> WriteBackQueue<File> {
+    pub(crate) fn new(risk: RiskFlag) -> WriteBackQueue<File> {
         WriteBackQueue {
             entries: VecDeque::new(),
             decided: 0,
@@ -145,7 +145,7 @@ impl<File> WriteBackQueue<File> {
             last_at: Timestamp::default(),
             clears: 0,
             closed_until: None,
-            mark,
+            risk,
         }
     }
 
@@ -339,7 +339,7 @@ impl<File> WriteBackQueue<File> {
         }
         self.entries
             .push_back((Instant::now(), Entry::Change(Arc::new(change))));
-        self.mark.set(true);
+        self.risk.set(true);
     }
 
     pub(crate) fn append_content(&mut self, file: File, last: u64, bytes: u64) {
@@ -348,7 +348,7 @@ impl<File> WriteBackQueue<File> {
         self.content_bytes += bytes;
         self.entries
             .push_back((Instant::now(), Entry::Content { file, last, bytes }));
-        self.mark.set(true);
+        self.risk.set(true);
     }
 
     pub(crate) fn add_appending(&mut self, inode: InodeNumber, file: File, bytes: u64) {
@@ -437,7 +437,7 @@ impl<File> WriteBackQueue<File> {
                 Entry::Content { bytes, .. } => self.content_bytes -= bytes,
             }
         }
-        self.mark.set(!self.is_empty());
+        self.risk.set(!self.is_empty());
         if cfg!(debug_assertions) && through > 0 && self.is_empty() {
             self.check_drained();
         }

@@ -6,9 +6,9 @@
 //! tenure.
 //!
 //! A database is consistent only as a whole. If one file of a process has changed, or the process has lost a
-//! lock, all write handles that it had open are *fenced*, and their pending data is *conflicting*: its next
-//! commit saves it in the recovery directory. A process without pending data is fenced only when it attempts
-//! a change, because it may first lock the file and read it again.
+//! lock, all write handles that it had open get a *handle fence*, and their pending data is *conflicting*:
+//! its next commit saves it in the recovery directory. A process without pending data is fenced only when it
+//! attempts a change, because it may first lock the file and read it again.
 //!
 //! These are no conflicts: writes under a lock that was never lost, writes to a file that several clients
 //! were writing anyway, and appends through a handle that has neither synced nor locked.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::limits::QUEUE_ENTRIES_MAX;
 use quorumfs_proto::{FsError, InodeNumber};
 
-use crate::at_risk::Mark;
+use crate::at_risk::RiskFlag;
 
 /// How long every sync of an affected inode fails. All syncs fail because the mount cannot know which
 /// application made the change. Afterwards a sync fails only if no earlier sync has reported the rejection,
@@ -24,11 +24,11 @@ pub(super) struct Reports {
     is_due_at_unmount: bool,
     /// The same for the last sync of the whole mount.
     is_due_at_sync_all: bool,
-    has_unreported: Mark,
+    has_unreported: RiskFlag,
 }
 
 impl Reports {
-    pub(super) fn new(has_unreported: Mark) -> Reports {
+    pub(super) fn new(has_unreported: RiskFlag) -> Reports {
         Reports {
             has_unreported,
             ..Reports::default()

@@ -305,14 +305,14 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
     let patience = || Retry::every(POLL_INTERVAL).within(SILENCE_TIMEOUT);
     let (mut retry, mut is_confirmed) = (patience(), wanted.yes);
     loop {
-        let error = match standing(&node) {
-            Ok(Standing::Removed) => return Ok(false),
-            Ok(Standing::Alone) => {
+        let error = match member_status(&node) {
+            Ok(MemberStatus::Removed) => return Ok(false),
+            Ok(MemberStatus::Alone) => {
                 require_no_files(&node).context("this is the only node, so it stays")?;
                 return Ok(true);
             }
-            Ok(Standing::Needed(reason)) => bail!("{reason}"),
-            Ok(Standing::Member { slot, peer }) => {
+            Ok(MemberStatus::Needed(reason)) => bail!("{reason}"),
+            Ok(MemberStatus::Member { slot, peer }) => {
                 if !std::mem::replace(&mut is_confirmed, true) {
                     members::confirm_removal(&peer, &[slot])?;
                 }
@@ -351,7 +351,7 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
     }
 }
 
-enum Standing {
+enum MemberStatus {
     Removed,
     /// It is the only member, and serves requests.
     Alone,
@@ -364,14 +364,14 @@ enum Standing {
     },
 }
 
-fn standing(node: &Node) -> anyhow::Result<Standing> {
+fn member_status(node: &Node) -> anyhow::Result<MemberStatus> {
     let own: StatusReport = query(node, "/status")?;
     if own.health.is_some_and(|health| health.removed) {
-        return Ok(Standing::Removed);
+        return Ok(MemberStatus::Removed);
     }
     let (slot, incarnation) = (own.node.slot, own.node.incarnation);
     if matches!(&own.members[..], [only] if only.incarnation == incarnation) {
-        return local_node::confirm_quorum(node).map(|()| Standing::Alone);
+        return local_node::confirm_quorum(node).map(|()| MemberStatus::Alone);
     }
     let mut problems = Vec::from_iter(own.reason);
     for member in own.members.iter().filter(|member| member.slot != slot) {
@@ -389,13 +389,13 @@ fn standing(node: &Node) -> anyhow::Result<Standing> {
                     continue;
                 }
                 return Ok(if !is_listed {
-                    Standing::Removed
+                    MemberStatus::Removed
                 } else if holders.len() > 1 {
-                    Standing::Needed(
+                    MemberStatus::Needed(
                         "this node's slot is being replaced; repeat the command when that has finished",
                     )
                 } else {
-                    Standing::Member { slot, peer }
+                    MemberStatus::Member { slot, peer }
                 });
             }
             Ok(_) => problems.push(format!("{} is not in this cluster", member.http_address)),

@@ -6,15 +6,15 @@ use quorumfs_api::health::{ClockState, HealthState};
 use quorumfs_proto::NodeId;
 use quorumfs_wire as wire;
 
-use super::merged::{Belief, View};
-use crate::clock::{ClockBelief, whole_ms};
+use super::merged::{ProbeResult, View};
+use crate::clock::{ClockEstimate, whole_ms};
 use crate::replication::rpc::without_errno;
 
 /// Maximum number of views in one message. It keeps a probe far below the message size limit, even in the
 /// largest cluster.
 pub const VIEWS_MAX: usize = 16;
-/// Maximum number of beliefs in one view: one per possible slot.
-const BELIEFS_MAX: usize = 255;
+/// Maximum number of results in one view: one per possible slot.
+const RESULTS_MAX: usize = 255;
 /// Maximum length of a received reason, in characters.
 const REASON_CHARS_MAX: usize = 500;
 
@@ -30,11 +30,11 @@ pub fn node_from_wire(node: Option<&wire::NodeRef>) -> Option<NodeId> {
 
 /// Encodes the view of `observer`.
 pub fn view_to_wire(observer: NodeId, view: &View) -> wire::HealthView {
-    let beliefs = view.beliefs.iter().take(BELIEFS_MAX);
+    let results = view.results.iter().take(RESULTS_MAX);
     wire::HealthView {
         observer: Some(observer.into()),
         age_ms: whole_ms(view.age),
-        beliefs: beliefs.map(belief_to_wire).collect(),
+        beliefs: results.map(result_to_wire).collect(),
         clock: Some(clock_to_wire(&view.clock)),
     }
 }
@@ -42,46 +42,46 @@ pub fn view_to_wire(observer: NodeId, view: &View) -> wire::HealthView {
 /// Decodes a view and its observer; `None` if the observer is missing or invalid.
 pub fn view_from_wire(view: &wire::HealthView) -> Option<(NodeId, View)> {
     let observer = node_from_wire(view.observer.as_ref())?;
-    let beliefs = view.beliefs.iter().take(BELIEFS_MAX);
+    let results = view.beliefs.iter().take(RESULTS_MAX);
     let decoded = View {
-        beliefs: beliefs.filter_map(belief_from_wire).collect(),
+        results: results.filter_map(result_from_wire).collect(),
         clock: view.clock.as_ref().map(clock_from_wire).unwrap_or_default(),
         age: Duration::from_millis(view.age_ms),
     };
     Some((observer, decoded))
 }
 
-fn belief_to_wire(belief: &Belief) -> wire::HealthBelief {
-    let state = match belief.state {
+fn result_to_wire(result: &ProbeResult) -> wire::HealthBelief {
+    let state = match result.state {
         HealthState::Unknown => wire::HealthState::Unspecified,
         HealthState::Healthy => wire::HealthState::Healthy,
         HealthState::Unhealthy => wire::HealthState::Unhealthy,
     };
     wire::HealthBelief {
-        subject: Some(belief.subject.into()),
+        subject: Some(result.subject.into()),
         state: state.into(),
-        state_age_ms: whole_ms(belief.state_age),
-        last_error: belief.last_error.clone().unwrap_or_default(),
-        mean_us: belief.mean_us.unwrap_or_default(),
+        state_age_ms: whole_ms(result.state_age),
+        last_error: result.last_error.clone().unwrap_or_default(),
+        mean_us: result.mean_us.unwrap_or_default(),
     }
 }
 
-fn belief_from_wire(belief: &wire::HealthBelief) -> Option<Belief> {
-    let state = match belief.state() {
+fn result_from_wire(result: &wire::HealthBelief) -> Option<ProbeResult> {
+    let state = match result.state() {
         wire::HealthState::Unspecified => HealthState::Unknown,
         wire::HealthState::Healthy => HealthState::Healthy,
         wire::HealthState::Unhealthy => HealthState::Unhealthy,
     };
-    Some(Belief {
-        subject: node_from_wire(belief.subject.as_ref())?,
+    Some(ProbeResult {
+        subject: node_from_wire(result.subject.as_ref())?,
         state,
-        state_age: Duration::from_millis(belief.state_age_ms),
-        last_error: words(&belief.last_error),
-        mean_us: (belief.mean_us > 0).then_some(belief.mean_us),
+        state_age: Duration::from_millis(result.state_age_ms),
+        last_error: words(&result.last_error),
+        mean_us: (result.mean_us > 0).then_some(result.mean_us),
     })
 }
 
-fn clock_to_wire(clock: &ClockBelief) -> wire::ClockBelief {
+fn clock_to_wire(clock: &ClockEstimate) -> wire::ClockBelief {
     let state = match clock.state {
         ClockState::Off => wire::ClockState::Off,
         ClockState::Unsynchronized => wire::ClockState::Unsynchronized,
@@ -96,7 +96,7 @@ fn clock_to_wire(clock: &ClockBelief) -> wire::ClockBelief {
     }
 }
 
-fn clock_from_wire(clock: &wire::ClockBelief) -> ClockBelief {
+fn clock_from_wire(clock: &wire::ClockBelief) -> ClockEstimate {
     let state = match clock.state() {
         wire::ClockState::Unspecified | wire::ClockState::Off => ClockState::Off,
         wire::ClockState::Unsynchronized => ClockState::Unsynchronized,
@@ -104,7 +104,7 @@ fn clock_from_wire(clock: &wire::ClockBelief) -> ClockBelief {
         wire::ClockState::Skewed => ClockState::Skewed,
     };
     let known = matches!(state, ClockState::Synchronized | ClockState::Skewed);
-    ClockBelief {
+    ClockEstimate {
         state,
         offset_us: known.then_some(clock.offset_us),
         uncertainty_us: known.then_some(clock.uncertainty_us),
@@ -126,7 +126,7 @@ mod tests {
             slot,
             incarnation: 7 + u64::from(slot),
         };
-        let belief = |slot, state, last_error: Option<&str>, mean_us| Belief {
+        let result = |slot, state, last_error: Option<&str>, mean_us| ProbeResult {
             subject: node(slot),
             state,
             state_age: Duration::from_millis(1234),
@@ -134,12 +134,12 @@ mod tests {
             mean_us,
         };
         let view = View {
-            beliefs: vec![
-                belief(2, HealthState::Healthy, None, Some(250)),
-                belief(3, HealthState::Unhealthy, Some("refused"), None),
-                belief(4, HealthState::Unknown, None, None),
+            results: vec![
+                result(2, HealthState::Healthy, None, Some(250)),
+                result(3, HealthState::Unhealthy, Some("refused"), None),
+                result(4, HealthState::Unknown, None, None),
             ],
-            clock: ClockBelief {
+            clock: ClockEstimate {
                 state: ClockState::Skewed,
                 offset_us: Some(-3_000_000),
                 uncertainty_us: Some(80),

@@ -1,6 +1,6 @@
 //! Merges the health views of all nodes to detect partitions and unreachable nodes. Does no I/O.
 //!
-//! A *belief* is one node's probe result for one peer, and a *view* is all of a node's beliefs at one moment.
+//! A *health view* has one node's *probe results* for all its peers at one moment.
 //! Nodes exchange and relay views with their probes, so a node also learns the views of nodes that it cannot
 //! reach. Only fresh views count.
 //!
@@ -15,11 +15,11 @@ use itertools::Itertools as _;
 use quorumfs_api::health::HealthState;
 use quorumfs_proto::NodeId;
 
-use crate::clock::ClockBelief;
+use crate::clock::ClockEstimate;
 
 /// One node's probe result for one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Belief {
+pub struct ProbeResult {
     /// The probed peer.
     pub subject: NodeId,
     /// The peer's state, according to the observer.
@@ -32,13 +32,13 @@ pub struct Belief {
     pub mean_us: Option<u64>,
 }
 
-/// The beliefs of one node about all others, and about its own clock.
+/// One node's probe results for all others, and its estimate of its own clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
-    /// One belief for each other member.
-    pub beliefs: Vec<Belief>,
+    /// One result for each other member.
+    pub results: Vec<ProbeResult>,
     /// The state of the observer's clock.
-    pub clock: ClockBelief,
+    pub clock: ClockEstimate,
     /// Age of the view.
     pub age: Duration,
 }
@@ -71,18 +71,18 @@ impl Merged {
         }
     }
 
-    fn belief(&self, from: NodeId, to: NodeId) -> Option<&Belief> {
+    fn result(&self, from: NodeId, to: NodeId) -> Option<&ProbeResult> {
         self.views
             .get(&from)?
-            .beliefs
+            .results
             .iter()
-            .find(|belief| belief.subject == to)
+            .find(|result| result.subject == to)
     }
 
     /// Returns for how long `from` has found `to` in `state`, if it does.
     fn finds(&self, from: NodeId, to: NodeId, state: HealthState) -> Option<Duration> {
-        let belief = self.belief(from, to)?;
-        (belief.state == state).then(|| belief.state_age + self.views[&from].age)
+        let result = self.result(from, to)?;
+        (result.state == state).then(|| result.state_age + self.views[&from].age)
     }
 
     /// Returns the slots of the other nodes that find `subject` in `state`.
@@ -142,8 +142,8 @@ impl Merged {
         }
         let describe = |node: &NodeId| {
             let why = self
-                .belief(own, *node)
-                .and_then(|belief| belief.last_error.as_deref())
+                .result(own, *node)
+                .and_then(|result| result.last_error.as_deref())
                 .map_or(String::new(), |error| format!(" ({error})"));
             format!(
                 "node {} is unhealthy: no node reaches it, so it is down or partitioned{why}",
@@ -168,14 +168,14 @@ mod tests {
         }
     }
 
-    /// A belief: the peer's slot, its state (`+` healthy, `-` unhealthy, `?` unknown), and the state's age in
+    /// A result: the peer's slot, its state (`+` healthy, `-` unhealthy, `?` unknown), and the state's age in
     /// seconds.
     type Told = (u16, char, u64);
 
-    /// Merges views of three nodes: observer, age in seconds, beliefs.
+    /// Merges views of three nodes: observer, age in seconds, results.
     fn merged(views: &[(u16, u64, &[Told])]) -> Merged {
-        let views = views.iter().map(|(observer, age, beliefs)| {
-            let belief = |(subject, state, lasts): &Told| Belief {
+        let views = views.iter().map(|(observer, age, results)| {
+            let result = |(subject, state, lasts): &Told| ProbeResult {
                 subject: node(*subject),
                 state: match state {
                     '+' => HealthState::Healthy,
@@ -187,8 +187,8 @@ mod tests {
                 mean_us: None,
             };
             let view = View {
-                beliefs: beliefs.iter().map(belief).collect(),
-                clock: ClockBelief::default(),
+                results: results.iter().map(result).collect(),
+                clock: ClockEstimate::default(),
                 age: Duration::from_secs(*age),
             };
             (node(*observer), view)

@@ -11,8 +11,8 @@ use quorumfs_api::health::{
 use quorumfs_proto::{Member, NodeId};
 
 use super::HealthMonitor;
-use super::merged::{Belief, Merged, View};
-use crate::clock::{ClockBelief, whole_ms};
+use super::merged::{Merged, ProbeResult, View};
+use crate::clock::{ClockEstimate, whole_ms};
 use quorumfs_runtime::wall_clock::unix_ms_ago;
 
 /// A clock that differs from the median of all members' clocks by more than this is reported, regardless of
@@ -127,22 +127,22 @@ fn node_report(merged: &Merged, member: NodeId) -> NodeReport {
 }
 
 fn view_report((observer, view): (&NodeId, &View)) -> ViewReport {
-    let belief = |belief: &Belief| BeliefReport {
-        slot: belief.subject.slot,
-        state: belief.state,
-        since_ms_ago: whole_ms(belief.state_age + view.age),
-        mean_us: belief.mean_us,
-        last_error: belief.last_error.clone(),
+    let result = |result: &ProbeResult| BeliefReport {
+        slot: result.subject.slot,
+        state: result.state,
+        since_ms_ago: whole_ms(result.state_age + view.age),
+        mean_us: result.mean_us,
+        last_error: result.last_error.clone(),
     };
     ViewReport {
         observer: observer.slot,
         age_ms: whole_ms(view.age),
-        beliefs: view.beliefs.iter().map(belief).collect(),
+        beliefs: view.results.iter().map(result).collect(),
     }
 }
 
 /// Describes the problem with a node's clock, if there is one.
-fn clock_problem(slot: u16, clock: &ClockBelief) -> Option<String> {
+fn clock_problem(slot: u16, clock: &ClockEstimate) -> Option<String> {
     match clock.state {
         ClockState::Off | ClockState::Synchronized => None,
         ClockState::Unsynchronized => {
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn clocks_that_are_skewed_or_unsynchronized_are_named() {
-        let skewed = |offset_us| ClockBelief {
+        let skewed = |offset_us| ClockEstimate {
             state: ClockState::Skewed,
             offset_us: Some(offset_us),
             uncertainty_us: Some(10),
@@ -243,11 +243,11 @@ mod tests {
             problem(skewed(1_500_000)).unwrap(),
             "the clock of node 2 is skewed: 1.5 s behind its NTP server"
         );
-        assert_eq!(problem(ClockBelief::default()), None);
-        let silent = ClockBelief {
+        assert_eq!(problem(ClockEstimate::default()), None);
+        let silent = ClockEstimate {
             state: ClockState::Unsynchronized,
             reason: Some("no response".to_string()),
-            ..ClockBelief::default()
+            ..ClockEstimate::default()
         };
         assert!(problem(silent).unwrap().ends_with("unsynchronized: no response"));
     }

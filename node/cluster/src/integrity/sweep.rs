@@ -332,9 +332,9 @@ impl Sweeper {
     }
 
     async fn sweep(self: Arc<Self>, passes: &mut Passes) -> StepResult {
-        let came_late = self.free_what_came_late().await;
+        let late_replicas = self.free_late_replicas().await;
         let passed = self.pass(passes).await;
-        let freed = came_late + passed.as_ref().unwrap_or(&0);
+        let freed = late_replicas + passed.as_ref().unwrap_or(&0);
         if freed > 0 {
             info!(chunks = freed, "chunks that no file refers to were freed");
         }
@@ -343,7 +343,7 @@ impl Sweeper {
     }
 
     /// Frees replicas that arrived after their chunks had been freed, and returns their number.
-    async fn free_what_came_late(&self) -> u64 {
+    async fn free_late_replicas(&self) -> u64 {
         let mut ids = {
             let mut freed = self.freed.lock();
             let since = std::mem::take(&mut freed.since_last_pass);
@@ -355,9 +355,9 @@ impl Sweeper {
             ids
         });
         // If this panics, the next full pass finds the remaining chunks.
-        let came_late = held.await.unwrap_or_default();
-        let count = came_late.len() as u64;
-        self.discard(released(came_late)).await;
+        let late_replicas = held.await.unwrap_or_default();
+        let count = late_replicas.len() as u64;
+        self.discard(released(late_replicas)).await;
         count
     }
 

@@ -1,5 +1,5 @@
-//! The log in memory: the vote, the marks, each entry's id and location, and the newest entries themselves.
-//! Does no I/O.
+//! The log in memory: the vote, the purge mark and the committed mark, each entry's id and location, and the
+//! newest entries themselves. Does no I/O.
 //!
 //! Invariants:
 //! - `slots` are consecutive: slot `i` is entry `first + i`.

@@ -18,13 +18,13 @@
 //! nobody, and queries do not show it. It only proves that no other session has locked or written the file
 //! since, so either of those deletes it. The rest are deleted when the session is forgotten.
 //!
-//! From [`level::FAILOVER`] on, a shared lock instead replaces each session's dormant locks with a *mark*
-//! ([`Lock::mark`]), which proves that nobody has written the file or locked it exclusively. A marked file is
-//! therefore not delegated. Only the mount knows what it held under a delegation, so [`reclaim_locks`]
-//! refuses a mark, and [`reclaim_shared_locks`] takes the mount's own list.
+//! From [`level::FAILOVER`] on, a shared lock instead replaces each session's dormant locks with a *lock
+//! mark* ([`Lock::mark`]), which proves that nobody has written the file or locked it exclusively. A marked
+//! file is therefore not delegated. Only the mount knows what it held under a delegation, so
+//! [`reclaim_locks`] refuses a mark, and [`reclaim_shared_locks`] takes the mount's own list.
 //!
-//! From [`level::CONFLICTS`] on, a probe ([`Lock::is_probe`]) neither marks nor deletes dormant locks: it is
-//! refused if there are any, and leaves the queue when the decider's session expires.
+//! From [`level::CONFLICTS`] on, a *lock probe* ([`Lock::is_probe`]) neither marks nor deletes dormant locks:
+//! it is refused if there are any, and leaves the queue when the decider's session expires.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The record of which machines have used each credential, and the fences of machines. There is none below
+//! The record of which machines have used each credential, and the *machine fences*. There is none below
 //! [`level::MACHINES`](crate::level::MACHINES). The order of fields and variants is part of the encoding.
 //!
 //! Invariants:

@@ -2,7 +2,7 @@
 //! pruning all ask here.
 //!
 //! An inode is *absent* from a snapshot if its record there is missing (as after a purge), has no links, or
-//! is that of a file with the mark of an exclusion. Marks are part of the record, so each snapshot sees the
+//! is that of a file with an exclusion mark. Marks are part of the record, so each snapshot sees the
 //! mark of its own time.
 //!
 //! Invariants:

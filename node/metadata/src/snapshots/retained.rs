@@ -1,6 +1,6 @@
 //! Measures the space that snapshots retain, and predicts what deleting some of them would free.
 //!
-//! The *holders* of a history entry are the snapshots that need it, and the holders of a byte are those of
+//! The *history holders* of an entry are the snapshots that need it, and the holders of a byte are those of
 //! all entries that reference it. An entry or a byte is freed when its last holder is deleted. A scan of the
 //! history therefore adds up the space for each distinct set of holders, and every other figure follows from
 //! these sums.

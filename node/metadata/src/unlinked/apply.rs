@@ -3,9 +3,9 @@
 //! # Holds, from feature level 3 on
 //!
 //! An unlink writes two rows regardless of the number of sessions: one in `unlinked`, with its log index, and
-//! one in the queue of inodes about which sessions are queried. Each session has a *mark*, the log index up
-//! to which it has replied. An [`UnlinkedReply`] covers a range of the queue, lists the inodes that the
-//! session holds open, and advances the mark. A session that holds many inodes therefore does not delay
+//! one in the queue of inodes about which sessions are queried. Each session has a *reply mark*, the log
+//! index up to which it has replied. An [`UnlinkedReply`] covers a range of the queue, lists the inodes that
+//! the session holds open, and advances the mark. A session that holds many inodes therefore does not delay
 //! others. A new session's mark starts at the index at which it was opened.
 //!
 //! [`crate::LogBody::Reclaim`] dequeues the entries up to the lowest mark. It frees their inodes unless a

@@ -1,6 +1,6 @@
-//! An in-memory index of the live sessions' marks. A mark is the log index up to which a session has reported
-//! the unlinked inodes that it holds. The index is loaded from [`crate::tables::Marks`] when the database is
-//! opened.
+//! An in-memory index of the live sessions' reply marks. Each is the log index up to which a session has
+//! reported the unlinked inodes that it holds. The index is loaded from [`crate::tables::Marks`] when the
+//! database is opened.
 //!
 //! Cloning is cheap, which matters because every command clones the summary. Finding the lowest mark takes
 //! O(log n).

@@ -1,6 +1,6 @@
 //! How far sessions have replied about unlinked inodes, and how far those have been freed.
 //!
-//! Invariant: the marks equal the rows that [`UnlinkedState::load`] reads.
+//! Invariant: the reply marks equal the rows that [`UnlinkedState::load`] reads.
 
 use quorumfs_proto::{InodeNumber, SessionId};
 

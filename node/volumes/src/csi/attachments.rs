@@ -1,4 +1,5 @@
-//! Records which worker may use a single-node volume, and fences a worker that is detached.
+//! Records which worker may use a single-node volume, and revokes a detached worker's tokens, which is a
+//! *volume fence*.
 //!
 //! The record is the directory `csi/attachments/KEY` with one subdirectory, `on-WORKER` or `leaving-WORKER`.
 //! It has no file data, so that a volume can be detached and deleted on full disks.

@@ -34,7 +34,7 @@ pub struct Catalog {
 }
 
 /// What has become of the token of a volume.
-pub enum Standing {
+pub enum TokenStatus {
     Valid,
     /// Its directory now has this path.
     Moved(String),
@@ -264,7 +264,7 @@ impl Catalog {
     }
 
     /// Tells whether `string` still mounts the volume `name`.
-    pub fn standing(&self, name: &VolumeName, string: &MountString) -> anyhow::Result<Standing> {
+    pub fn token_status(&self, name: &VolumeName, string: &MountString) -> anyhow::Result<TokenStatus> {
         // As in `remove`, this request commits a deferred rename.
         self.exists(name)?;
         // The text of a token is `qfs_ID_SECRET`.
@@ -272,9 +272,9 @@ impl Catalog {
         let mut tokens = self.cluster.tokens()?.into_iter();
         Ok(
             match tokens.find(|(token, _)| Some(token.id.as_str()) == id && !token.missing) {
-                Some((token, _)) if token.directory == self.path(name) => Standing::Valid,
-                Some((token, _)) => Standing::Moved(token.directory),
-                None => Standing::Rejected,
+                Some((token, _)) if token.directory == self.path(name) => TokenStatus::Valid,
+                Some((token, _)) => TokenStatus::Moved(token.directory),
+                None => TokenStatus::Rejected,
             },
         )
     }

@@ -21,7 +21,7 @@ use crate::Time;
 
 /// Whether a read lease yields to a batch of write leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Standing {
+pub(super) enum YieldState {
     /// Nothing shows that the holder still uses the inode.
     Spare,
     /// Only a change recalls the lease: its holder has been asked before, or got it while another session
@@ -32,24 +32,24 @@ pub(super) enum Standing {
     Yielded { until_s: u32 },
 }
 
-impl Standing {
+impl YieldState {
     /// Whole seconds fit into the padding of a grant.
-    pub(super) fn yielded(until: Time) -> Standing {
-        Standing::Yielded {
+    pub(super) fn yielded(until: Time) -> YieldState {
+        YieldState::Yielded {
             until_s: until.as_secs().try_into().unwrap_or(u32::MAX),
         }
     }
 
     pub(super) fn has_yielded(self) -> bool {
-        matches!(self, Standing::Yielded { .. })
+        matches!(self, YieldState::Yielded { .. })
     }
 
     /// Whether a lease that is granted again after this one is firm.
     pub(super) fn shows_use(self, is_guess: bool, now: Time) -> bool {
         match self {
-            Standing::Spare => false,
-            Standing::Firm => true,
-            Standing::Yielded { until_s } => !is_guess && now.as_secs() < until_s.into(),
+            YieldState::Spare => false,
+            YieldState::Firm => true,
+            YieldState::Yielded { until_s } => !is_guess && now.as_secs() < until_s.into(),
         }
     }
 }
@@ -78,7 +78,7 @@ impl LeaseTable {
             && !self.sharing.is_used_by_others(inode, session, now)
             && grants.all(|grant| {
                 grant.session == session
-                    || grant.standing == Standing::Spare
+                    || grant.yield_state == YieldState::Spare
                     || !is_valid(&self.sessions, grant, now)
             })
     }
@@ -103,7 +103,7 @@ impl LeaseTable {
             }
             for grant in self.grants.get_mut(&wanted.inode).into_iter().flatten() {
                 if grant.session != session && is_valid(&self.sessions, grant, now) {
-                    grant.standing = Standing::Firm;
+                    grant.yield_state = YieldState::Firm;
                     asked.entry(grant.session).or_default().push(wanted.clone());
                 }
             }

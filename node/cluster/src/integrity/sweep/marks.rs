@@ -1,11 +1,11 @@
 //! Tracks the sweep's progress through each session's chunks, to find abandoned chunks without a full scan.
 //! Does no I/O.
 //!
-//! A session's *mark* is the counter below which it can no longer reference new chunks: its low-water mark,
-//! or the maximum value once it has ended. Unreferenced chunks below the mark are dead, and `apply` reports
-//! when referenced ones die. Each range therefore needs to be examined only once, provided that all of its
-//! replicas have arrived. To allow for that, a range is examined one pass after the mark moved past it. An
-//! ended session may leave many chunks, so its range is examined in both passes.
+//! A session's *low-water mark* is the counter below which it can no longer reference new chunks. Once the
+//! session has ended, the maximum value takes its place. Unreferenced chunks below the mark are dead, and
+//! `apply` reports when referenced ones die. Each range therefore needs to be examined only once, provided
+//! that all of its replicas have arrived. To allow for that, a range is examined one pass after the mark
+//! moved past it. An ended session may leave many chunks, so its range is examined in both passes.
 //!
 //! Invariant: every stored chunk below `looked` was examined after the mark had passed it. Sessions that are
 //! no longer in the metadata ended long ago, and are dropped.

@@ -1,5 +1,5 @@
-//! Recovery: fetches the chunks that files refer to and this node lacks, and deletes replicas that other
-//! nodes should hold.
+//! *Replica recovery*: fetches the chunks that files refer to and this node lacks, and deletes replicas that
+//! other nodes should hold.
 //!
 //! Missing chunks are known without a walk of the metadata: applied entries report newly referenced chunks
 //! ([`Recovery::on_applied`]), reads and the scrub report corrupt replicas ([`Recovery::request_fetch`]). A

@@ -1,5 +1,5 @@
-//! Excludes directories from snapshots. [`crate::snapshots::presence`] explains how snapshots treat the marks
-//! that are set here.
+//! Excludes directories from snapshots. [`crate::snapshots::presence`] explains how snapshots treat the
+//! *exclusion marks* that are set here.
 //!
 //! An inode that is created in an excluded directory, or moves into one, is marked with the innermost
 //! exclusion. Existing trees are marked in the background. Ending an exclusion changes only its own record,

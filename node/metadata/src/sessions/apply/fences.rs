@@ -1,4 +1,4 @@
-//! Fences mounts, and maintains the records of absent ones.
+//! Sets *mount fences*, and maintains the records of absent mounts.
 //!
 //! Invariants:
 //! - A fenced mount has no live session, and opens none. Every change, lock and lease needs one.
