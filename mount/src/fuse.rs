@@ -113,11 +113,13 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let call = (Verb::Lookup, request, parent, reply);
-        let (caller, name) = (request.pid(), name_bytes(name));
+        let caller = request.pid();
+        let name = name_bytes(name);
         let list = (name == "..")
             .then(|| self.view.entrances.list_above(parent))
             .flatten();
-        let (place, parent) = (EntryLocation::of(parent, &name), self.cluster_inode(parent));
+        let place = EntryLocation::of(parent, &name);
+        let parent = self.cluster_inode(parent);
         let enters_snapshot = parent.is_ok_and(|parent| parent.snapshot() == Some(SnapshotId::LIST))
             && name != "."
             && name != "..";
@@ -188,8 +190,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             privileges: None,
         };
         changes.privileges = convert::privileges_after(&changes, kill_suid_gid);
-        let (caller, inode) = (self.caller(request), self.cluster_inode(inode));
-        let (view, owners) = (self.view.clone(), self.view.owners);
+        let caller = self.caller(request);
+        let inode = self.cluster_inode(inode);
+        let view = self.view.clone();
+        let owners = self.view.owners;
         let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
         let thread = request.pid();
         let truncated = if size.is_some() { handle } else { None };
@@ -197,7 +201,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         self.serve(
             call,
             move |fs| async move {
-                let (inode, handle) = (inode?, handle.map(u64::from));
+                let inode = inode?;
+                let handle = handle.map(u64::from);
                 if owners.is_fixed() && changes.uid.or(changes.gid).is_some() {
                     let current = Box::pin(fs.attributes(inode, handle)).await?;
                     changes.uid = changes.uid.and_then(|uid| owners.users.changed(current.uid, uid));
@@ -255,7 +260,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (kind, new) = (convert::node_kind(mode, rdev), self.new_file(mode, umask, owner));
+        let kind = convert::node_kind(mode, rdev);
+        let new = self.new_file(mode, umask, owner);
         self.make((Verb::Mknod, request, parent, reply), parent, name, kind, new);
     }
 
@@ -269,7 +275,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (kind, new) = (Ok(NewKind::Directory), self.new_file(mode, umask, owner));
+        let kind = Ok(NewKind::Directory);
+        let new = self.new_file(mode, umask, owner);
         self.make((Verb::Mkdir, request, parent, reply), parent, name, kind, new);
     }
 
@@ -283,14 +290,17 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyEntry,
     ) {
         let target = SymlinkTarget::new(name_bytes(target.as_os_str()));
-        let (kind, new) = (target.map(NewKind::Symlink), self.new_file(0o777, 0, owner));
+        let kind = target.map(NewKind::Symlink);
+        let new = self.new_file(0o777, 0, owner);
         self.make((Verb::Symlink, request, parent, reply), parent, name, kind, new);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let call = (Verb::Unlink, request, parent, reply);
-        let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
-        let (thread, caller) = (request.pid(), self.caller(request));
+        let parent = self.cluster_inode(parent);
+        let name = name_bytes(name);
+        let thread = request.pid();
+        let caller = self.caller(request);
         self.serve(
             call,
             move |fs| async move {
@@ -305,7 +315,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     /// In `.snapshots`, this deletes a snapshot.
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let call = (Verb::Rmdir, request, parent, reply);
-        let (parent, name) = (self.cluster_inode(parent), name_bytes(name));
+        let parent = self.cluster_inode(parent);
+        let name = name_bytes(name);
         self.serve(
             call,
             move |fs| async move {
@@ -332,13 +343,16 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyEmpty,
     ) {
         let call = (Verb::Rename, request, from_parent, reply);
-        let (from_name, to_name) = (name_bytes(from_name), name_bytes(to_name));
+        let from_name = name_bytes(from_name);
+        let to_name = name_bytes(to_name);
         let (from, to) = ((from_parent, from_name.clone()), (to_parent, to_name.clone()));
         let view = self.view.clone();
         self.view.caches.may_move(from_parent, &from_name);
         self.view.caches.may_move(to_parent, &to_name);
-        let (from_parent, to_parent) = (self.cluster_inode(from_parent), self.cluster_inode(to_parent));
-        let (thread, caller) = (request.pid(), self.caller(request));
+        let from_parent = self.cluster_inode(from_parent);
+        let to_parent = self.cluster_inode(to_parent);
+        let thread = request.pid();
+        let caller = self.caller(request);
         self.serve(
             call,
             move |fs| async move {
@@ -366,7 +380,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let call = (Verb::Link, request, parent, reply);
         let name = name_bytes(name);
         let place = EntryLocation::In(parent, name.clone());
-        let (inode, parent) = (self.cluster_inode(inode), self.cluster_inode(parent));
+        let inode = self.cluster_inode(inode);
+        let parent = self.cluster_inode(parent);
         self.serve(
             call,
             move |fs| async move { fs.link(inode?, parent?, &name).await },
@@ -387,7 +402,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let place = writes.then(|| self.place_of(inode)).flatten();
         let effective = self.effective_flags(request, flags);
-        let (caller, inode) = (request.pid(), self.cluster_inode(inode));
+        let caller = request.pid();
+        let inode = self.cluster_inode(inode);
         let maps_direct = self.maps_direct_handles;
         self.serve_yielding(
             call,
@@ -422,12 +438,12 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let call = (Verb::Create, request, parent, reply);
         let new = self.new_file(mode, umask, owner);
         let name = name_bytes(name);
-        let (place, parent) = (
-            EntryLocation::In(parent, name.clone()),
-            self.cluster_inode(parent),
-        );
-        let (caller, flags) = (request.pid(), self.effective_flags(request, flags));
-        let (view, maps_direct) = (self.view.clone(), self.maps_direct_handles);
+        let place = EntryLocation::In(parent, name.clone());
+        let parent = self.cluster_inode(parent);
+        let caller = request.pid();
+        let flags = self.effective_flags(request, flags);
+        let view = self.view.clone();
+        let maps_direct = self.maps_direct_handles;
         self.serve_yielding(
             call,
             Yield::Handle(|fs, (_, opened)| close(fs, opened)),
@@ -437,7 +453,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 let (attr, _, _) = view.entry(&replying, &attributes, place);
                 // The kernel does not check this reply against concurrent invalidations (`reply_made`), so it
                 // must not cache it.
-                let (keep, handle) = (Duration::ZERO, FileHandle(opened.handle));
+                let keep = Duration::ZERO;
+                let handle = FileHandle(opened.handle);
                 reply.created(&keep, &attr, GENERATION, handle, open_flags(&opened, maps_direct));
             },
         );
@@ -456,14 +473,17 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     ) {
         let call = (Verb::Create, request, parent, reply);
         let new = self.new_file(mode, umask, owner);
-        let (parent, flags) = (self.cluster_inode(parent), self.effective_flags(request, flags));
-        let (view, maps_direct) = (self.view.clone(), self.maps_direct_handles);
+        let parent = self.cluster_inode(parent);
+        let flags = self.effective_flags(request, flags);
+        let view = self.view.clone();
+        let maps_direct = self.maps_direct_handles;
         self.serve_yielding(
             call,
             Yield::Handle(|fs, (_, opened)| close(fs, opened)),
             move |fs| async move { fs.tmpfile(parent?, new, flags).await },
             move |reply, (attributes, opened): (Attributes, Opened)| {
-                let (mut attr, handle) = (view.attr(&attributes), FileHandle(opened.handle));
+                let mut attr = view.attr(&attributes);
+                let handle = FileHandle(opened.handle);
                 // The kernel subtracts one link from this reply (`d_tmpfile`).
                 attr.nlink = 1;
                 reply.created(
@@ -815,14 +835,14 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 reply_ok,
             );
         }
-        let (name, value) = (
-            convert::xattr_name(name.as_bytes()),
-            Bytes::copy_from_slice(value),
-        );
+        let name = convert::xattr_name(name.as_bytes());
+        let value = Bytes::copy_from_slice(value);
         self.serve(
             call,
             move |fs| async move {
-                let (inode, name, mode) = (inode?, name?, convert::xattr_mode(flags)?);
+                let inode = inode?;
+                let name = name?;
+                let mode = convert::xattr_mode(flags)?;
                 fs.require_unfenced(inode, || caller.process())?;
                 fs.set_xattr(inode, name.as_bytes(), value, mode).await?;
                 if AclKind::of(&name) == Some(AclKind::Access) && !caller.is_root() {
@@ -858,9 +878,11 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             return reply_xattr(size)(reply, self.activity.read(Instant::now(), requests));
         }
         let call = (Verb::GetXattr, request, inode, reply);
-        let (is_root, name) = (inode == INodeNo::ROOT, name.as_bytes());
+        let is_root = inode == INodeNo::ROOT;
+        let name = name.as_bytes();
         let is_leaving = is_root && [LEAVING, LEAVING_UNCHECKED].map(CStr::to_bytes).contains(&name);
-        let (inode, checked_name) = (self.cluster_inode(inode), convert::xattr_name(name));
+        let inode = self.cluster_inode(inode);
+        let checked_name = convert::xattr_name(name);
         if let (Ok(inode), Ok(name)) = (inode, &checked_name)
             && AclKind::of(name) == Some(AclKind::Access)
         {
@@ -876,7 +898,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                         .await?;
                     return Ok(Bytes::new());
                 }
-                let (inode, name) = (inode?, checked_name?);
+                let inode = inode?;
+                let name = checked_name?;
                 if let Some((root, thread)) = root {
                     if KnownRoot::answers_xattr(&name) {
                         return Box::pin(root.xattr(&fs, thread, name)).await;
@@ -924,11 +947,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
 
     fn removexattr(&self, request: &Request, inode: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let call = (Verb::RemoveXattr, request, inode, reply);
-        let (caller, inode) = (self.caller(request), self.cluster_inode(inode));
-        let (is_quota, name) = (
-            name == quota_text::ATTRIBUTE,
-            convert::xattr_name(name.as_bytes()),
-        );
+        let caller = self.caller(request);
+        let inode = self.cluster_inode(inode);
+        let is_quota = name == quota_text::ATTRIBUTE;
+        let name = convert::xattr_name(name.as_bytes());
         self.serve(
             call,
             move |fs| async move {

@@ -22,7 +22,8 @@ pub fn mount(path: &Path, source: &str, options: &str) -> io::Result<OwnedFd> {
     let mut command = Command::new(PROGRAM);
     command.env("_FUSE_COMMFD", "0").stdin(OwnedFd::from(theirs));
     run(command.args(["-o", &options]), path)?;
-    let (mut byte, mut control) = ([0], nix::cmsg_space!(RawFd));
+    let mut byte = [0];
+    let mut control = nix::cmsg_space!(RawFd);
     let mut data = [IoSliceMut::new(&mut byte)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
     let message = recvmsg::<()>(ours.as_raw_fd(), &mut data, Some(&mut control), flags)?;

@@ -99,10 +99,8 @@ pub struct Crash {
 impl Guard {
     /// Starts the guard. No other thread may be running.
     pub fn fork() -> io::Result<Role> {
-        let (access, kind) = (
-            libc::PROT_READ | libc::PROT_WRITE,
-            libc::MAP_SHARED | libc::MAP_ANONYMOUS,
-        );
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let kind = libc::MAP_SHARED | libc::MAP_ANONYMOUS;
         // SAFETY: a new mapping affects no existing memory.
         let memory = unsafe { libc::mmap(ptr::null_mut(), size_of::<Shared>(), access, kind, -1, 0) };
         if memory == libc::MAP_FAILED {

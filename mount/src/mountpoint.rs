@@ -169,7 +169,8 @@ impl MountPoint {
     /// one, which hides the directory until it is replaced; `fusermount3` cannot do that. Fails if it
     /// uncovers a live QuorumFS mount.
     pub fn clear(self, stacking: Stacking) -> Result<(MountPoint, usize), MountPointError> {
-        let (mut current, is_root) = (self, nix::unistd::geteuid().is_root());
+        let mut current = self;
+        let is_root = nix::unistd::geteuid().is_root();
         let mut cleared = 0;
         // Each round removes one mount, and `find` counted them.
         while current.dead > usize::from(is_root) {
@@ -204,7 +205,9 @@ impl MountPoint {
             Access::Owner => "default_permissions",
         };
         let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
-        let (fd, mode, path) = (device.as_raw_fd(), libc::S_IFDIR, self.path.clone());
+        let fd = device.as_raw_fd();
+        let mode = libc::S_IFDIR;
+        let path = self.path.clone();
         let data = format!("fd={fd},rootmode={mode:o},user_id={uid},group_id={gid},{options}");
         let cannot_replace = cannot("replace the dead mount on", &self.path);
         let dead = self

@@ -148,7 +148,8 @@ fn stop_requests(is_stopping: &CancellationToken) -> anyhow::Result<mpsc::Receiv
         SignalKind::hangup(),
     ] {
         let mut signals = signal(kind).context("cannot listen for signals")?;
-        let (sender, is_stopping) = (sender.clone(), is_stopping.clone());
+        let sender = sender.clone();
+        let is_stopping = is_stopping.clone();
         quorumfs_runtime::spawn(async move {
             while signals.recv().await.is_some() && sender.send(()).await.is_ok() {
                 is_stopping.cancel();
@@ -194,10 +195,8 @@ impl<C: Cluster> Service<C> {
         let unwritten = self.filesystem.unwritten();
         if !unwritten.is_empty() {
             let bytes = self.filesystem.dirty_bytes();
-            let (files, inodes) = (
-                unwritten.len(),
-                &unwritten[..unwritten.len().min(NAMED_FILES_MAX)],
-            );
+            let files = unwritten.len();
+            let inodes = &unwritten[..unwritten.len().min(NAMED_FILES_MAX)];
             tracing::error!(
                 bytes,
                 files,

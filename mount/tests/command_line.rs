@@ -65,7 +65,8 @@ fn files_that_cannot_be_read_are_named() {
 fn mount_without_cluster_times_out_and_lists_addresses() {
     let directory = tempfile::tempdir().unwrap();
     // Nobody listens there, and the system gives these ports to no other test.
-    let (one, other) = ("127.0.0.1:1", "127.0.0.1:2");
+    let one = "127.0.0.1:1";
+    let other = "127.0.0.1:2";
     let spec = format!("{one},{other}");
     for form in [&["--foreground"][..], &[]] {
         let start = Instant::now();

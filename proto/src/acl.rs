@@ -316,7 +316,9 @@ mod tests {
     #[test]
     fn invalid_lists_are_refused() {
         assert_eq!(Acl::decode(&encoded(&[])), Ok(None));
-        let (owner, group, other) = ((1, 7, !0), (4, 5, !0), (0x20, 4, !0));
+        let owner = (1, 7, !0);
+        let group = (4, 5, !0);
+        let other = (0x20, 4, !0);
         for (what, entries) in [
             ("no owner", vec![group, other]),
             ("wrong order", vec![group, owner, other]),

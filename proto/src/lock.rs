@@ -401,7 +401,8 @@ mod tests {
 
     #[test]
     fn the_first_conflict_is_told_by_position() {
-        let (one, other) = (LockOwner::Process(1), LockOwner::Process(2));
+        let one = LockOwner::Process(1);
+        let other = LockOwner::Process(2);
         let mut locks = Locks::default();
         for first in [10, 1, 20] {
             locks.take(lock(one, first, first + 4, LockMode::Exclusive));
@@ -442,7 +443,8 @@ mod tests {
     #[test]
     fn only_locks_of_others_conflict_and_flock_is_apart() {
         use LockMode::{Exclusive, Shared};
-        let (one, other) = (LockOwner::Process(1), LockOwner::OpenFile(1));
+        let one = LockOwner::Process(1);
+        let other = LockOwner::OpenFile(1);
         let mut locks = Locks::default();
         locks.take(lock(one, 0, 9, Shared));
         let conflicts = |wanted: &Lock| locks.conflicts(wanted).count();

@@ -151,7 +151,8 @@ impl Object {
     /// Returns what a listing shows. If no MD5 is known, the ETag ends in `-1` like that of a multipart
     /// upload, so that clients do not compare it with the MD5 of the data.
     pub fn summary(&self) -> ObjectSummary {
-        let (attributes, record) = (&self.attributes, self.record.as_ref());
+        let attributes = &self.attributes;
+        let record = self.record.as_ref();
         let is_directory = attributes.kind == FileKind::Directory;
         let (digest, part_count) = match record.and_then(|record| Some((record.md5?, record.part_count))) {
             Some(recorded) => recorded,

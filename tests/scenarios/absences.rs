@@ -35,7 +35,8 @@ fn save_notes(mount: &Mount) {
 fn late_rename_spares_file_open_for_writing() {
     let sandbox = stage("late-rename");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let absent = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     prepare_notes(&absent);
     save_notes(&absent);
     let file = absent.paused(|| other.run(other.files.open("/d/notes", libc::O_RDWR)).unwrap());
@@ -50,7 +51,8 @@ fn late_rename_spares_file_open_for_writing() {
 fn late_rename_ignores_readers() {
     let sandbox = stage("late-rename-reader");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let absent = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     prepare_notes(&absent);
     save_notes(&absent);
     let file = absent.paused(|| other.run(other.files.open("/d/notes", libc::O_RDONLY)).unwrap());
@@ -63,7 +65,8 @@ fn late_rename_ignores_readers() {
 fn late_rename_ignores_absent_mount() {
     let sandbox = stage("late-rename-silence");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let absent = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     prepare_notes(&absent);
     let file = other.run(other.files.open("/d/notes", libc::O_RDWR)).unwrap();
     regain_directory(&absent);
@@ -93,7 +96,8 @@ fn late_rename_ignores_absent_mount() {
 fn late_rename_ignores_killed_mount() {
     let sandbox = stage("late-rename-kill");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let absent = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     prepare_notes(&absent);
     // The rename is the only entry, because those of a rejected batch get a second attempt.
     absent.run(absent.files.rename("/d/first", "/d/notes")).unwrap();
@@ -120,7 +124,8 @@ fn regain_directory(mount: &Mount) {
 fn absent_lock_stops_late_rename() {
     let sandbox = stage("late-rename-lock");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (absent, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let absent = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     prepare_notes(&absent);
     let file = other.run(other.files.open("/d/notes", libc::O_RDWR)).unwrap();
     other.run(file.lock()).unwrap();
@@ -142,7 +147,8 @@ fn idle_mount_keeps_its_tenure() {
     let sandbox = stage("idle-tenure");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     cluster.wait_feature_level();
-    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let mount = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     let shortest = Operation::SetWriteBack {
         eviction_s: Some(3),
         defers_appends: None,
@@ -190,7 +196,8 @@ fn only_mount_keeps_its_save_after_expiry() {
 fn untouched_locks_survive_expiry() {
     let sandbox = stage("dormant-locks");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let mount = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     mount.write("database", "old").unwrap();
     let file = mount.run(mount.files.open("/database", libc::O_RDWR)).unwrap();
     mount.run(file.lock()).unwrap();
@@ -209,10 +216,12 @@ fn untouched_locks_survive_expiry() {
 fn tests_and_reads_cost_no_lock() {
     let sandbox = stage("tested-locks");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let mount = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     mount.write("database", "old").unwrap();
     let file = mount.run(mount.files.open("/database", libc::O_RDWR)).unwrap();
-    let (inode, fs) = (other.stat("database").unwrap().inode, &other.files.fs);
+    let inode = other.stat("database").unwrap().inode;
+    let fs = &other.files.fs;
     let viewer = other.run(fs.open(inode, libc::O_RDONLY.into())).unwrap().handle;
     let wanted = WantedLock {
         owner: LockOwner::Process(1),
@@ -263,7 +272,8 @@ fn locks_last_thirty_days() {
 fn touched_file_ends_locks_of_its_process() {
     let sandbox = stage("lost-locks");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let mount = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     for touch in ["lock", "write"] {
         let files = ["database", "journal"].map(|name| {
             mount.write(format!("{touch}-{name}"), "old").unwrap();
@@ -332,7 +342,8 @@ fn unmount_during_outage_returns_leases() {
 fn handle_of_removed_file_is_stale() {
     let sandbox = stage("handle");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let mount = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     prepare_notes(&mount);
     let [kept, removed] = ["d/first", "d/notes"].map(|path| mount.stat(path).unwrap().inode);
     mount.run(mount.files.remove("/d/notes")).unwrap();

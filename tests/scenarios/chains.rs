@@ -45,7 +45,8 @@ fn writes_outlast(
                 let write = async |writer| {
                     let mut written = Vec::new();
                     while !stop.load(Ordering::Relaxed) {
-                        let (value, began) = (written.len() as u32 * WRITERS + writer, Instant::now());
+                        let value = written.len() as u32 * WRITERS + writer;
+                        let began = Instant::now();
                         let path = format!("/{follower}-{value}");
                         mount.create(&path, value, FILE_BYTES).await.expect("write");
                         written.push((path, value, began.elapsed()));
@@ -164,7 +165,8 @@ fn p6_mount_follows_replaced_members() {
     cluster.wait_voters(&[1, 2, 3], HANG);
     cluster.kill(1);
     write("grown");
-    let (founder, usual) = (cluster.grpc_address(1), cluster.command(4));
+    let founder = cluster.grpc_address(1);
+    let usual = cluster.command(4);
     let mut joining = Command::new(usual.get_program());
     joining.args(usual.get_args().map(|word| {
         if word == founder {

@@ -34,10 +34,8 @@ async fn overwrite(mount: &Mount, image: &mut [u8], bytes: usize) {
     let mut random = Random::seeded(rand::random());
     let written = mount.with_file("/image", libc::O_WRONLY, async |file| {
         for _ in 0..bytes / PIECE_BYTES {
-            let (at, piece) = (
-                rand::random_range(0..=IMAGE_BYTES - PIECE_BYTES),
-                random.bytes(PIECE_BYTES),
-            );
+            let at = rand::random_range(0..=IMAGE_BYTES - PIECE_BYTES);
+            let piece = random.bytes(PIECE_BYTES);
             image[at..at + PIECE_BYTES].copy_from_slice(&piece);
             file.write_at(at, piece.into()).await?;
         }
@@ -90,7 +88,8 @@ fn compaction_survives_killed_leaders_and_keeps_shared_data_shared() {
     lan.shape(20, 0);
 
     // This reader learns the extents now, and uses them when their chunks are gone.
-    let (is_done, expected) = (Arc::new(AtomicBool::new(false)), old.clone());
+    let is_done = Arc::new(AtomicBool::new(false));
+    let expected = old.clone();
     let may_read = is_done.clone();
     let reader = lan.start(1, async move |mount| {
         let read = mount.with_file("/.snapshots/then/image", libc::O_RDONLY, async |file| {

@@ -34,7 +34,8 @@ fn a_confined_mount_survives_faults_and_reports_a_revocation() {
     cluster.wait_ready();
 
     let session = || mount.at("", async |files, _| files.fs.cluster().session());
-    let (first, own) = (session(), Machine::current().expect("a simulated machine"));
+    let first = session();
+    let own = Machine::current().expect("a simulated machine");
     let cut = |is_cut| {
         cluster
             .slots()
@@ -75,7 +76,8 @@ fn fsync_reports_revoked_change() {
     let sync = || mount.at("", async |files, _| files.fs.fsync_directory(directory).await);
     sync().expect("fsync");
 
-    let (leader, own) = (cluster.leader(), Machine::current().expect("a simulated machine"));
+    let leader = cluster.leader();
+    let own = Machine::current().expect("a simulated machine");
     set_cut(own, machine_of(&cluster, leader), true);
     mount.at("directory/file", files::Mount::remove).expect("remove");
     let follower = cluster.http(leader % 3 + 1);

@@ -113,7 +113,8 @@ fn flip_bits(sandbox: &Sandbox, rounds: u64) {
     write_tree(&mount);
     assert_same_metadata(&cluster);
     std::thread::sleep(Duration::from_secs(3));
-    let (mut healed, mut slowest) = (0, Duration::ZERO);
+    let mut healed = 0;
+    let mut slowest = Duration::ZERO;
     for round in 0..rounds {
         let slot = random.below(3) as usize + 1;
         let leads = cluster.leader() == slot;

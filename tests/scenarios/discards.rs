@@ -27,7 +27,8 @@ async fn create(mount: &Mount) -> Handle {
 }
 
 async fn commit_mib(mount: &Mount, handle: Handle, offset: usize) -> Outcome {
-    let (position, data) = (WritePosition::At(offset as u64), vec![7; MIB].into());
+    let position = WritePosition::At(offset as u64);
+    let data = vec![7; MIB].into();
     let fs = &mount.fs;
     fs.write(handle, position, data, Privileges::Keep, Transfer::default())
         .await?;

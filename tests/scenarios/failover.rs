@@ -22,7 +22,8 @@ const LENGTHS: [usize; 2] = [100, 40_000];
 /// Appends to one open file and syncs it while `fail` breaks things; returns the longest pause. Each piece
 /// must be there once, in order.
 fn longest_pause_while(cluster: &Cluster, lengths: &[usize], fail: impl FnOnce()) -> Duration {
-    let (mount, is_over) = (Mount::new(cluster), AtomicBool::new(false));
+    let mount = Mount::new(cluster);
+    let is_over = AtomicBool::new(false);
     let pieces = AtomicUsize::new(0);
     mount.write("log", "").expect("create");
     let append = async |file: &File<'_>| {
@@ -67,8 +68,10 @@ fn longest_pause_while(cluster: &Cluster, lengths: &[usize], fail: impl FnOnce()
 
 /// Makes, renames, reads and removes a directory with a file; each step must succeed in time.
 fn use_names(mount: &Mount, round: usize) {
-    let (made, moved) = (format!("/names/a{round}"), format!("/names/b{round}"));
-    let (file, content) = (format!("names/b{round}/file"), round.to_string());
+    let made = format!("/names/a{round}");
+    let moved = format!("/names/b{round}");
+    let file = format!("names/b{round}/file");
+    let content = round.to_string();
     let step = |what: &str, call: &dyn Fn() -> Outcome| {
         let began = Instant::now();
         call().expect(what);
@@ -89,7 +92,8 @@ fn use_names(mount: &Mount, round: usize) {
 
 /// Asserts that `fail` causes nothing worse than a pause for appends and namespace operations.
 fn assert_unnoticed(cluster: &Cluster, fail: impl FnOnce()) {
-    let (mount, is_over) = (Mount::new(cluster), AtomicBool::new(false));
+    let mount = Mount::new(cluster);
+    let is_over = AtomicBool::new(false);
     mount.mkdir("names").expect("mkdir");
     let pause = longest_pause_while(cluster, &LENGTHS, || {
         std::thread::scope(|scope| {

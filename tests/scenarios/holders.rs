@@ -42,7 +42,8 @@ fn a_mount_follows_the_groups_to_a_new_member() {
     const BYTES: usize = 16 * MIB;
     let sandbox = stage("holders-growth");
     let cluster = Cluster::builder(&sandbox).nodes(6).founders(5).start();
-    let (lan, mount) = (Lan::new(&cluster, 1), Mount::new(&cluster));
+    let lan = Lan::new(&cluster, 1);
+    let mount = Mount::new(&cluster);
     cluster.start_node(6);
     wait_for("node 6 has its groups", HANG, || {
         let layout = ask(&cluster, cluster.leader(), "/layout");
@@ -73,7 +74,8 @@ fn write_to_spare_holders(cluster: &Cluster, lan: &Lan) -> (String, Vec<usize>) 
     let held = || Vec::from_iter(cluster.slots().map(|slot| held_bytes(cluster, slot)));
     let layout = ask(cluster, 1, "/layout");
     let with_spare_holder = (0..20).find_map(|attempt| {
-        let (before, name) = (held(), format!("file{attempt}"));
+        let before = held();
+        let name = format!("file{attempt}");
         lan.write(0, &name, 1, MIB / 8).wait();
         let after = held();
         let holders = Vec::from_iter(cluster.slots().filter(|slot| after[slot - 1] > before[slot - 1]));
@@ -123,7 +125,8 @@ fn read_outlasts_restarted_holders() {
         "mounts take NotFound for a deleted chunk"
     );
 
-    let (path, began) = (format!("/{name}-0"), Instant::now());
+    let path = format!("/{name}-0");
+    let began = Instant::now();
     let failed = lan.start(0, async move |mount| mount.read(&path).await).wait();
     assert_eq!(failed, Err(FsError::Io));
     assert!(
@@ -162,7 +165,8 @@ fn p6_learners_do_not_prolong_deposed_leader() {
     let cluster = Cluster::builder(&sandbox).nodes(10).start();
     let mount = Mount::new(&cluster);
     mount.write("before", b"data").expect("write");
-    let (leader, layout) = (cluster.leader(), ask(&cluster, 1, "/layout"));
+    let leader = cluster.leader();
+    let layout = ask(&cluster, 1, "/layout");
     let (voters, others): (Vec<usize>, Vec<usize>) = cluster
         .slots()
         .partition(|slot| *slot != leader && layout["members"][slot - 1]["voter"] == true);

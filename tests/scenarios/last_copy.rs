@@ -112,7 +112,8 @@ fn config_of(cluster: &Cluster, slot: usize) -> Config {
 
 /// Runs a subcommand on the machine of a stopped node.
 fn run_command<T: Send + 'static>(cluster: &Cluster, slot: usize, command: fn(&Config) -> T) -> T {
-    let (machine, config) = (machine_of(cluster, slot), config_of(cluster, slot));
+    let machine = machine_of(cluster, slot);
+    let config = config_of(cluster, slot);
     let (sender, result) = mpsc::channel();
     machine.start(move || drop(sender.send(command(&config))));
     let result = result.recv().expect("the command ends");

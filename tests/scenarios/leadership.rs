@@ -111,7 +111,8 @@ fn highest_priority_leads() {
 
     // The nodes share one simulated disk, so all of them see slow flushes. Node 3 forgets that when it
     // restarts.
-    let (mount, machine) = (Mount::new(&cluster), machine_of(&cluster, 2));
+    let mount = Mount::new(&cluster);
+    let machine = machine_of(&cluster, 2);
     machine.set_flush_time(Duration::from_secs(3));
     std::thread::scope(|scope| {
         scope.spawn(|| mount.mkdir("slow").expect("mkdir"));
@@ -137,7 +138,8 @@ fn any_node_accepts_a_transfer_and_explains_a_rejection() {
         .start();
     let mount = Mount::new(&cluster);
     let (first, followers) = cluster.roles();
-    let (second, third) = (followers[0], followers[1]);
+    let second = followers[0];
+    let third = followers[1];
     let moved = |reply: Reply, from: usize, to: usize| {
         let expected = json!({"leader": to, "previous_leader": from});
         assert_eq!(reply.expect(&[200]).json::<Value>(), expected);

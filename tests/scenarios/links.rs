@@ -91,7 +91,8 @@ fn slow_stream_causes_no_election() {
             .as_u64()
             .expect("a term")
     };
-    let (before, bytes) = (term(), 24 * MIB);
+    let before = term();
+    let bytes = 24 * MIB;
     lan.shape(2, 0);
     assert_efficient(&lan, "writing", link_time(2, bytes), REPLICAS * bytes, || {
         lan.write(0, "file", 1, bytes).wait()
@@ -127,10 +128,8 @@ fn writers_exceed_leader_link() {
         let longest = jobs.into_iter().map(Job::wait).max().expect("three jobs");
         longest.div_duration_f64(link_time(100, 3 * 32 * MIB))
     };
-    let (spread, through_leader) = (
-        link_times("spread", &[]),
-        link_times("leader", &["--data-through-leader", "true"]),
-    );
+    let spread = link_times("spread", &[]);
+    let through_leader = link_times("leader", &["--data-through-leader", "true"]);
     eprintln!(
         "measured: {spread:.2} of the time that one link needs, and {through_leader:.2} through the leader"
     );
@@ -143,7 +142,8 @@ fn writers_exceed_leader_link() {
 fn an_upload_does_not_return_to_its_node() {
     let sandbox = stage("links-upload");
     let cluster = Cluster::start(&sandbox);
-    let (lan, bytes) = (Lan::new(&cluster, 0), 4 * MIB);
+    let lan = Lan::new(&cluster, 0);
+    let bytes = 4 * MIB;
     for slot in cluster.slots() {
         let before = lan.sent_bytes();
         cluster
@@ -273,7 +273,8 @@ fn rest_transfers_outlast_the_request_timeout_while_they_make_progress() {
         .start();
     let lan = Lan::new(&cluster, 0);
     lan.shape(2, 0);
-    let (slot, content) = (cluster.followers()[0], Random::announced().bytes(3 * MIB));
+    let slot = cluster.followers()[0];
+    let content = Random::announced().bytes(3 * MIB);
     cluster
         .http(slot)
         .post("/upload/file", content.clone())
@@ -289,7 +290,8 @@ fn small_synced_files_are_sent_once_over_a_slow_link() {
     let cluster = Cluster::start(&sandbox);
     let lan = Lan::new(&cluster, 1);
     lan.shape(2, 0);
-    let (files, bytes) = (60, 30_000);
+    let files = 60;
+    let bytes = 30_000;
     // Their content is in the log, which the leader sends to both followers.
     assert_efficient(
         &lan,

@@ -15,7 +15,8 @@ use super::stage::stage;
 
 /// Opens a file and locks all of it.
 fn lock(mount: &Mount, process: u32, name: &str, access: i32, mode: LockMode) -> Result<Handle, FsError> {
-    let (fs, inode) = (&mount.files.fs, mount.stat(name)?.inode);
+    let fs = &mount.files.fs;
+    let inode = mount.stat(name)?.inode;
     let flags = OpenFlags {
         process,
         ..OpenFlags::from(access)
@@ -51,7 +52,8 @@ fn only_conflicts_end_locks() {
     ];
     let sandbox = stage("lock-conflicts");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, other) = (Mount::deferring(&cluster), Mount::deferring(&cluster));
+    let mount = Mount::deferring(&cluster);
+    let other = Mount::deferring(&cluster);
     for name in BTreeSet::from(locks.map(|(_, name, ..)| name)) {
         mount.write(name, "old").unwrap();
     }

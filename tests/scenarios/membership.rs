@@ -41,7 +41,8 @@ fn grow_and_shrink(layout: &str) {
     let content = |number: u64| Random::seeded(number).bytes(1 + (first + number * 7919) as usize % 300_000);
     let written = std::thread::scope(|scope| {
         let work = |worker: u64| {
-            let (mount, stop) = (&mount, &stop);
+            let mount = &mount;
+            let stop = &stop;
             move || {
                 mount.mkdir(worker).expect("mkdir");
                 let mut number = 0;
@@ -387,7 +388,8 @@ fn a_data_folder_of_another_cluster_is_refused() {
         other.data_directory(3).to_path_buf()
     };
     ours.kill(3);
-    let (own, aside) = (ours.data_directory(3).to_path_buf(), sandbox.path("aside"));
+    let own = ours.data_directory(3).to_path_buf();
+    let aside = sandbox.path("aside");
     fs::rename(&own, &aside).expect("put the own folder aside");
     fs::rename(&foreign, &own).expect("put the foreign folder there");
     ours.start_node(3);

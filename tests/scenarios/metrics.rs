@@ -79,7 +79,8 @@ fn metrics_count_mount_and_http_calls() {
     };
     let file = mount.stat("f2").expect("stat").inode;
     mount.at("", async |files, _| {
-        let (fs, root) = (&files.fs, files.fs.root());
+        let fs = &files.fs;
+        let root = files.fs.root();
         fs.make_node(root, b"pointer", pointer, 0, &[])
             .await
             .expect("symlink");
@@ -106,7 +107,8 @@ fn metrics_count_mount_and_http_calls() {
     let report = metrics(&cluster, leader);
     let after = cluster.operations();
     let counted = |origin: &str, kind: &str| {
-        let (now, then) = (operation(&after, origin, kind), operation(&before, origin, kind));
+        let now = operation(&after, origin, kind);
+        let then = operation(&before, origin, kind);
         [now[0] - then[0], now[1] - then[1], now[2] - then[2]]
     };
     // A new file counts as a link if its inode was created in advance. The test also makes one hard link.

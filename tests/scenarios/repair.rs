@@ -313,7 +313,8 @@ fn p7_internal_routes_need_secret_and_spare_live_chunks() {
     let digest = |bytes: &[u8]| quorumfs_proto::Sha256::of(bytes).to_string();
     let right = digest(&bytes);
     let known = ("authorization", "Bearer the cluster's own secret");
-    let (replicate, delete) = (format!("/replicate/{last}"), format!("/delete-content/{last}"));
+    let replicate = format!("/replicate/{last}");
+    let delete = format!("/delete-content/{last}");
     for path in [&replicate, &delete] {
         // The body of a rejected request is not read, so a long body would break the connection.
         cluster.http(2).post(path, "body").expect(&[401]);

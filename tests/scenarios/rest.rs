@@ -24,7 +24,8 @@ fn p5_every_node_serves_acknowledged_writes() {
     mount.write("back", "").expect("create");
     for round in 0..60usize {
         let text = format!("round {round}");
-        let (writer, reader) = (round % 3 + 1, (round + 1 + round / 3 % 2) % 3 + 1);
+        let writer = round % 3 + 1;
+        let reader = (round + 1 + round / 3 % 2) % 3 + 1;
         cluster
             .http(writer)
             .post("/upload/shared", text.clone())

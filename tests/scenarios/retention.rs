@@ -178,7 +178,8 @@ fn a_reservation_beyond_its_quota_costs_no_snapshot() {
 fn a_creation_gets_the_space_that_another_mount_has_just_freed() {
     let sandbox = stage("retention-creation");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (one, other) = (Mount::new(&cluster), Mount::new(&cluster));
+    let one = Mount::new(&cluster);
+    let other = Mount::new(&cluster);
     one.write("old", vec![7; 30 << 20]).expect("write");
     let is_full = (0..38).rev().step_by(2).any(|mib| {
         machine_of(&cluster, 1).fill_disk(Some(mib << 20));
@@ -194,7 +195,8 @@ fn a_creation_gets_the_space_that_another_mount_has_just_freed() {
 fn a_selected_snapshot_stays_if_it_becomes_protected_before_its_turn() {
     let sandbox = stage("retention-overtaken");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, machine) = (Mount::new(&cluster), machine_of(&cluster, 1));
+    let mount = Mount::new(&cluster);
+    let machine = machine_of(&cluster, 1);
     make_history(&mount, &[("a", 15), ("b", 3), ("c", 3), ("d", 3), ("e", 3)]);
     machine.fill_disk(Some(1200 << 20));
     machine.set_flush_time(Duration::from_millis(200));

@@ -59,7 +59,8 @@ const SECOND: u32 = 2;
 
 #[test]
 fn reading_a_tree_takes_few_round_trips() {
-    let (sandbox, mut report) = (stage("round-trips-read"), Report::default());
+    let sandbox = stage("round-trips-read");
+    let mut report = Report::default();
     let (cluster, writer) = start_with_tree(&sandbox);
     report.check("own files", measure(&writer, read_tree), READ_OF_OWN_FILES);
     writer.unmount();
@@ -89,7 +90,8 @@ fn reading_a_tree_takes_few_round_trips() {
 
 #[test]
 fn changing_a_tree_takes_few_round_trips() {
-    let (sandbox, mut report) = (stage("round-trips-change"), Report::default());
+    let sandbox = stage("round-trips-change");
+    let mut report = Report::default();
     let (cluster, writer) = start_with_tree(&sandbox);
     writer.unmount();
     change_tree(&cluster, &mut report);
@@ -153,7 +155,8 @@ fn change_tree(cluster: &Cluster, report: &mut Report) {
 
 #[test]
 fn tight_quota_adds_no_round_trips() {
-    let (sandbox, mut report) = (stage("round-trips-quota"), Report::default());
+    let sandbox = stage("round-trips-quota");
+    let mut report = Report::default();
     let (cluster, writer) = start_with_tree(&sandbox);
     let copy = |prefix: &'static str| {
         sleep(USE_EXPIRY);
@@ -188,7 +191,8 @@ fn tight_quota_adds_no_round_trips() {
 
 #[test]
 fn guesses_do_no_harm() {
-    let (sandbox, mut report) = (stage("round-trips-guesses"), Report::default());
+    let sandbox = stage("round-trips-guesses");
+    let mut report = Report::default();
     let (cluster, writer) = start_with_tree(&sandbox);
     writer.unmount();
     // The order matters: nobody has read the skipped directory during the first three.
@@ -203,7 +207,8 @@ fn guesses_do_no_harm() {
 fn write_beside_guesses(cluster: &Cluster, report: &mut Report) {
     let mut commands_after_reading = |what, directories: usize, mode| {
         sleep(USE_EXPIRY);
-        let (reader, writer) = (Remote::new(cluster), Remote::new(cluster));
+        let reader = Remote::new(cluster);
+        let writer = Remote::new(cluster);
         reader.run(async move |shell| read_directories(shell, 0..directories).await);
         let statistics = reader.run(async |shell| Ok(shell.0.fs.request_statistics()));
         assert!(
@@ -312,7 +317,8 @@ fn stat_on_slow_link(cluster: &Cluster, report: &mut Report) {
         let is_reading = Cell::new(true);
         let reading = async { read_tree(shell).await.map(|()| is_reading.set(false)) };
         let probing = async {
-            let (fs, mut slowest) = (&shell.0.fs, Duration::ZERO);
+            let fs = &shell.0.fs;
+            let mut slowest = Duration::ZERO;
             while is_reading.get() {
                 let began = Instant::now();
                 // Unlike a `stat`, this query is never answered from the cache, which the reader fills.
@@ -416,7 +422,8 @@ async fn fill(shell: Shell, prefix: &str, count: usize) -> Outcome {
 /// Starts `work`. Its cost includes the commit of what it has deferred.
 fn measure(mount: &Remote, work: impl AsyncFnOnce(Shell) -> Outcome + Send + 'static) -> Job<Cost> {
     mount.start(async move |shell| {
-        let (began, before) = (Instant::now(), shell.0.fs.request_statistics());
+        let began = Instant::now();
+        let before = shell.0.fs.request_statistics();
         work(shell).await?;
         shell.sync().await?;
         let after = shell.0.fs.request_statistics();

@@ -150,10 +150,8 @@ fn interrupted_completion_can_be_repeated() {
     let cluster = start_with_bucket(&sandbox);
     let other = cluster.s3(3);
     at_each_moment(|number, fault| {
-        let (key, data) = (
-            format!("/bucket/{number}/object"),
-            number.to_string().repeat(100_000),
-        );
+        let key = format!("/bucket/{number}/object");
+        let data = number.to_string().repeat(100_000);
         let id = ask(&other, "POST", &format!("{key}?uploads"), "").element("UploadId");
         let upload = format!("{key}?uploadId={id}");
         let etag = ask(&other, "PUT", &format!("{upload}&partNumber=1"), &data).etag();

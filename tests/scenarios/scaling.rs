@@ -32,7 +32,8 @@ fn assert_fast_writes(nodes: usize, mib_per_mount: usize) {
     let lan = Lan::new(&cluster, nodes.div_ceil(REPLICAS) + 1);
     lan.shape(MBIT, 0);
     let bytes = REPLICAS * lan.clients.len() * mib_per_mount * MIB;
-    let (began, before) = (Instant::now(), lan.sent_bytes());
+    let began = Instant::now();
+    let before = lan.sent_bytes();
     on_all_mounts(&lan, "file", |client, name| {
         lan.write(client, name, 1, mib_per_mount * MIB)
     });
@@ -98,7 +99,8 @@ fn assert_cheap_growth(nodes: usize, mounts: usize, stored_mib: usize, work_mib:
     };
     let alone = work("alone");
     cluster.wait_at_rest();
-    let (fetched_before, began) = (total(&cluster, "fetched_bytes"), Instant::now());
+    let fetched_before = total(&cluster, "fetched_bytes");
+    let began = Instant::now();
     cluster.start_node(nodes + 1);
     cluster.wait_ready();
     wait_for("data moves", REBALANCE_LIMIT, || {

@@ -52,7 +52,8 @@ fn needless_token_does_not_delay_metrics() {
     cluster.http(1).delete(&format!("/tokens/{id}")).expect(&[204]);
     cluster.kill(2);
     cluster.kill(3);
-    let (http, began) = (cluster.http(1).clone().without_token(), Instant::now());
+    let http = cluster.http(1).clone().without_token();
+    let began = Instant::now();
     http.get_with("/metrics", ("authorization", &format!("Bearer {revoked}")))
         .expect(&[200]);
     // A wait for the majority would take the request timeout of 10 simulated seconds.

@@ -253,7 +253,8 @@ fn p7_three_members_become_two_although_none_has_all_data() {
     let files = some_files(&cluster, "f");
     set_replicas(&cluster, 1, 2);
     wait_replicas(&cluster, 2);
-    let (leader, others) = (cluster.leader(), cluster.followers());
+    let leader = cluster.leader();
+    let others = cluster.followers();
     remove(&cluster, &json!({"slots": [others[0]]}), &[200, 202]);
     cluster.wait_members(&[leader], &[others[1]], LIMIT);
     wait_for("the removed node knows that it has left", LIMIT, || {
@@ -283,7 +284,8 @@ fn p7_a_removal_can_leave_one_data_node_and_a_witness() {
 fn p7_a_replacement_counts_as_soon_as_it_has_joined() {
     let sandbox = stage("voters-replacement");
     let cluster = Cluster::builder(&sandbox).nodes(4).founders(3).start();
-    let (leader, old) = (cluster.leader(), cluster.followers()[0]);
+    let leader = cluster.leader();
+    let old = cluster.followers()[0];
     cluster.start_node(4);
     wait_for("it has joined", LIMIT, || {
         cluster.membership(leader).is_ok_and(|members| members.len() == 4)
@@ -297,7 +299,8 @@ fn p7_a_replacement_counts_as_soon_as_it_has_joined() {
 fn p7_a_running_member_stays_while_it_has_the_second_replica() {
     let sandbox = stage("voters-second-replica");
     let cluster = Cluster::builder(&sandbox).start();
-    let (leader, others) = (cluster.leader(), cluster.followers());
+    let leader = cluster.leader();
+    let others = cluster.followers();
     cluster.kill(others[0]);
     some_files(&cluster, "f");
     let view = remove(&cluster, &json!({"slots": [others[1]]}), &[202]);

@@ -50,7 +50,8 @@ impl Browser {
     }
 
     fn with_option(sandbox: &Sandbox, option: &str) -> Option<Browser> {
-        let (chromium, chromedriver) = (tool("chromium")?, tool("chromedriver")?);
+        let chromium = tool("chromium")?;
+        let chromedriver = tool("chromedriver")?;
         let address = sandbox.address();
         let (_, port) = address.rsplit_once(':').expect("an address has a port");
         let mut command = Command::new(chromedriver);

@@ -392,7 +392,8 @@ impl<'a> Cluster<'a> {
 
     /// The leader and its followers at one moment.
     pub fn roles(&self) -> (usize, Vec<usize>) {
-        let (leader, running) = (self.leader(), self.running().into_iter());
+        let leader = self.leader();
+        let running = self.running().into_iter();
         (leader, running.filter(|slot| *slot != leader).collect())
     }
 
@@ -455,7 +456,8 @@ impl<'a> Cluster<'a> {
     }
 
     fn is_whole(&self, slot: usize, goal: Option<u64>) -> Result<(), String> {
-        let (status, recovery) = (self.status(slot)?, self.recovery_status(slot)?);
+        let status = self.status(slot)?;
+        let recovery = self.recovery_status(slot)?;
         let as_it_should = recovery.missing_chunks == 0 && recovery.surplus_chunks == 0;
         match status.applied_index >= goal && as_it_should {
             true => Ok(()),

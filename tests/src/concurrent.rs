@@ -12,9 +12,11 @@ use crate::random::Random;
 pub fn change_and_look(mounts: [&Path; 2]) {
     let mut random = Random::announced();
     for round in 0..200 {
-        let (here, there) = (mounts[round % 2], mounts[(round + 1) % 2]);
+        let here = mounts[round % 2];
+        let there = mounts[(round + 1) % 2];
         let name = format!("entry-{}", random.below(20));
-        let (own, other) = (here.join(&name), there.join(&name));
+        let own = here.join(&name);
+        let other = there.join(&name);
         // Fill the other mount's cache first, so that stale entries would be noticed.
         let before = other.symlink_metadata().ok();
         assert_eq!(
@@ -72,7 +74,8 @@ pub fn meanwhile(threads: usize, other: impl Fn(usize, usize) + Sync, calls: imp
     let stopped = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for thread in 0..threads {
-            let (stopped, other) = (&stopped, &other);
+            let stopped = &stopped;
+            let other = &other;
             scope.spawn(move || {
                 let mut round = 0;
                 while !stopped.load(Ordering::Relaxed) {

@@ -152,7 +152,8 @@ ssize_t pread(int fd, void *to, size_t bytes, off_t at) { return pread64(fd, to,
 
 /// Compiles the library that makes sectors unreadable; for `LD_PRELOAD`.
 pub fn bad_sectors_library(sandbox: &Sandbox) -> PathBuf {
-    let (source, library) = (sandbox.path("bad_sectors.c"), sandbox.path("bad_sectors.so"));
+    let source = sandbox.path("bad_sectors.c");
+    let library = sandbox.path("bad_sectors.so");
     std::fs::write(&source, BAD_SECTORS).expect("write the source");
     let status = Command::new("cc")
         .args(["-shared", "-fPIC", "-O1", "-o"])

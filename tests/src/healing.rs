@@ -51,7 +51,8 @@ pub fn upload(
 ) -> Vec<SeededFile> {
     let mut files = Vec::new();
     for (n, length) in lengths.enumerate() {
-        let (name, seed) = (format!("{folder}/file-{n}"), random.number());
+        let name = format!("{folder}/file-{n}");
+        let seed = random.number();
         let body = Content::new(seed, length);
         cluster
             .http(slot)

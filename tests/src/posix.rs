@@ -33,7 +33,8 @@ pub fn rename(from: &Path, to: &Path, flags: RenameFlags) -> io::Result<()> {
 
 /// lsetxattr(2).
 pub fn set_xattr(path: &Path, name: &str, value: &[u8], flags: libc::c_int) -> io::Result<()> {
-    let (path, name) = (c_string(path.as_os_str()), c_string(OsStr::new(name)));
+    let path = c_string(path.as_os_str());
+    let name = c_string(OsStr::new(name));
     // SAFETY: both strings end in NUL, and the value has the length that is passed.
     let result = unsafe {
         libc::lsetxattr(
@@ -49,7 +50,8 @@ pub fn set_xattr(path: &Path, name: &str, value: &[u8], flags: libc::c_int) -> i
 
 /// lgetxattr(2).
 pub fn get_xattr(path: &Path, name: &str) -> io::Result<Vec<u8>> {
-    let (path, name) = (c_string(path.as_os_str()), c_string(OsStr::new(name)));
+    let path = c_string(path.as_os_str());
+    let name = c_string(OsStr::new(name));
     let mut value = vec![0; 64 << 10];
     // SAFETY: both strings end in NUL, and the buffer has the length that is passed.
     let result = unsafe {
@@ -82,7 +84,8 @@ pub fn list_xattrs(path: &Path) -> io::Result<Vec<String>> {
 
 /// lremovexattr(2).
 pub fn remove_xattr(path: &Path, name: &str) -> io::Result<()> {
-    let (path, name) = (c_string(path.as_os_str()), c_string(OsStr::new(name)));
+    let path = c_string(path.as_os_str());
+    let name = c_string(OsStr::new(name));
     // SAFETY: both strings end in NUL.
     checked(unsafe { libc::lremovexattr(path.as_ptr(), name.as_ptr()) } as libc::ssize_t).map(drop)
 }
@@ -125,7 +128,8 @@ pub fn read_mapped(file: &File, length: usize) -> io::Result<Vec<u8>> {
         return Ok(Vec::new());
     }
     let copy = tempfile::tempfile()?;
-    let (anywhere, descriptor) = (std::ptr::null_mut(), file.as_raw_fd());
+    let anywhere = std::ptr::null_mut();
+    let descriptor = file.as_raw_fd();
     // SAFETY: a new mapping affects no existing memory.
     let mapping = unsafe { libc::mmap(anywhere, length, libc::PROT_READ, libc::MAP_SHARED, descriptor, 0) };
     if mapping == libc::MAP_FAILED {

@@ -35,7 +35,8 @@ impl Prober {
     /// Starts with the directory `place`, which must not exist.
     pub fn start(place: &Path) -> Prober {
         let over = Arc::new(AtomicBool::new(false));
-        let (stop, place) = (Arc::clone(&over), place.to_path_buf());
+        let stop = Arc::clone(&over);
+        let place = place.to_path_buf();
         let thread = std::thread::spawn(move || {
             let start = Stopwatch::start();
             let mut pauses = Pauses {
@@ -45,7 +46,8 @@ impl Prober {
             };
             while !stop.load(Ordering::Relaxed) {
                 for call in [std::fs::create_dir::<&Path>, std::fs::remove_dir::<&Path>] {
-                    let (at, call_time) = (start.elapsed(), Stopwatch::start());
+                    let at = start.elapsed();
+                    let call_time = Stopwatch::start();
                     if let Err(error) = call(&place) {
                         pauses
                             .errors

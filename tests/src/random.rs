@@ -75,7 +75,8 @@ impl Content {
     /// Asserts that `other` yields exactly these bytes, and reports the offset of a difference.
     #[track_caller]
     pub fn assert_equals(mut self, mut other: impl Read, what: &str) {
-        let (mut expected, mut found) = (vec![0; 1 << 20], vec![0; 1 << 20]);
+        let mut expected = vec![0; 1 << 20];
+        let mut found = vec![0; 1 << 20];
         let mut offset = 0u64;
         loop {
             let length = read_full(&mut self, &mut expected).expect("made in memory");

@@ -283,7 +283,8 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
-        let (failed, logs) = (std::thread::panicking(), self.logs());
+        let failed = std::thread::panicking();
+        let logs = self.logs();
         let mut is_left = false;
         match &mut self.place {
             Place::Real { over, guard, .. } => {
@@ -313,7 +314,8 @@ impl Drop for Sandbox {
 
 /// Kills the test's processes when `limit` has passed.
 fn watch(name: &str, folder: &Path, limit: Duration, over: Arc<AtomicBool>) {
-    let (name, folder) = (name.to_string(), folder.to_path_buf());
+    let name = name.to_string();
+    let folder = folder.to_path_buf();
     std::thread::spawn(move || {
         let start = Instant::now();
         while !over.load(Ordering::Relaxed) {

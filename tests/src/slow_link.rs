@@ -29,7 +29,8 @@ struct Uplink {
 impl SlowLink {
     /// Starts a relay to the node at `target`. Replies are not limited.
     pub fn start(sandbox: &Sandbox, target: &str, bits_per_second: u64) -> SlowLink {
-        let (address, target) = (sandbox.address(), target.to_string());
+        let address = sandbox.address();
+        let target = target.to_string();
         let listener = TcpListener::bind(&address).expect("listen on a port of the sandbox");
         let uplink = Arc::new(Uplink {
             bits_per_second: AtomicU64::new(bits_per_second),
@@ -83,7 +84,8 @@ fn relay(client: TcpStream, target: &str, uplink: Arc<Uplink>) -> io::Result<()>
     let node = TcpStream::connect(target)?;
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
-    let (from_client, to_node) = (client.try_clone()?, node.try_clone()?);
+    let from_client = client.try_clone()?;
+    let to_node = node.try_clone()?;
     std::thread::spawn(move || forward(from_client, to_node, |bytes| uplink.transmit(bytes)));
     std::thread::spawn(move || forward(node, client, |_| ()));
     Ok(())

@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn it_goes_like_a_clock_while_the_machine_runs() {
-        let (began, stopwatch) = (Instant::now(), Stopwatch::start());
+        let began = Instant::now();
+        let stopwatch = Stopwatch::start();
         while stopwatch.elapsed() < Duration::from_millis(300) {
             assert!(began.elapsed() < Duration::from_secs(60), "it stands still");
             std::thread::sleep(TICK);

@@ -93,7 +93,9 @@ fn chosen_crates(size: TreeSize) -> Option<Vec<PathBuf>> {
         .map(|package| (package.path(), measure(&package.path())))
         .collect();
     crates.sort_by_key(|(path, (_, bytes))| (*bytes, path.clone()));
-    let (mut files, mut bytes, mut chosen) = (0, 0, Vec::new());
+    let mut files = 0;
+    let mut bytes = 0;
+    let mut chosen = Vec::new();
     while files < size.files || bytes < size.bytes {
         let missing = size.bytes.saturating_sub(bytes).max(1 << 20);
         let fitting = crates.iter().rposition(|(_, (_, b))| *b <= missing).unwrap_or(0);
@@ -332,7 +334,8 @@ mod tests {
     fn a_copy_is_equal_and_each_change_to_it_is_found() {
         let sandbox = Sandbox::light("tree");
         let mut random = Random::announced();
-        let (original, copy) = (sandbox.path("original"), sandbox.path("copy"));
+        let original = sandbox.path("original");
+        let copy = sandbox.path("copy");
         make(
             &original,
             TreeSize {

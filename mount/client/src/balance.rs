@@ -104,7 +104,8 @@ mod tests {
             Arc::new(table),
             (1..=5).map(|slot| NodeId { slot, incarnation: 1 }).collect(),
         );
-        let (mut balance, mut held) = (Balance::default(), [0_u32; 5]);
+        let mut balance = Balance::default();
+        let mut held = [0_u32; 5];
         let mut chunk = ChunkId {
             session: SessionId(9),
             counter: 1,

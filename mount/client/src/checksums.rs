@@ -72,7 +72,8 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_chunks_are_hashed_together() {
-        let (session, checksums) = (SessionChunks::new(SessionId(9)), Checksums::default());
+        let session = SessionChunks::new(SessionId(9));
+        let checksums = Checksums::default();
         let create = |byte| {
             let chunk = FreshChunk::new(&session, vec![byte; BULK_BYTES_MIN].into(), None, None);
             checksums.expect(&chunk);

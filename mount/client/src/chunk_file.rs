@@ -190,7 +190,8 @@ impl ChunkFile {
 
     /// Returns the position in the file and the size of the blocks that contain a range.
     fn blocks(&self, ChunkPart { offset, length, .. }: ChunkPart) -> io::Result<(u64, usize)> {
-        let (from, end) = (offset - offset % BLOCK_BYTES, offset.saturating_add(length));
+        let from = offset - offset % BLOCK_BYTES;
+        let end = offset.saturating_add(length);
         if end > self.length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -272,7 +273,8 @@ mod tests {
     #[tokio::test]
     async fn exactly_the_range_is_read_and_the_place_remembered() {
         let folder = tempfile::tempdir().unwrap();
-        let (files, content) = (ChunkFiles::new(), payload(10_000));
+        let files = ChunkFiles::new();
+        let content = payload(10_000);
         assert_eq!(files.read(part(0, 1)).await, None);
         let answer = placed(folder.path(), "segment-1", &content);
         assert_eq!(

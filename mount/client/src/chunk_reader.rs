@@ -174,7 +174,8 @@ impl ChunkReader {
         {
             return Ok(bytes);
         }
-        let (began, transfer) = (Instant::now(), self.cluster.downloads.begin(part.length as usize));
+        let began = Instant::now();
+        let transfer = self.cluster.downloads.begin(part.length as usize);
         let ticket = self.cluster.ticket(part);
         let mut backoff = Backoff::new();
         let mut has_left_slow_node = false;
@@ -444,7 +445,9 @@ impl ChunkReader {
         batch: &mut [Wanted],
         accepts_places: bool,
     ) -> usize {
-        let (mut rest, mut located, mut blocks) = (missing(batch), 0, Vec::new());
+        let mut rest = missing(batch);
+        let mut located = 0;
+        let mut blocks = Vec::new();
         while !rest.is_empty() {
             let request = self.request_for(&rest, accepts_places);
             let tickets = Vec::from_iter(request.parts.iter().map(|part| part.ticket));
@@ -521,13 +524,15 @@ struct NodeReader {
 impl NodeReader {
     fn new(address: &str, cluster: &Cluster) -> Arc<NodeReader> {
         let connector = cluster.connector();
-        let (at, connect) = (address.to_string(), connector.clone());
+        let at = address.to_string();
+        let connect = connector.clone();
         let arrivals = cluster.read_progress.part();
         // A read soon gives up on a slow node. The next one continues its handshake, which might otherwise
         // never end.
         let unfinished = Arc::new(Mutex::new(None::<(_, Instant)>));
         let calls = NodeCalls::new(LIMITS, arrivals.clone(), move |requests| {
-            let (now, unfinished) = (Instant::now(), unfinished.clone());
+            let now = Instant::now();
+            let unfinished = unfinished.clone();
             let earlier = unfinished.lock().take().filter(|(_, expiry)| now < *expiry);
             let connection = match earlier {
                 Some(earlier) => Ok(earlier),
@@ -595,7 +600,8 @@ impl NodeReader {
 
     /// Sends `request`, updates the node's health, and converts an error status.
     async fn ask(&self, request: GetChunkRequest) -> Result<GetChunkResponse, ReadError> {
-        let (sent_at, parts) = (Instant::now(), request.parts.len());
+        let sent_at = Instant::now();
+        let parts = request.parts.len();
         self.health.lock().in_flight += 1;
         let in_flight = scopeguard::guard(&self.health, |health| health.lock().in_flight -= 1);
         let transfer = self.meter.begin(request.bytes() as usize);
@@ -651,7 +657,8 @@ impl NodeReader {
         // The node serves concurrent requests in any order, and a response may take longer than the limit on
         // a slow link. So also wait for the response to a request sent after this point, which cannot be
         // queued ahead of this one.
-        let (latest, since) = (self.asked.load(Ordering::Relaxed), Instant::now());
+        let latest = self.asked.load(Ordering::Relaxed);
+        let since = Instant::now();
         check_every(interval, || {
             is_passed(latest) && since.elapsed() >= ATTEMPT_TIME_MAX
         })
@@ -772,7 +779,8 @@ mod tests {
             corrupt,
             unreachable: None,
         };
-        let (soon, late) = (Duration::ZERO, Duration::from_millis(RETRY_MS_MAX));
+        let soon = Duration::ZERO;
+        let late = Duration::from_millis(RETRY_MS_MAX);
         assert_eq!(round(3, 3, 0).error(soon), Some(FsError::Stale));
         assert_eq!(round(3, 2, 0).error(soon), Some(FsError::Stale));
         assert_eq!(round(3, 1, 0).error(soon), None);

@@ -400,7 +400,9 @@ mod tests {
     async fn only_the_permitted_bytes_of_a_block_are_kept() {
         let folder = tempfile::tempdir().unwrap();
         let cache = Arc::new(DiskCache::open(folder.path(), 1 << 30).unwrap());
-        let (blocks, offset, length) = (range(0, 8192), 100, 5000);
+        let blocks = range(0, 8192);
+        let offset = 100;
+        let length = 5000;
         let ticket = Ticket {
             offset,
             length,

@@ -38,7 +38,8 @@ pub async fn redeem(invitation: &Invitation, key: Key) -> anyhow::Result<RedeemR
     quorumfs_runtime::this_machine::identify();
     let retry = Retry::every(ROUND_PAUSE).within(PATIENCE);
     loop {
-        let (mut problems, mut may_change) = (Vec::new(), false);
+        let mut problems = Vec::new();
+        let mut may_change = false;
         for address in &invitation.addresses {
             let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, redeem_at(address, invitation, key.clone()));
             let status = match attempt.await {
@@ -97,7 +98,8 @@ fn client(address: &str, server: Server) -> Result<EnrollmentClient<Channel>, St
     let connect = move |uri: Uri| {
         let server = server.clone();
         async move {
-            let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443));
+            let host = uri.host().unwrap_or_default();
+            let port = uri.port_u16().unwrap_or(443);
             let stream = quorumfs_flow::connect_within(host, port, CONNECT_TIMEOUT).await?;
             std::io::Result::Ok(TokioIo::new(match server {
                 Server::Unverified => unverified::connect(host, stream).await?,

@@ -190,7 +190,8 @@ impl Lease {
     /// for it.
     pub(crate) fn describe(&self, request: &mut CallRequest) {
         let in_ms = |left: Duration| u32::try_from(left.as_millis() + 1).unwrap_or(u32::MAX);
-        let (state, now) = (self.state.lock(), boot_time());
+        let state = self.state.lock();
+        let now = boot_time();
         request.session = state.session;
         request.lease_term = state.lease.term(now);
         request.leases_lapse_in_ms = in_ms(state.lease.expires_in(now));

@@ -168,7 +168,8 @@ impl Mutator {
                 .iter()
                 .filter_map(|chunk| epoch.chunks.claim(chunk.id)),
         );
-        let (request, chunk_low_water) = (lane.request(), epoch.chunks.low_water());
+        let request = lane.request();
+        let chunk_low_water = epoch.chunks.low_water();
         let encode = |command| {
             codec::encode(&ClientRequest::Mutate(Mutation {
                 request,

@@ -26,7 +26,8 @@ pub(crate) fn recall(path: &Path, nodes: &mut NodeAddresses) {
 
 /// Records the present members, and looks up their names while the name server works.
 pub(crate) fn update(nodes: &NodeAddresses) {
-    let (file, members) = (RESOLVER.file(), nodes.member_addresses());
+    let file = RESOLVER.file();
+    let members = nodes.member_addresses();
     for address in &members {
         RESOLVER.prefetch(address.rsplit_once(':').map_or(address, |(host, _)| host));
     }

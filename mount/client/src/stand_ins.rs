@@ -101,7 +101,8 @@ impl StandIns {
             as_stand_in: true,
             ..chunk.request()
         };
-        let (transfer, began) = (node.meter.begin(chunk.payload().len()), Instant::now());
+        let transfer = node.meter.begin(chunk.payload().len());
+        let began = Instant::now();
         let lag = async {
             // While all links are saturated, one chain can look much slower than another for a moment. Giving
             // up a put that early would send its chunk twice, and through the leader.
@@ -143,7 +144,8 @@ impl StandIns {
             .latest_put
             .lock()
             .map_or(began, |(start, took)| began.max(start + took));
-        let (waited, nodes) = (waits_since.elapsed(), self.nodes.lock());
+        let waited = waits_since.elapsed();
+        let nodes = self.nodes.lock();
         nodes
             .values()
             .filter_map(|other| *other.latest_put.lock())
@@ -151,7 +153,8 @@ impl StandIns {
     }
 
     fn connect(&self, address: &str) -> Arc<StandIn> {
-        let (at, connector) = (address.to_string(), self.cluster.connector().clone());
+        let at = address.to_string();
+        let connector = self.cluster.connector().clone();
         let calls = NodeCalls::new(LIMITS, Activity::default(), move |requests| {
             let client = connector.client(&at, Purpose::Bulk);
             let request = connector.with_token(chunk_stream::request(requests));

@@ -223,7 +223,8 @@ mod tests {
             token: token.into(),
         });
         std::fs::write(&file, own.encode()).unwrap();
-        let (read, next) = (TokenFile::read(file.path()).unwrap(), new_authority().unwrap().0);
+        let read = TokenFile::read(file.path()).unwrap();
+        let next = new_authority().unwrap().0;
         read.save_authority(&next).unwrap();
         assert_eq!(read.reread().unwrap().authority.unwrap(), next);
         std::fs::write(&file, other.encode()).unwrap();

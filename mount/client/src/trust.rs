@@ -89,7 +89,8 @@ impl Trust {
         let mut has_warned = false;
         loop {
             self.has_work.notified().await;
-            let (own, before) = (self.clone(), self.saved.lock().clone());
+            let own = self.clone();
+            let before = self.saved.lock().clone();
             if let Ok(Err(error)) = quorumfs_runtime::blocking(move || own.save_or_reload()).await
                 && !std::mem::replace(&mut has_warned, true)
             {

@@ -160,7 +160,8 @@ impl<C: Cluster> Committer<C> {
         if !open_inode.request_background(scope) {
             return;
         }
-        let (committer, open_inode) = (Arc::clone(self), Arc::clone(open_inode));
+        let committer = Arc::clone(self);
+        let open_inode = Arc::clone(open_inode);
         let committing = async move {
             // Acquired before the commit is announced, so that the write-back queue never waits for a permit.
             let _permit = committer.background.acquire().await;

@@ -554,7 +554,8 @@ impl<C: Cluster> FileLocks<C> {
     /// Cancels a request whose caller has gone and that may be queued or granted. Retries until the cluster
     /// is reachable.
     fn withdraw(self: &Arc<Self>, file: &Arc<LockedFile>, lock: Lock) {
-        let (locks, file) = (Arc::clone(self), Arc::clone(file));
+        let locks = Arc::clone(self);
+        let file = Arc::clone(file);
         quorumfs_runtime::spawn(async move {
             let retry = Retry::every(REPORT_RETRY_PAUSE);
             while locks.try_withdraw(&file, lock).await.is_err()
@@ -627,7 +628,8 @@ impl<C: Cluster> FileLocks<C> {
     /// mount's.
     fn report_locks_later(self: &Arc<Self>, file: &Arc<LockedFile>, state: &mut LockState) {
         state.manager = LockManager::Unknown;
-        let (locks, file) = (Arc::clone(self), Arc::clone(file));
+        let locks = Arc::clone(self);
+        let file = Arc::clone(file);
         quorumfs_runtime::spawn(async move {
             let retry = Retry::every(REPORT_RETRY_PAUSE);
             while locks.certain_state(&file).await.is_err() && retry.again().await {}

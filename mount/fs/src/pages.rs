@@ -145,7 +145,8 @@ impl<C: Cluster> KernelPages<C> {
                 return;
             }
         }
-        let (page_cache, open_inode) = (Arc::clone(page_cache), Arc::clone(open_inode));
+        let page_cache = Arc::clone(page_cache);
+        let open_inode = Arc::clone(open_inode);
         quorumfs_runtime::spawn(async move {
             tokio::time::sleep(UNLEASED_PAGES_TIME).await;
             let _ = quorumfs_runtime::blocking(move || expire::<C>(&open_inode, &*page_cache)).await;

@@ -382,7 +382,8 @@ impl<C: Cluster> Prefetcher<C> {
             bytes_max: state.round_bytes / if yields { YIELD_DIVISOR } else { 1 },
             ..Round::default()
         };
-        let (mount, leased) = (&*self.mount, &*self.mount.leases.lock());
+        let mount = &*self.mount;
+        let leased = &*self.mount.leases.lock();
         while round.bytes < round.bytes_max
             && let Some((directory, after)) = state.pages.pop()
         {
@@ -486,7 +487,8 @@ impl<C: Cluster> Prefetcher<C> {
     /// Sends `guesses`, and caches the replies like those to ordinary queries. Returns their approximate
     /// size.
     async fn ask(&self, guesses: &[Guess]) -> u64 {
-        let (leases, mut entries) = (&self.mount.leases, 0);
+        let leases = &self.mount.leases;
+        let mut entries = 0;
         let undecided = leases.undecided();
         let Covered { value, as_of, lease } = self
             .mount

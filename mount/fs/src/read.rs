@@ -139,7 +139,8 @@ impl<C: Cluster> Reads<C> {
             let newest = self.metadata.attributes(file.open_inode.inode).await?;
             file.open_inode.update_attributes(&newest);
         }
-        let (mut retries, mut growth_retries) = (Retries::default(), 0);
+        let mut retries = Retries::default();
+        let mut growth_retries = 0;
         loop {
             let view = self.view(&file.open_inode, range.clone()).await?;
             let end = view.range.end;
@@ -265,7 +266,8 @@ impl<C: Cluster> Reads<C> {
 
     /// Like [`Self::view`], but queries the extents that are not cached.
     async fn look_up_view(&self, open_inode: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
-        let (mut outdated, mut last_version) = (0, None);
+        let mut outdated = 0;
+        let mut last_version = None;
         loop {
             if open_inode.has_held_append() {
                 // The offset of an append is known after its commit. A failure is recorded for the handles.
@@ -430,7 +432,8 @@ impl<C: Cluster> Reads<C> {
         if let Some(bytes) = self.mount.chunks.cached_cell(open_inode.inode, &wanted) {
             return Ok(vec![(start, bytes)]);
         }
-        let (mut pattern, mut scattered) = (Pattern::ISOLATED, None);
+        let mut pattern = Pattern::ISOLATED;
+        let mut scattered = None;
         if let Method::For(observed) = method {
             pattern = observed;
             let fits_query =
@@ -462,7 +465,8 @@ impl<C: Cluster> Reads<C> {
                 Err(error) => return Err(error),
             }
         }
-        let (mut pieces, mut fetches) = (Vec::new(), Vec::new());
+        let mut pieces = Vec::new();
+        let mut fetches = Vec::new();
         for (extent, used_end) in &view.extents {
             let Some(part) = extent.within(range.clone()) else {
                 continue;
@@ -559,10 +563,13 @@ impl<C: Cluster> Reads<C> {
         if range.is_empty() {
             return;
         }
-        let (reads, open_inode) = (Arc::clone(self), Arc::clone(open_inode));
+        let reads = Arc::clone(self);
+        let open_inode = Arc::clone(open_inode);
         // One task starts all fetches, because a hard disk must get the requests in order.
         quorumfs_runtime::spawn(async move {
-            let (reads, open_inode, range) = (&reads, &open_inode, &range);
+            let reads = &reads;
+            let open_inode = &open_inode;
+            let range = &range;
             let with_extents = |cell| async move {
                 // With very many extents, readahead does not pay.
                 let extents = reads.cell_extents(open_inode, &cell).await.ok()??;

@@ -364,7 +364,8 @@ mod tests {
 
     #[test]
     fn the_window_is_larger_only_while_a_long_reader_waits() {
-        let (mut readahead, mut at) = (Readahead::default(), 0);
+        let mut readahead = Readahead::default();
+        let mut at = 0;
         let mut chunks_ahead_max = |chunks: u64, waits: bool| {
             let read = |_| {
                 let seen = readahead.alone(at, CHUNK, ReadaheadLimits::default());
@@ -419,7 +420,8 @@ mod tests {
 
     #[test]
     fn interleaved_readers_keep_their_runs() {
-        let (mut readahead, length) = (Readahead::default(), 128 << 10);
+        let mut readahead = Readahead::default();
+        let length = 128 << 10;
         for step in 0..100 {
             for start in [1000 * CHUNK, 2000 * CHUNK] {
                 let seen = readahead.alone(start + step * length, length, ReadaheadLimits::default());

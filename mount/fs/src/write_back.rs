@@ -269,7 +269,9 @@ impl<C: Cluster> WriteBack<C> {
             Some(limit) if has_time_limit() => limit,
             _ => return work.await,
         };
-        let (awaited, mut work, mut wait) = (awaited(), Box::pin(work), limit);
+        let awaited = awaited();
+        let mut work = Box::pin(work);
+        let mut wait = limit;
         while !wait.is_zero() {
             if let Ok(done) = Box::pin(tokio::time::timeout(wait, &mut work)).await {
                 return done;
@@ -439,7 +441,8 @@ impl<C: Cluster> WriteBack<C> {
     /// Sends as many of `entries` as fit into one command, and returns their count. The caller holds the
     /// commit lock of the first.
     async fn commit_together(&self, entries: &[Entry<OpenInode<C>>], decided: u64) -> Result<usize, FsError> {
-        let (mut changes, mut locks) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut locks = Vec::new();
         let mut content: Vec<(&OpenInode<C>, Vec<Arc<Pack>>)> = Vec::new();
         let (mut count, mut chunks, mut inline_bytes) = (0, 0, 0);
         for entry in entries {
@@ -636,7 +639,9 @@ impl<C: Cluster> WriteBack<C> {
             }
             queue.last()
         };
-        let (write_back, operation, began) = (Arc::clone(self), operation.clone(), Arc::clone(began));
+        let write_back = Arc::clone(self);
+        let operation = operation.clone();
+        let began = Arc::clone(began);
         let then = then.to_vec();
         let committed =
             spawn_commit(async move { write_back.commit_with_piggyback(operation, &then, &began).await });

@@ -131,7 +131,8 @@ impl ActivityRecorder {
         if !self.is_on.load(Ordering::Relaxed) {
             return None;
         }
-        let (process, inode) = (self.process_of(request), self.names.plain(inode));
+        let process = self.process_of(request);
+        let inode = self.names.plain(inode);
         let program = process.and_then(|process| {
             // This is read for every call, because a process changes its name when it executes a program.
             let name = std::fs::read(format!("/proc/{process}/comm")).ok()?;
@@ -293,7 +294,8 @@ mod tests {
 
     #[test]
     fn recording_needs_a_watcher() {
-        let (recorder, began) = (recorder(), Instant::now());
+        let recorder = recorder();
+        let began = Instant::now();
         let call = |at| recorder.record(source("cp", 1, 1), INodeNo(1), at).is_some();
         assert!(!call(began));
         assert_eq!(read(&recorder, began, 0), Activity::default());
@@ -304,7 +306,8 @@ mod tests {
 
     #[test]
     fn hanging_call_shows_in_every_period() {
-        let (recorder, began) = (recorder(), Instant::now());
+        let recorder = recorder();
+        let began = Instant::now();
         read(&recorder, began, 10);
         let call = recorder.record(source("cp", 1, 1), INodeNo(1), began).unwrap();
         call.requests().fetch_add(2, Ordering::Relaxed);
@@ -326,7 +329,8 @@ mod tests {
 
     #[test]
     fn summary_names_trees_and_files() {
-        let (recorder, began) = (recorder(), Instant::now());
+        let recorder = recorder();
+        let began = Instant::now();
         for (parent, name, inode) in [(1, "src", 2), (2, "a", 3), (2, "b", 4), (4, "log", 5)] {
             recorder
                 .names
@@ -361,7 +365,8 @@ mod tests {
 
     #[test]
     fn table_and_report_are_bounded() {
-        let (recorder, began) = (recorder(), Instant::now());
+        let recorder = recorder();
+        let began = Instant::now();
         read(&recorder, began, 0);
         for number in 2..10_000 {
             // The directories form long chains of names that JSON must escape.

@@ -222,7 +222,8 @@ impl<C: Cluster> FuseAdapter<C> {
     /// Lets the filesystem invalidate the kernel's caches and find out which unlinked inodes are still in
     /// use.
     pub(super) fn attach_kernel(&self, notifications: Notifications) {
-        let (filesystem, view) = (&self.filesystem, self.view.clone());
+        let filesystem = &self.filesystem;
+        let view = self.view.clone();
         let kernel = Arc::new(notifications);
         filesystem.leases().share_leases_with(Box::new(KernelHolder {
             filesystem: Arc::downgrade(filesystem),
@@ -288,14 +289,13 @@ impl<C: Cluster> FuseAdapter<C> {
             verb,
             Verb::Lookup | Verb::GetAttributes | Verb::GetXattr | Verb::ReadLink | Verb::Open
         );
-        let (thread, step) = (
-            request.pid(),
-            resolves_path.then(|| self.filesystem.begin_path_step()),
-        );
+        let thread = request.pid();
+        let step = resolves_path.then(|| self.filesystem.begin_path_step());
         let watched = self.activity.begin(verb, request, inode, began);
         let waiting_since = self.filesystem.begin_request(thread, began);
         let running = work(Arc::clone(&self.filesystem));
-        let (filesystem, callers) = (Arc::clone(&self.filesystem), Arc::clone(&self.callers));
+        let filesystem = Arc::clone(&self.filesystem);
+        let callers = Arc::clone(&self.callers);
         let statistics = Arc::clone(&self.statistics);
         let caller = Caller {
             request: request.request_id().0,

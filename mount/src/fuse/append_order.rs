@@ -74,7 +74,9 @@ impl AppendPart {
         &mut self,
         reported_size: impl Fn() -> Option<u64>,
     ) -> Result<(), FsError> {
-        let (order, offset, mut has_waited) = (Arc::clone(&self.order), self.place.0, false);
+        let order = Arc::clone(&self.order);
+        let offset = self.place.0;
+        let mut has_waited = false;
         loop {
             let finished = order.finished.notified();
             let follows = has_waited || reported_size().is_none_or(|size| offset <= size);
@@ -128,9 +130,11 @@ mod tests {
 
     #[tokio::test]
     async fn early_part_waits_for_its_predecessor() {
-        let (order, size) = (Arc::<AppendOrder>::default(), Mutex::new(10));
+        let order = Arc::<AppendOrder>::default();
+        let size = Mutex::new(10);
         let reported = || Some(*size.lock());
-        let (mut second, mut third) = (order.arrive(KEY, 20, 4), order.arrive(KEY, 30, 6));
+        let mut second = order.arrive(KEY, 20, 4);
+        let mut third = order.arrive(KEY, 30, 6);
         {
             let mut waiting = Box::pin(second.wait_for_turn(reported));
             assert!(futures::poll!(&mut waiting).is_pending());

@@ -107,7 +107,8 @@ impl Dentries {
     /// Records a rename by this mount, after which the kernel moves its cached names without a lookup.
     pub fn rename(&self, from: Dentry<'_>, to: Dentry<'_>, flags: RenameFlags) {
         let mut tables = self.tables.lock();
-        let (moved, replaced) = (tables.remove(from), tables.remove(to));
+        let moved = tables.remove(from);
+        let replaced = tables.remove(to);
         if let Some(inode) = moved {
             tables.insert(to, inode);
         }

@@ -105,7 +105,8 @@ impl KernelCaches {
         let attributes = quorumfs_runtime::blocking(move || {
             // Wait until the replies that predate the recall have been sent.
             drop(caches.replying.write());
-            let (mut names, mut released) = (Vec::new(), Vec::new());
+            let mut names = Vec::new();
+            let mut released = Vec::new();
             // Moving or removing a directory also changes its inode, so such a directory is among the
             // recalled inodes.
             let changed = recalled
@@ -215,7 +216,8 @@ impl KernelCaches {
             self.hasher.hash_one(parent.0),
             self.hasher.hash_one((parent.0, name)),
         ];
-        let (mut names, now) = (self.names.lock(), Instant::now());
+        let mut names = self.names.lock();
+        let now = Instant::now();
         hashes.into_iter().for_each(|hash| names.insert(hash, now));
     }
 

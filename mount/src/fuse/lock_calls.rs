@@ -84,7 +84,8 @@ impl<C: Cluster> FuseAdapter<C> {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let (thread, owners) = (request.pid(), Arc::clone(&self.lock_owners));
+        let thread = request.pid();
+        let owners = Arc::clone(&self.lock_owners);
         let place = self.place_of(inode);
         self.serve(
             (Verb::SetLock, request, inode, reply),
@@ -100,8 +101,10 @@ impl<C: Cluster> FuseAdapter<C> {
     }
 
     pub(super) fn get_lock(&self, request: &Request, inode: INodeNo, lock: LockArguments, reply: ReplyLock) {
-        let (thread, owners) = (request.pid(), Arc::clone(&self.lock_owners));
-        let (session, asked) = (self.filesystem.cluster().session(), lock.range);
+        let thread = request.pid();
+        let owners = Arc::clone(&self.lock_owners);
+        let session = self.filesystem.cluster().session();
+        let asked = lock.range;
         let name = self.place_of(inode).map(|(_, name)| name);
         self.serve(
             (Verb::GetLock, request, inode, reply),

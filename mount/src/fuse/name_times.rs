@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn directory_is_tracked_until_last_expiry() {
-        let (mut times, start) = (NameTimes::default(), Instant::now());
+        let mut times = NameTimes::default();
+        let start = Instant::now();
         let expired = start + times.keep(BUSY, LEASE, start) + LATE;
         assert!(times.keeps_any(BUSY, expired));
         assert!(!times.keeps_any(BUSY, expired + GRACE));
@@ -121,7 +122,8 @@ mod tests {
 
     #[test]
     fn names_expire_soon_where_others_change_them() {
-        let (mut times, start) = (NameTimes::default(), Instant::now());
+        let mut times = NameTimes::default();
+        let start = Instant::now();
         assert_eq!(times.keep(BUSY, LEASE, start), CALM);
         assert_eq!(
             times.keep(OTHER, CONTENDED, start),
@@ -143,7 +145,8 @@ mod tests {
 
     #[test]
     fn directories_of_which_nothing_is_kept_are_dropped() {
-        let (mut times, start) = (NameTimes::default(), Instant::now());
+        let mut times = NameTimes::default();
+        let start = Instant::now();
         for number in 0..100 * DIRECTORIES_MIN as u32 {
             times.keep(INodeNo(number.into()), LEASE, start + number * CALM / 100);
             assert!(

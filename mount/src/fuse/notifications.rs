@@ -89,7 +89,8 @@ impl Notifications {
     }
 
     fn drop_pages(&self, inode: InodeNumber, from: u64, length: i64) {
-        let (number, from) = (self.inodes.to_kernel(inode), from.try_into().unwrap_or(i64::MAX));
+        let number = self.inodes.to_kernel(inode);
+        let from = from.try_into().unwrap_or(i64::MAX);
         if let Err(error) = self.notifier.inval_inode(number, from, length) {
             tracing::warn!(%inode, %error, "the kernel refused to invalidate cached pages");
         }

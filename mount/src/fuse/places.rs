@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn a_directory_keeps_its_number_until_another_mount_moves_it() {
-        let (places, directory) = (Places::new(Default::default()), INodeNo(7));
+        let places = Places::new(Default::default());
+        let directory = INodeNo(7);
         assert_eq!(places.number(directory, OLD), directory);
         assert_eq!(places.number(directory, OLD), directory);
         let second = places.number(directory, NEW);
@@ -240,7 +241,8 @@ mod tests {
 
     #[test]
     fn a_directory_that_this_mount_moves_keeps_its_number() {
-        let (places, directory) = (Places::new(Default::default()), INodeNo(7));
+        let places = Places::new(Default::default());
+        let directory = INodeNo(7);
         assert_eq!(places.number(directory, OLD), directory);
         places.moved(directory, INodeNo(11));
         assert_eq!(places.number(directory, NEW), directory);
@@ -253,7 +255,8 @@ mod tests {
 
     #[test]
     fn all_numbers_of_a_directory_are_remembered() {
-        let (places, directory) = (Places::new(Default::default()), INodeNo(7));
+        let places = Places::new(Default::default());
+        let directory = INodeNo(7);
         assert_eq!(places.numbers(directory), [directory]);
         let mut given = vec![places.number(directory, OLD)];
         for place in [NEW, OLD, NEW] {
@@ -277,7 +280,8 @@ mod tests {
 
     #[test]
     fn tags_are_used_in_turn() {
-        let (places, directory) = (Places::new(Default::default()), INodeNo(7));
+        let places = Places::new(Default::default());
+        let directory = INodeNo(7);
         let mut last = places.number(directory, OLD);
         for round in 0..2 * usize::from(u16::MAX) {
             let next = places.number(directory, [NEW, OLD][round % 2].clone());

@@ -29,7 +29,8 @@ impl<C: Cluster> FuseAdapter<C> {
         inode: INodeNo,
         respond: fn(&View, Reply, &Attributes, Duration),
     ) {
-        let (is_root, thread) = (inode == INodeNo::ROOT, request.pid());
+        let is_root = inode == INodeNo::ROOT;
+        let thread = request.pid();
         let call = (Verb::GetAttributes, request, inode, reply);
         let inode = self.cluster_inode(inode);
         let root = is_root.then(|| self.view.root.clone());
@@ -55,7 +56,8 @@ impl<C: Cluster> FuseAdapter<C> {
 
     /// Serves statfs(2).
     pub(super) fn get_space(&self, request: &Request, inode: INodeNo, reply: ReplyStatfs) {
-        let (is_root, thread) = (inode == INodeNo::ROOT, request.pid());
+        let is_root = inode == INodeNo::ROOT;
+        let thread = request.pid();
         let call = (Verb::Space, request, inode, reply);
         let root = self.view.root.clone();
         let inode = self.cluster_inode(inode);

@@ -390,7 +390,8 @@ fn extended_attributes() {
 #[test]
 fn two_mounts_see_each_others_closed_files() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     fs::write(one.path("file"), "old").unwrap();
     assert_eq!(fs::read_to_string(other.path("file")).unwrap(), "old");
     // The same length, so that only the content's version differs.

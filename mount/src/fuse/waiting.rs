@@ -47,7 +47,9 @@ pub(super) async fn hold_calls<T>(
     fcntl(&device, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     // SAFETY: the result owns the file, so the descriptor stays open and unchanged while it is registered.
     let polled = unsafe { AsyncFd::register_with_interest(device, Interest::READABLE) }?;
-    let (device, callers, finished) = (polled.get_ref(), Callers::default(), SetOnce::new());
+    let device = polled.get_ref();
+    let callers = Callers::default();
+    let finished = SetOnce::new();
     let hold = async |caller: Caller| {
         let request = caller.request;
         let waiting = pin!(tokio::time::timeout(
@@ -61,7 +63,9 @@ pub(super) async fn hold_calls<T>(
         };
         reply(device, request, errno, &[]);
     };
-    let (mut work, mut held, mut buffer) = (pin!(work), FuturesUnordered::new(), vec![0; BUFFER_BYTES]);
+    let mut work = pin!(work);
+    let mut held = FuturesUnordered::new();
+    let mut buffer = vec![0; BUFFER_BYTES];
     let result = loop {
         let reading = polled.async_io(Interest::READABLE | Interest::ERROR, |mut device| {
             device.read(&mut buffer)
@@ -92,7 +96,8 @@ fn reply_or_hold(device: &File, buffer: &[u8], callers: &Callers) -> Option<Call
         thread,
     } = RawRequest::parse(buffer);
     let arguments = &buffer[REQUEST_HEADER_BYTES..];
-    let (inode, links) = (1u64.to_ne_bytes(), 2u32.to_ne_bytes());
+    let inode = 1u64.to_ne_bytes();
+    let links = 2u32.to_ne_bytes();
     let owner = ROOT_OWNER.to_ne_bytes();
     let body = match opcode {
         GETATTR => {
@@ -109,7 +114,8 @@ fn reply_or_hold(device: &File, buffer: &[u8], callers: &Callers) -> Option<Call
             )
         }
         STATX => {
-            let (basic_fields, mode) = (0x7ffu32.to_ne_bytes(), (ROOT_MODE as u16).to_ne_bytes());
+            let basic_fields = 0x7ffu32.to_ne_bytes();
+            let mode = (ROOT_MODE as u16).to_ne_bytes();
             structure(
                 288,
                 &[
@@ -124,7 +130,8 @@ fn reply_or_hold(device: &File, buffer: &[u8], callers: &Callers) -> Option<Call
         }
         // `df` omits a filesystem without blocks.
         STATFS => {
-            let (block_bytes, name_bytes) = (4096u32.to_ne_bytes(), 255u32.to_ne_bytes());
+            let block_bytes = 4096u32.to_ne_bytes();
+            let name_bytes = 255u32.to_ne_bytes();
             structure(80, &[(40, &block_bytes), (44, &name_bytes), (48, &block_bytes)])
         }
         // There is nothing to commit before an unmount.

@@ -27,7 +27,8 @@ impl BareDirectory {
     }
 
     pub(crate) fn make_immutable(self) -> io::Result<()> {
-        let (directory, mut flags) = (self.0.as_raw_fd(), 0);
+        let directory = self.0.as_raw_fd();
+        let mut flags = 0;
         // SAFETY: the call writes one int.
         Errno::result(unsafe { libc::ioctl(directory, libc::FS_IOC_GETFLAGS, &raw mut flags) })?;
         if flags & FS_IMMUTABLE_FL == 0 {

@@ -68,7 +68,9 @@ impl DeadMount {
         // SAFETY: the descriptor was just created, so nothing else owns it.
         let copy = unsafe { OwnedFd::from_raw_fd(copy as RawFd) };
         let attach = |flags: libc::c_uint| {
-            let (from, to, empty) = (copy.as_raw_fd(), self.root.as_raw_fd(), c"".as_ptr());
+            let from = copy.as_raw_fd();
+            let to = self.root.as_raw_fd();
+            let empty = c"".as_ptr();
             // SAFETY: move_mount touches no memory but the two paths.
             Errno::result(unsafe { libc::syscall(libc::SYS_move_mount, from, empty, to, empty, flags) })
         };

@@ -125,7 +125,8 @@ async fn build(
         }
         None => {}
     }
-    let (counted, statistics) = (Arc::downgrade(&filesystem), Arc::clone(&adapter.statistics));
+    let counted = Arc::downgrade(&filesystem);
+    let statistics = Arc::clone(&adapter.statistics);
     client.set_statistics_source(move || {
         let held = counted
             .upgrade()

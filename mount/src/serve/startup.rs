@@ -117,7 +117,8 @@ impl Startup<'_> {
         contact: Contact,
         waits: mpsc::UnboundedSender<String>,
     ) -> anyhow::Result<Service<Client>> {
-        let (request, mount_point) = (self.request, self.mount_point);
+        let request = self.request;
+        let mount_point = self.mount_point;
         let is_permanent = request.mount_timeout == NO_TIMEOUT;
         // These three access the local disk, which must happen before the mount can be in the way.
         let address_file = contact.address_file(mount_point.path());
@@ -213,7 +214,8 @@ impl Startup<'_> {
         mounted: Mounted,
         session: KernelSession<Client>,
     ) -> anyhow::Result<Service<Client>> {
-        let (flags, access_time) = (self.flags(&connected), Arc::clone(&connected.adapter.access_time));
+        let flags = self.flags(&connected);
+        let access_time = Arc::clone(&connected.adapter.access_time);
         if flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME) {
             *access_time.lock() = AccessTime::Never;
         } else if flags.contains(MsFlags::MS_STRICTATIME) {

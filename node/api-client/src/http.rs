@@ -120,7 +120,8 @@ impl Node {
 
     /// Like [`Node::of`], but also succeeds on a machine that has only mounts, where requests will fail.
     pub fn even_on_client(connection: &Connection) -> anyhow::Result<Node> {
-        let (mut addresses, mut identity) = (connection.node.clone(), connection.identity.clone());
+        let mut addresses = connection.node.clone();
+        let mut identity = connection.identity.clone();
         // In a URL without a host, the first word of the route would become the host.
         addresses.retain(|address| !address.is_empty());
         if addresses.is_empty() && !connection.node.is_empty() {

@@ -49,7 +49,8 @@ impl Base {
         }
         let parse = |text: String| {
             let mut fields = text.splitn(3, ' ');
-            let (size, mtime_s) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+            let size = fields.next()?.parse().ok()?;
+            let mtime_s = fields.next()?.parse().ok()?;
             let path = BASE64_STANDARD.decode(fields.next()?).ok()?;
             Some(Base {
                 path,

@@ -71,7 +71,8 @@ impl<R: Read> Read for Metered<R> {
         let count = input.take(meter.bytes_per_s.unwrap_or(u64::MAX)).read(buffer)?;
         meter.received_bytes.fetch_add(count as u64, Ordering::Relaxed);
         if let Some(rate) = meter.bytes_per_s {
-            let (now, mut paid_until) = (Instant::now(), meter.paid_until.lock());
+            let now = Instant::now();
+            let mut paid_until = meter.paid_until.lock();
             let from = (*paid_until).max(now.checked_sub(CREDIT_MAX).unwrap_or(now));
             *paid_until = from + Duration::from_secs_f64(count as f64 / rate as f64);
             let wait = paid_until.saturating_duration_since(now);
@@ -102,7 +103,9 @@ impl Frames {
     ) -> anyhow::Result<Frames> {
         let upload = Duration::from_secs(body.as_ref().map_or(0, Vec::len) as u64 / UPLOAD_BYTES_PER_S_MIN);
         let (sender, pieces) = sync_channel(PIECES_MAX);
-        let (node, meter, url) = (node.clone(), Arc::clone(meter), url.to_string());
+        let node = node.clone();
+        let meter = Arc::clone(meter);
+        let url = url.to_string();
         // Nobody joins this thread: it may wait forever for a node that has vanished.
         std::thread::spawn(move || {
             let send = || match &body {
@@ -122,7 +125,9 @@ impl Frames {
                         Err(error)
                     }
                 })?;
-                let (mut response, mut buffer, mut count) = (meter.wrap(response), vec![0; PIECE_BYTES], 0);
+                let mut response = meter.wrap(response);
+                let mut buffer = vec![0; PIECE_BYTES];
+                let mut count = 0;
                 // The first piece is empty, and reports that the request was accepted.
                 while sender.send(Ok(buffer[..count].to_vec())).is_ok() {
                     count = response.read(&mut buffer)?;

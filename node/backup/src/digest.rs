@@ -86,8 +86,10 @@ fn scan(
     block_bytes: u64,
     mut visit: impl FnMut(u64, &[u8]) -> io::Result<()>,
 ) -> io::Result<Digest> {
-    let (size, mut hasher) = (file.metadata()?.len(), Hasher::new());
-    let (mut block, mut offset) = (vec![0; size.min(block_bytes) as usize], 0);
+    let size = file.metadata()?.len();
+    let mut hasher = Hasher::new();
+    let mut block = vec![0; size.min(block_bytes) as usize];
+    let mut offset = 0;
     while offset < size
         && let Some(data) = data_from(file, offset)?
     {
@@ -128,7 +130,8 @@ pub(super) fn blocks_of(file: &File) -> io::Result<Blocks> {
 
     let block_bytes = (file.metadata()?.blocks() * 512 / BLOCKS_USUAL).next_power_of_two();
     let block_bytes = block_bytes.clamp(*BLOCK_BYTES.start(), *BLOCK_BYTES.end());
-    let (mut digests, mut omitted_from) = (Vec::new(), None);
+    let mut digests = Vec::new();
+    let mut omitted_from = None;
     let digest = scan(file, block_bytes, |offset, block| {
         if digests.len() == BLOCKS_MAX {
             omitted_from.get_or_insert(offset);
@@ -150,7 +153,8 @@ mod tests {
     use super::*;
 
     fn digest(size: u64, pieces: &[(u64, &[u8])]) -> Digest {
-        let (file, mut hasher) = (tempfile::tempfile().unwrap(), Hasher::new());
+        let file = tempfile::tempfile().unwrap();
+        let mut hasher = Hasher::new();
         file.set_len(size).unwrap();
         for (offset, bytes) in pieces {
             file.write_all_at(bytes, *offset).unwrap();

@@ -101,7 +101,8 @@ impl Fetcher<'_> {
         let is_due = |next: &io::Result<Wanted>| {
             round != Round::Compare || next.as_ref().map_or(true, is_probably_same)
         };
-        let (mut count, mut total_bytes) = (0, 0_u64);
+        let mut count = 0;
+        let mut total_bytes = 0_u64;
         for wanted in self.missing()?.filter(is_due) {
             (count, total_bytes) = (count + 1, total_bytes.saturating_add(wanted?.version.size));
         }
@@ -114,7 +115,8 @@ impl Fetcher<'_> {
             "fetched"
         };
         let progress = Progress::new(verb, Some(total_bytes));
-        let (left, has_failed) = (Mutex::new(self.missing()?.filter(is_due)), AtomicBool::new(false));
+        let left = Mutex::new(self.missing()?.filter(is_due));
+        let has_failed = AtomicBool::new(false);
         let work = || {
             let next = || {
                 if has_failed.load(Ordering::Relaxed) {
@@ -151,7 +153,10 @@ impl Fetcher<'_> {
         progress: &Progress,
         has_failed: &AtomicBool,
     ) -> anyhow::Result<bool> {
-        let (mut wants, mut targets, mut data_bytes, mut request_bytes) = (Vec::new(), Vec::new(), 0_u64, 0);
+        let mut wants = Vec::new();
+        let mut targets = Vec::new();
+        let mut data_bytes = 0_u64;
+        let mut request_bytes = 0;
         while wants.len() < BATCH_ENTRIES_MAX
             && data_bytes < BATCH_DATA_BYTES_MAX
             && request_bytes < BATCH_REQUEST_BYTES_MAX
@@ -233,7 +238,8 @@ impl Fetcher<'_> {
 
     /// Finds the local data from which `wanted` can be made.
     fn prepare(&self, wanted: &Wanted, round: Round) -> anyhow::Result<(Has, Target)> {
-        let (inode, size) = (wanted.version.inode, wanted.version.size);
+        let inode = wanted.version.inode;
+        let size = wanted.version.size;
         if wanted.version.kind != FileKind::File {
             return Ok((Has::Nothing, Target::None));
         }
@@ -288,13 +294,16 @@ impl Fetcher<'_> {
         progress: &Progress,
         has_failed: &AtomicBool,
     ) -> anyhow::Result<Option<(Details, Option<Digest>)>> {
-        let (inode, size) = (wanted.version.inode, wanted.version.size);
+        let inode = wanted.version.inode;
+        let size = wanted.version.size;
         let open = || match target {
             Target::New => Ok(self.staging.create(inode)?),
             Target::Staged(_) => self.staging.open_unshared(inode)?.context(INVALID),
             Target::None | Target::Earlier(_) => bail!(INVALID),
         };
-        let (mut file, mut buffer, mut end) = (None::<File>, Vec::new(), 0);
+        let mut file = None::<File>;
+        let mut buffer = Vec::new();
+        let mut end = 0;
         let mut hasher = matches!(target, Target::New).then(Hasher::new);
         let details = loop {
             ensure!(!has_failed.load(Ordering::Relaxed), "another request has failed");

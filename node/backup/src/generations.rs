@@ -229,9 +229,11 @@ impl Destination {
     /// Turns the backup that `snapshot send --to` or `receive` has written here into a generation, or
     /// finishes doing so.
     pub fn adopt(&self) -> anyhow::Result<Option<Generation>> {
-        let (dir, adopting) = (&self.dir, self.dir.join(ADOPTING));
+        let dir = &self.dir;
+        let adopting = self.dir.join(ADOPTING);
         // The first run resumes an interrupted `snapshot send --to`.
-        let (staging, resumed) = (dir.join(STAGING), dir.join(INCOMING).join(STAGING));
+        let staging = dir.join(STAGING);
+        let resumed = dir.join(INCOMING).join(STAGING);
         if staging.try_exists()? {
             create_private_dirs(&dir.join(INCOMING))?;
             remove(&resumed)

@@ -48,7 +48,8 @@ fn draft_of(dir: &Path, list: &str) -> PathBuf {
 /// Replaces the lists in `dir` with their drafts. An empty list is left out.
 pub(super) fn publish_lists(dir: &Path) -> io::Result<()> {
     for list in LISTS {
-        let (draft, place) = (draft_of(dir, list), dir.join(list));
+        let draft = draft_of(dir, list);
+        let place = dir.join(list);
         if draft.metadata()?.len() == 0 {
             remove(&draft).and(remove(&place))?;
         } else {
@@ -465,7 +466,8 @@ impl Installer<'_> {
         place: &Path,
         is_unchanged: bool,
     ) -> io::Result<()> {
-        let (source, details) = (self.staging.place(inode), self.local_details(record));
+        let source = self.staging.place(inode);
+        let details = self.local_details(record);
         let found = source.symlink_metadata()?;
         if self.staging.is_shared(inode, &found) {
             let is_own = self.claimed.insert(found.ino());

@@ -226,7 +226,8 @@ pub(super) fn copy_ranges(mut from: &File, mut to: &File, ranges: &[Range<u64>])
 
 /// Copies the data of `from` to the new file `to`, preserving holes. A failure leaves no file.
 pub(super) fn copy_sparse(from: &Path, to: &Path) -> io::Result<File> {
-    let (source, copy) = (open_own(from)?, create_private(to)?);
+    let source = open_own(from)?;
+    let copy = create_private(to)?;
     let fill = || {
         let mut end = 0;
         while let Some(range) = data_from(&source, end)? {

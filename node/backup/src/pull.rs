@@ -128,7 +128,8 @@ impl Listing {
         // Otherwise, each request would first wait for the nodes that are down.
         let ready = (node.addresses().len() > 1).then(|| node.first_ready().ok());
         let node = ready.flatten().unwrap_or_else(|| node.clone());
-        let (meter, url) = (Meter::new(pull.bytes_per_s), url_of(&pull.snapshot));
+        let meter = Meter::new(pull.bytes_per_s);
+        let url = url_of(&pull.snapshot);
         let mut frames = Frames::request(&node, &meter, &format!("{url}/listing"), None)?;
         let Listed::Overview(overview) = frames.next()? else {
             bail!("the node's listing has no overview");
@@ -145,7 +146,8 @@ impl Listing {
 
     /// Saves the rest of the listing in `staging`, and returns its inode numbers in order.
     fn save(&mut self, staging: &Path) -> anyhow::Result<Vec<u64>> {
-        let (mut saved, mut inodes) = (Writer::create(&staging.join(LISTING))?, Vec::new());
+        let mut saved = Writer::create(&staging.join(LISTING))?;
+        let mut inodes = Vec::new();
         loop {
             let listed = self.frames.next()?;
             match &listed {
@@ -234,7 +236,8 @@ pub(super) fn run(
     places: &Places,
     removal: Removal,
 ) -> anyhow::Result<Outcome> {
-    let (is_in_place, disk) = (places.earlier == places.new, File::open(places.new)?);
+    let is_in_place = places.earlier == places.new;
+    let disk = File::open(places.new)?;
     let before = Description::of(places.earlier)?;
     let base = match &before {
         Some(before) if listing.has(&before.snapshot)? => Some(&before.snapshot.name),
@@ -317,7 +320,8 @@ pub(super) fn run(
         skip_missing(&fetcher, &mut findings.omissions)
     };
     // A sync after a failure saves the next run from comparing these files.
-    let (fetched, synced) = (fetch(), staging.sync());
+    let fetched = fetch();
+    let synced = staging.sync();
     let (mut skipped, mut skipped_paths) = fetched?;
     synced?;
     let pulled_before = before.as_ref().and_then(|before| before.pulled.as_ref());
@@ -421,7 +425,8 @@ fn warn_of(findings: &Findings) {
 /// Names the entries that could not be fetched, and stages their earlier copies. Returns their number and the
 /// first paths.
 fn skip_missing(fetcher: &Fetcher, omissions: &mut Omissions) -> anyhow::Result<(u64, Vec<String>)> {
-    let (mut count, mut paths) = (0, Vec::new());
+    let mut count = 0;
+    let mut paths = Vec::new();
     for wanted in fetcher.missing()? {
         let wanted = wanted?;
         let copy = wanted

@@ -54,12 +54,14 @@ pub(super) fn read_at<T: DeserializeOwned>(file: &File, offset: u64) -> io::Resu
 pub(super) fn read_all<T: DeserializeOwned>(
     path: &Path,
 ) -> io::Result<impl Iterator<Item = io::Result<(u64, T)>> + use<T>> {
-    let (mut input, mut end) = (BufReader::with_capacity(BUFFER_BYTES, File::open(path)?), 0);
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
+    let mut end = 0;
     let mut next = move || {
         if input.fill_buf()?.is_empty() {
             return Ok(None);
         }
-        let (offset, bytes) = (end, read_frame(&mut input)?);
+        let offset = end;
+        let bytes = read_frame(&mut input)?;
         end += 4 + bytes.len() as u64;
         Ok(Some((offset, decode(&bytes)?)))
     };

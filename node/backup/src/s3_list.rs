@@ -68,7 +68,8 @@ impl S3List {
 
     /// Replaces the list. Repeating the stream after this gives the same list.
     pub(super) fn finish(&mut self) -> io::Result<()> {
-        let (complete, merged) = (self.dir.join(COMPLETE), self.dir.join(MERGED));
+        let complete = self.dir.join(COMPLETE);
+        let merged = self.dir.join(MERGED);
         if_exists(fs::remove_file(&merged))?;
         if self.added.is_some() || self.outdated.is_some() {
             let mut out = BufWriter::new(open_private(&merged)?);

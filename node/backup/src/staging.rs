@@ -57,7 +57,8 @@ struct Journal {
 
 impl Journal {
     fn append(&mut self, event: &Event) -> io::Result<u64> {
-        let (offset, bytes) = (self.end, records::encode(event));
+        let offset = self.end;
+        let bytes = records::encode(event);
         self.file.write_all_at(&bytes, offset)?;
         self.end += bytes.len() as u64;
         Ok(offset)
@@ -88,7 +89,9 @@ impl Staging {
             create_private(&path)?;
         }
         let mut unshared = HashSet::new();
-        let (mut ready, mut synced, mut end) = (HashMap::new(), 0, 0);
+        let mut ready = HashMap::new();
+        let mut synced = 0;
+        let mut end = 0;
         for (offset, event) in records::read_all(&path)?.map_while(Result::ok) {
             end = offset + records::encode(&event).len() as u64;
             match event {
@@ -240,7 +243,8 @@ impl Staging {
     /// Replaces the file `inode` with a copy of `source`, which may be that file. An interruption leaves no
     /// partial copy.
     pub(super) fn copy(&self, inode: u64, source: &Path) -> io::Result<()> {
-        let (place, copy) = (self.place(inode), self.place(inode).with_extension("copy"));
+        let place = self.place(inode);
+        let copy = self.place(inode).with_extension("copy");
         create_private_dirs(&place.with_file_name(""))?;
         remove(&copy)?;
         close(copy_sparse(source, &copy)?)?;

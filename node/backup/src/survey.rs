@@ -235,7 +235,8 @@ impl Survey<'_> {
             .into_iter()
             .find(|record| record.version == version);
         if known.is_none() && !self.staging.has(&version)? {
-            let (path, earlier) = (path.to_vec(), None);
+            let path = path.to_vec();
+            let earlier = None;
             out.wanted.push(&Wanted {
                 path,
                 version,
@@ -285,7 +286,8 @@ impl Survey<'_> {
                 let mut paths = corrupt.into_iter().chain([path.clone()]);
                 let newest = paths.find_map(|path| {
                     let (_, found) = self.earlier.locate(&path).filter(|(_, found)| found.is_file())?;
-                    let (size, known) = (found.len(), None);
+                    let size = found.len();
+                    let known = None;
                     (version.kind == FileKind::File).then_some(Candidate {
                         path,
                         size,

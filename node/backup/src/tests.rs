@@ -102,7 +102,8 @@ fn version(kind: FileKind, inode: u64, number: u8) -> Version {
 }
 
 fn respond(mut connection: TcpStream, night: Night, outside: &Path) {
-    let (mut input, mut head) = (BufReader::new(&connection), String::new());
+    let mut input = BufReader::new(&connection);
+    let mut head = String::new();
     while input.read_line(&mut head).unwrap() > 2 {}
     let length = head
         .lines()
@@ -196,17 +197,16 @@ fn lying_node_changes_nothing_else() {
     let outside = top.path().join("outside");
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("x"), vec![1; SIZE as usize]).unwrap();
-    let (listener, night) = (
-        TcpListener::bind("127.0.0.1:0").unwrap(),
-        Arc::new(Mutex::new(HONEST)),
-    );
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let night = Arc::new(Mutex::new(HONEST));
     let node = Node::new(
         &[listener.local_addr().unwrap().to_string()],
         &Identity::default(),
         true,
     )
     .unwrap();
-    let (current, target) = (Arc::clone(&night), outside.clone());
+    let current = Arc::clone(&night);
+    let target = outside.clone();
     std::thread::spawn(move || {
         for connection in listener.incoming() {
             respond(connection.unwrap(), *current.lock(), &target);
@@ -216,11 +216,13 @@ fn lying_node_changes_nothing_else() {
         snapshot: "s".into(),
         ..Pull::default()
     };
-    let (untouched, mut accepted) = (state_of(&outside), 0);
+    let untouched = state_of(&outside);
+    let mut accepted = 0;
     for (number, listing) in LIES.into_iter().enumerate() {
         for data_at in [None, Some(5), Some(u64::MAX)] {
             let dir = tempfile::tempdir_in(top.path()).unwrap();
-            let (destination, plain) = (Destination::lock(dir.path()).unwrap(), dir.path().join("plain"));
+            let destination = Destination::lock(dir.path()).unwrap();
+            let plain = dir.path().join("plain");
             *night.lock() = HONEST;
             let (first, _) = destination.receive(&node, &pull).unwrap();
             pull_into(&node, &pull, &plain, Removal::Last).unwrap();

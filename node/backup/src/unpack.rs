@@ -121,7 +121,8 @@ impl Tree {
             let path = self.inside(&member.path_bytes())?;
             return self.write(&path, &mut member).or_cannot("write", &path);
         }
-        let (mut list, mut line) = (io::BufReader::new(member), Vec::new());
+        let mut list = io::BufReader::new(member);
+        let mut line = Vec::new();
         while (&mut list).take(TEXT_BYTES_MAX).read_until(0, &mut line)? > 0 {
             // Never act on a truncated path: it could name a file that must be kept.
             let path = line
@@ -227,7 +228,8 @@ impl Tree {
     }
 
     fn write(&mut self, path: &Path, member: &mut Entry<'_, impl Read>) -> anyhow::Result<()> {
-        let (metadata, kind) = (details_of(member)?, member.header().entry_type());
+        let metadata = details_of(member)?;
+        let kind = member.header().entry_type();
         ensure!(
             kind.is_dir() || path != self.dir.join("files"),
             "the root of a snapshot must be a directory"
@@ -379,10 +381,8 @@ impl Tree {
         metadata: &Details,
         replaces: bool,
     ) -> anyhow::Result<bool> {
-        let (kind, target) = (
-            member.header().entry_type(),
-            member.link_name_bytes().unwrap_or_default().into_owned(),
-        );
+        let kind = member.header().entry_type();
+        let target = member.link_name_bytes().unwrap_or_default().into_owned();
         match kind {
             EntryType::Link => {
                 let first = self.place(&self.inside(&target)?)?;

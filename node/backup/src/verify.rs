@@ -46,11 +46,11 @@ pub fn verify(generation: &Generation) -> anyhow::Result<Verification> {
             generation.path.display()
         )
     })?;
-    let (backup, progress) = (
-        Backup::open(&generation.path, description.as_ref()),
-        Progress::new("verified", Some(pulled.bytes)),
-    );
-    let (mut result, mut inodes, mut entries) = (Verification::default(), String::new(), 0);
+    let backup = Backup::open(&generation.path, description.as_ref());
+    let progress = Progress::new("verified", Some(pulled.bytes));
+    let mut result = Verification::default();
+    let mut inodes = String::new();
+    let mut entries = 0;
     let mut paths = Vec::new();
     for (_, record) in backup.records() {
         let is_intact = match backup.locate(&record.path) {

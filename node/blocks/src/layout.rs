@@ -74,7 +74,8 @@ pub fn runs(blocks: Range<u64>) -> impl Iterator<Item = Run> {
             return None;
         }
         let block = next;
-        let (group, within) = ((block - 1) / GROUP_BLOCKS, (block - 1) % GROUP_BLOCKS);
+        let group = (block - 1) / GROUP_BLOCKS;
+        let within = (block - 1) % GROUP_BLOCKS;
         let count = (blocks.end - block).min(GROUP_BLOCKS - within);
         next += count;
         let sums_block = SLOT_BLOCKS + group * GROUP_PHYSICAL_BLOCKS;

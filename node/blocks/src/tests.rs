@@ -245,7 +245,8 @@ fn a_crash_in_a_commit_leaves_the_state_before_or_after() {
 #[test]
 fn a_plain_database_is_taken_over() {
     let folder = tempfile::tempdir().unwrap();
-    let (plain, blocks) = (folder.path().join("plain"), folder.path().join("blocks"));
+    let plain = folder.path().join("plain");
+    let blocks = folder.path().join("blocks");
     let one = redb::Database::create(&plain).unwrap();
     for round in 0..5 {
         put(&one, (0..ROWS).filter(|row| row % 5 >= round), round).unwrap();

@@ -38,7 +38,8 @@ impl Credential {
             .created_by
             .last()
             .map(|_| format!(" through {}", creator(&self.created_by)));
-        let (created, through) = (created.unwrap_or_default(), through.unwrap_or_default());
+        let created = created.unwrap_or_default();
+        let through = through.unwrap_or_default();
         printable(&format!("{}{created}{through}: `{}`", self.text, self.remedy))
     }
 }
@@ -105,10 +106,8 @@ pub fn of_token(token: &TokenView) -> Credential {
 }
 
 pub fn of_certificate(certificate: &CertificateView) -> Credential {
-    let (name, role) = (
-        &certificate.name,
-        certificate.role.as_deref().unwrap_or("unknown"),
-    );
+    let name = &certificate.name;
+    let role = certificate.role.as_deref().unwrap_or("unknown");
     let (text, remedy) = match certificate.slot {
         Some(slot) => (format!("node {slot} ({name})"), format!("quorumfs stolen {slot}")),
         None => (

@@ -69,7 +69,8 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
         let Some(inside) = locate(&mounts, &current.join(path), LINKS_MAX) else {
             continue;
         };
-        let (mount, entrance) = (inside.mount, inside.entrance);
+        let mount = inside.mount;
+        let entrance = inside.entrance;
         let directory = match &mount.directory {
             None if mount.shows_root(&node()?) => Some(Path::new("/")),
             known => known.as_deref(),

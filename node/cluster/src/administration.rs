@@ -47,7 +47,8 @@ pub async fn ask_leader(context: &Context, request: AdminRequest, patience: Dura
 }
 
 async fn repeat_until_decided(context: &Context, request: &AdminRequest, patience: Duration) -> AdminResult {
-    let (began, mut limit) = (Instant::now(), patience);
+    let began = Instant::now();
+    let mut limit = patience;
     // The first node that may have carried out the request, and the last one to which the connection failed.
     let (mut in_doubt, mut unreachable): (Option<NodeId>, Option<NodeId>) = (None, None);
     loop {

@@ -75,7 +75,8 @@ impl ClockMonitor {
 
     fn tell(&self) {
         let report = self.report();
-        let (server, offset_us) = (report.server.as_deref(), report.offset_us);
+        let server = report.server.as_deref();
+        let offset_us = report.offset_us;
         match report.state {
             ClockState::Off => {}
             ClockState::Synchronized => info!(
@@ -158,9 +159,12 @@ mod tests {
 
     #[test]
     fn only_a_later_response_that_agrees_confirms_the_date() {
-        let (second, server) = (Duration::from_secs(1), String::from("never queried"));
-        let (monitor, before) = (ClockMonitor::new(vec![server.clone()], second), Instant::now());
-        let (jump, after) = (before + second, before + 2 * second);
+        let second = Duration::from_secs(1);
+        let server = String::from("never queried");
+        let monitor = ClockMonitor::new(vec![server.clone()], second);
+        let before = Instant::now();
+        let jump = before + second;
+        let after = before + 2 * second;
         assert!(!monitor.confirms_date(jump));
         for (at, offset_s, confirms) in [(before, 0, false), (after, -3600, false), (after, 2, true)] {
             let sample = Sample {

@@ -435,7 +435,8 @@ impl HealthMonitor {
     /// Compares this node's clock with its peers'. Returns whether any comparison so far has covered a
     /// majority.
     fn compare_clocks(&self) -> bool {
-        let (wall, now) = (SystemTime::now(), Instant::now());
+        let wall = SystemTime::now();
+        let now = Instant::now();
         let clocks = self.clocks_of_others(now);
         // Commands wait for this comparison, so it must not need more nodes than they do.
         let voters = self.context.consensus.voter_sets();

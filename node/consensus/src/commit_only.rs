@@ -147,7 +147,8 @@ mod tests {
                 sender.send(request).unwrap();
             }
         };
-        let (mut told, mut gathered) = (None, 0);
+        let mut told = None;
+        let mut gathered = 0;
         for index in 1..200 {
             command(index);
             let next = sent.next().await.unwrap();

@@ -103,7 +103,8 @@ impl Heartbeats {
         exchange: impl Future<Output = Reply> + Send + 'static,
     ) -> Reply {
         let (sender, mut answer) = oneshot::channel();
-        let (link, slow_links) = (Arc::clone(&self.link), self.slow_links.clone());
+        let link = Arc::clone(&self.link);
+        let slow_links = self.slow_links.clone();
         quorumfs_runtime::spawn(async move {
             let sent = Instant::now();
             let answer = timeout(ROUND_TRIP_MAX, exchange).await;
@@ -134,7 +135,8 @@ impl Heartbeats {
     }
 
     fn has_stand_in(&self, vote: Vote) -> bool {
-        let (link, doubted_before) = (self.link.lock(), *self.liveness_epoch.0.lock());
+        let link = self.link.lock();
+        let doubted_before = *self.liveness_epoch.0.lock();
         let counts = |latest: &Acknowledgement| {
             latest.vote == vote
                 && latest.arrived.elapsed() <= FRESH_FOR
@@ -158,7 +160,8 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(round_trip_ms)).await;
             Ok(Ok(None))
         };
-        let (vote, began) = (Vote::new_committed(1, VoterId::from(1)), Instant::now());
+        let vote = Vote::new_committed(1, VoterId::from(1));
+        let began = Instant::now();
         let answer = heartbeats.clone().send(vote, PATIENCE, exchange).await;
         (answer.is_ok(), began.elapsed().as_millis())
     }

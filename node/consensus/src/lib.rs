@@ -228,7 +228,8 @@ impl Consensus {
         effects: mpsc::Sender<AppliedEffects>,
     ) -> Result<Consensus, ConsensusError> {
         let config = Arc::new(options.raft_config().validate()?);
-        let (log, applied) = (flusher.log.clone(), Arc::<Applied>::default());
+        let log = flusher.log.clone();
+        let applied = Arc::<Applied>::default();
         let quorum_age_max = Duration::from_millis(options.timings.election_ms_max);
         let introducer = Introducer::new(flusher.metadata.clone(), quorum_age_max);
         let network = NetworkFactory::new(&options, transport, introducer.clone(), flusher.fatal.clone());

@@ -460,7 +460,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (log, mut left) = (self.clone(), bounds(range));
+        let log = self.clone();
+        let mut left = bounds(range);
         async_stream::try_stream! {
             while !left.is_empty() {
                 let entries = log.read_from_first(left.clone(), READ_BYTES_MAX).await?;

@@ -352,7 +352,8 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
         Box::pin(async move {
             let mut peer = self.peer(Purpose::Log)?;
             let in_flight = Arc::new(AtomicU64::new(0));
-            let (to, sent) = (self.target, in_flight.clone());
+            let to = self.target;
+            let sent = in_flight.clone();
             let position = Arc::new(self.shared.cutoff.position());
             let sending = position.clone();
             let introducer = self.shared.introducer.clone();
@@ -379,7 +380,8 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                     Ok(Ok(response)) => response.into_inner(),
                 };
                 let mut silence = Silence::new(slow_to_reply);
-                let (mut go_on, mut is_answered) = (true, false);
+                let mut go_on = true;
+                let mut is_answered = false;
                 while go_on {
                     let answer = tokio::select! {
                         answer = next_reply(&mut incoming, &in_flight, &mut silence) => answer,

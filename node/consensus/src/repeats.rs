@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn only_direct_repeats_are_abbreviated() {
-        let (mut sender, mut receiver) = (Previous::default(), Previous::default());
+        let mut sender = Previous::default();
+        let mut receiver = Previous::default();
         let sent_bytes = [1, 1, 1, 2, 1, 600, 600, 1, 1].map(|length| {
             let message = RaftMessage {
                 payload: vec![7; length].into(),

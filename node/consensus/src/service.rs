@@ -49,7 +49,8 @@ impl Consensus {
         &self,
         incoming: BoxStream<'static, Result<wire::RaftMessage, Status>>,
     ) -> Response<BoxStream<'static, Result<wire::RaftMessage, Status>>> {
-        let (mut previous_request, mut previous_reply) = (Previous::default(), Previous::default());
+        let mut previous_request = Previous::default();
+        let mut previous_reply = Previous::default();
         let client_abbreviates = Arc::new(AtomicBool::new(false));
         let may_abbreviate = Arc::clone(&client_abbreviates);
         let requests = incoming.map_ok(move |request| {
@@ -81,7 +82,8 @@ impl Consensus {
         let receiver = Arc::downgrade(&self.0);
         let requests = incoming
             .then(move |message| {
-                let (stream, receiver) = (stream.clone(), receiver.clone());
+                let stream = stream.clone();
+                let receiver = receiver.clone();
                 async move {
                     let message = message?;
                     let mut request = body::<AppendEntriesRequest<TypeConfig>>(this, &message)?;

@@ -99,7 +99,8 @@ pub fn stand_in(metadata: &MetadataStore, log: &LogStore, known: &Position) -> R
 impl ConsensusOptions {
     /// Opens the log, or creates it.
     pub(super) async fn open_log(&self, fatal: FatalSignal) -> Result<LogStore, ConsensusError> {
-        let (directory, wal) = (self.directory.clone(), self.wal.clone());
+        let directory = self.directory.clone();
+        let wal = self.wal.clone();
         Ok(quorumfs_runtime::blocking(move || LogStore::open(&directory, &wal, fatal)).await??)
     }
 }

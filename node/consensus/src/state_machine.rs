@@ -169,7 +169,8 @@ impl StateMachine {
                     crate::types::trace_requests([&entry], "applied");
                     consequences.named.extend(applied.effects.named);
                     consequences.dead.extend(applied.effects.dead);
-                    let (by, changed) = (applied.effects.changed_by, &applied.effects.changed);
+                    let by = applied.effects.changed_by;
+                    let changed = &applied.effects.changed;
                     if !changed.is_empty() {
                         let touched = match &applied.result {
                             ApplyResult::Outcome(Ok(outcome)) => &outcome.touched[..],

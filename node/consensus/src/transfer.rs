@@ -169,7 +169,8 @@ impl Consensus {
         self.0.network.liveness_epoch.raise();
         let asked = Instant::now();
         let _ = self.0.raft.trigger().heartbeat().await;
-        let (mut must_hold, mut verdict) = (None, Ok(()));
+        let mut must_hold = None;
+        let mut verdict = Ok(());
         self.within(REPLY_TIMEOUT, || {
             verdict = self.count_without(node, asked, &mut must_hold);
             verdict.is_ok() || !self.is_leader()

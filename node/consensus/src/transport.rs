@@ -195,10 +195,12 @@ impl Transport {
             (PING_INTERVAL, SILENCE_MAX)
         };
         let endpoint = chunk_stream::endpoint(address, ping_interval, purpose == Purpose::Bulk)?;
-        let (tls, arrivals) = (self.tls.clone(), Activity::default());
+        let tls = self.tls.clone();
+        let arrivals = Activity::default();
         let recorded = arrivals.clone();
         let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
-            let (tls, arrivals) = (tls.clone(), recorded.clone());
+            let tls = tls.clone();
+            let arrivals = recorded.clone();
             async move {
                 let host = uri.host().unwrap_or_default();
                 let stream = connect(host, uri.port_u16().unwrap_or(80)).await?;

@@ -62,7 +62,8 @@ impl DirectFile {
         }
         let copied_bytes = self.buffer.len() - self.start;
         debug_assert!(copied_bytes <= BUFFER_BYTES && copied_bytes.is_multiple_of(PAGE));
-        let (mut pages, mut from) = (Vec::new(), self.start);
+        let mut pages = Vec::new();
+        let mut from = self.start;
         for (to, part) in in_place {
             pages.extend([&self.buffer[from..to], part]);
             from = to;

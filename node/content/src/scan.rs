@@ -282,7 +282,9 @@ impl Window<'_> {
 
     /// Fills the window. Unreadable pages become zeros; beyond the tolerated number of them, the read fails.
     fn fill(&mut self) -> io::Result<()> {
-        let (file, bytes, at) = (self.file, &mut self.bytes, self.position);
+        let file = self.file;
+        let bytes = &mut self.bytes;
+        let at = self.position;
         let failed = match read_exact_at(file, bytes, at) {
             Err(error) if is_medium_error(&error) && self.unreadable_pages_max > 0 => error,
             result => return result,
@@ -365,7 +367,8 @@ impl Window<'_> {
 /// The ranges are determined before the scan. Preallocated space counts as data once it has been read or read
 /// ahead, so a scan that looked for holes as it went would read to the end.
 fn data_ranges(file: &File, file_bytes: u64) -> Vec<Range<u64>> {
-    let (mut ranges, mut at) = (Vec::new(), 0);
+    let mut ranges = Vec::new();
+    let mut at = 0;
     loop {
         let start = lseek(file, at, Whence::SeekData);
         match start.and_then(|start| Ok((start, lseek(file, start, Whence::SeekHole)?))) {

@@ -12,7 +12,8 @@ use quorumfs_node_core::node::Node;
 /// Returns the path and the state of each public bucket, ordered by path.
 pub fn public_buckets(view: &View) -> Vec<(Vec<Name>, StatusPublicBucket)> {
     let mut buckets = Vec::from_iter(view.public_buckets().map(|(directory, path)| {
-        let (mut at, mut blocked) = (Some(InodeNumber::ROOT), false);
+        let mut at = Some(InodeNumber::ROOT);
+        let mut blocked = false;
         for name in path {
             at = at.and_then(|parent| Some(view.lookup(parent, name).ok()?.inode));
             blocked |= at.is_some_and(|found| is_blocked(view, found));

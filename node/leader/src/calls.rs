@@ -133,7 +133,8 @@ impl LeaderCalls {
         call: Option<LeaseCall>,
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
-        let (leases, session) = (&self.leases, mutation.request.session);
+        let leases = &self.leases;
+        let session = mutation.request.session;
         debug!(target: "requests", "arrived: {}", mutation.command);
         let checked = Failure::split(check_sender(&self.context.view(), token, &mutation));
         if let Err(error) = checked.map_err(Refusal::unavailable)? {
@@ -193,7 +194,8 @@ impl LeaderCalls {
                 if needs_reserve {
                     return ShownInodes::Any;
                 }
-                let (trees, view) = (trees(), self.context.view());
+                let trees = trees();
+                let view = self.context.view();
                 leases.needed_for_trees(&[], |holder| {
                     footprint::is_confined_outside(&view, holder, trees.iter().copied())
                 })
@@ -285,7 +287,8 @@ impl LeaderCalls {
             }
         };
         let sessions = self.leases.have_all_commit(Occasion::Commit, patience).await;
-        let (view, mut unfinished) = (self.context.view(), Vec::new());
+        let view = self.context.view();
+        let mut unfinished = Vec::new();
         for session in sessions {
             if let Some(token) = view.session_token(session).and_then(|id| view.mount_token(id)) {
                 warn!(%snapshot, %session, token = token.name, "the snapshot lacks changes that a mount has yet to commit");
@@ -576,7 +579,8 @@ impl LeaderCalls {
         let reachable = match token {
             None => ShownInodes::Any,
             Some(token) => {
-                let (view, mut inodes) = (self.context.view(), self.leases.written_inodes());
+                let view = self.context.view();
+                let mut inodes = self.leases.written_inodes();
                 inodes.retain(|inode| view.is_in_scope(token, *inode).unwrap_or(false));
                 ShownInodes::These(inodes)
             }

@@ -334,7 +334,9 @@ impl Compactor {
     /// Executes the moves of a plan, but stops if this node loses leadership, space runs short or the plan
     /// gets too old. Returns whether another survey may find more to do.
     async fn carry_out(&self, mut moves: Vec<Move>, spare_bytes: u64, left: &mut Immovable) -> bool {
-        let (began, mut has_found_work, mut attempts) = (Instant::now(), false, 0);
+        let began = Instant::now();
+        let mut has_found_work = false;
+        let mut attempts = 0;
         let mut pending_bytes: u64 = moves.iter().map(Move::bytes).sum();
         moves.reverse();
         while let Some(next) = moves.pop() {
@@ -372,7 +374,8 @@ impl Compactor {
 
     /// Makes one move if it is ready, and pauses.
     async fn make(&self, planned: Move, left: &mut Immovable) -> anyhow::Result<Prepared> {
-        let (began, mut bytes) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut bytes = 0;
         let source = planned.sources().next();
         let prepare = move |view: &View| planned.prepare(view).map_err(Failure::from);
         let prepared = self.context().read_metadata(prepare).await?;

@@ -158,13 +158,15 @@ impl Leases {
     /// Initializes the table for `term`, unless that or a later term has already been entered. Any live mount
     /// in `view` may hold read leases from an earlier leader, and the write leases are recorded there.
     pub fn enter(&self, term: u64, view: &View) -> Result<(), Failure> {
-        let (living, recorded) = (living_mounts(view)?, view.write_leases()?);
+        let living = living_mounts(view)?;
+        let recorded = view.write_leases()?;
         let spaces = Vec::from_iter(
             recorded
                 .iter()
                 .map(|(session, inodes)| (*session, footprint::quota_spaces_of_all(view, inodes))),
         );
-        let (now, mut state) = (self.now(), self.state.lock());
+        let now = self.now();
+        let mut state = self.state.lock();
         if state.table.term() < term {
             state
                 .table
@@ -289,7 +291,8 @@ impl Leases {
                 } else {
                     return None;
                 };
-                let (now, until) = (self.now(), began.saturating_add(limit));
+                let now = self.now();
+                let until = began.saturating_add(limit);
                 (now < until).then(|| until.min(now + OPTIONS.length))
             })
             .await;
@@ -385,7 +388,8 @@ impl Leases {
     /// Whether `session` could get a write lease on `inode` before it changes it, and no other session uses
     /// `directory`.
     pub fn may_write_ahead(&self, session: SessionId, inode: InodeNumber, directory: InodeNumber) -> bool {
-        let (now, table) = (self.now(), &self.state.lock().table);
+        let now = self.now();
+        let table = &self.state.lock().table;
         table.may_write_ahead(session, inode, now) && !table.is_used_by_others(directory, session, now)
     }
 
@@ -545,7 +549,8 @@ impl Leases {
 
     /// Records that `session` uses these directories.
     pub fn note_use(&self, session: SessionId, directories: impl IntoIterator<Item = InodeNumber>) {
-        let (now, mut state) = (self.now(), self.state.lock());
+        let now = self.now();
+        let mut state = self.state.lock();
         for directory in directories {
             state.table.note_use(session, directory, now);
         }
@@ -557,7 +562,8 @@ impl Leases {
         if wanted.existing().next().is_none() {
             return Vec::new();
         }
-        let (now, table) = (self.now(), &self.state.lock().table);
+        let now = self.now();
+        let table = &self.state.lock().table;
         wanted
             .directories
             .retain(|inode| table.may_write_directory(session, *inode, now));
@@ -676,10 +682,12 @@ impl Observer for Leases {
     /// Recalls the leases that an entry invalidates.
     fn changed(&self, index: u64, by: Option<SessionId>, inodes: &[ChangedInode], touched: &[Attributes]) {
         let state = &mut *self.state.lock();
-        let (by, now) = (by.unwrap_or(SessionId(0)), self.now());
+        let by = by.unwrap_or(SessionId(0));
+        let now = self.now();
         let round_trip = |session| state.round_trips.get(&session).copied().unwrap_or(0);
         let is_near = |partner| {
-            let (own, other) = (round_trip(by), round_trip(partner));
+            let own = round_trip(by);
+            let other = round_trip(partner);
             own.max(other) < own.min(other).saturating_mul(QUERIES_PER_FILE)
         };
         let directories = inodes.iter().filter(|changed| !changed.names.is_empty());
@@ -884,7 +892,9 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_command_sees_quota_shrink() {
-        let (leases, holder, directory) = (Leases::default(), SessionId(1), InodeNumber(2));
+        let leases = Leases::default();
+        let holder = SessionId(1);
+        let directory = InodeNumber(2);
         let growth = Allowance {
             bytes: 100,
             inodes: 0,

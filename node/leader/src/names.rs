@@ -92,10 +92,8 @@ mod tests {
     #[tokio::test]
     async fn directory_move_locks_names_exclusively() {
         let used = NamesInUse::default();
-        let (one, other) = (
-            used.take(names(&["a"]), false).await,
-            used.take(names(&["a", "b"]), false).await,
-        );
+        let one = used.take(names(&["a"]), false).await;
+        let other = used.take(names(&["a", "b"]), false).await;
         let mut moves = std::pin::pin!(used.take(names(&["b", "c", "b"]), true));
         assert!(moves.as_mut().now_or_never().is_none(), "b is in use");
         assert!(

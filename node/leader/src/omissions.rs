@@ -176,7 +176,8 @@ impl OmissionWorker {
     /// Prunes, and then makes one pass over the chunks that may hold purged bytes.
     async fn free_purged(&self, index: u64) -> anyhow::Result<Immovable> {
         self.snapshots.prune().await?;
-        let (mut left, mut after) = (Immovable::default(), None);
+        let mut left = Immovable::default();
+        let mut after = None;
         while self.is_due(index)? {
             let mut chunks = self.context.view().purged_chunks(after, CHUNKS_MAX)?;
             if chunks.is_empty() && after.is_some() {

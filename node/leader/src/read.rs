@@ -88,7 +88,8 @@ impl ReadPath {
         {
             return Ok((Err(error), view.index(), None));
         }
-        let (as_of, passed) = (view.index(), view.passed_by(query));
+        let as_of = view.index();
+        let passed = view.passed_by(query);
         let answer = self.answer_from(view, query, token).await.map_err(unreadable)?;
         let shown = ShownInodes::by_query(query, answer.as_ref().ok(), passed);
         Ok((answer, as_of, Some(shown)))
@@ -282,7 +283,8 @@ impl ReadPath {
         is_referenced: bool,
         responded: &mut Vec<(NodeId, FetchError)>,
     ) -> Option<ChunkRange> {
-        let (order, mut asked) = (self.context.placement.fetch_order(id), FuturesUnordered::new());
+        let order = self.context.placement.fetch_order(id);
+        let mut asked = FuturesUnordered::new();
         let mut members = order.iter();
         let patience = if is_referenced {
             NEXT_PEER_AFTER
@@ -291,7 +293,8 @@ impl ReadPath {
         };
         let search = async move {
             let mut is_next_due = true;
-            let (mut latest, mut pending) = (None, Vec::new());
+            let mut latest = None;
+            let mut pending = Vec::new();
             let is_quiet = |member: &Member| self.context.peers.fetch_silence(member) >= patience / 2;
             loop {
                 while is_next_due && let Some(member) = members.next() {

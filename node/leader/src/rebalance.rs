@@ -282,7 +282,8 @@ impl Rebalancer {
     }
 
     fn reports(&self) -> Reports {
-        let (mut reports, table) = (Reports::new(), self.context.metadata.layout());
+        let mut reports = Reports::new();
+        let table = self.context.metadata.layout();
         for member in self.health.members() {
             // Nothing may wait for a member that responds but stores nothing, as with a hung disk.
             let record = table

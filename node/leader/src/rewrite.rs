@@ -115,7 +115,8 @@ impl Rewriter {
             ))
             .into();
         };
-        let (deadline, mut why) = (Instant::now() + COMBINE_TIME_MAX, String::new());
+        let deadline = Instant::now() + COMBINE_TIME_MAX;
+        let mut why = String::new();
         while Instant::now() < deadline {
             if let Err(reason) = self.combine_extents(fragmented, deadline).await {
                 warn!(inode = %fragmented.inode, %reason, "cannot compact the extents that block a write");

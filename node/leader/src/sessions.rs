@@ -316,7 +316,8 @@ impl SessionTracker {
 
     async fn expire(self: Arc<Self>, term: &mut Option<Term>) -> StepResult {
         let consensus = &self.context.consensus;
-        let (number, now) = (consensus.term(), Instant::now());
+        let number = consensus.term();
+        let now = Instant::now();
         if !consensus.claims_to_lead() || term.as_ref().is_some_and(|term| term.number != number) {
             *term = None;
             self.contacts.lock().clear();
@@ -471,7 +472,8 @@ impl SessionTracker {
     /// Replies for the confined sessions that have owed a reply since the previous round, which ended at the
     /// log index `due`. They are asked about the resulting holds like about any others.
     async fn reply_for_late_sessions(self: Arc<Self>, due: &mut u64) -> StepResult {
-        let (mut step, sessions) = (Step::Idle, self.context.view().sessions_to_ask()?);
+        let mut step = Step::Idle;
+        let sessions = self.context.view().sessions_to_ask()?;
         for some in sessions.chunks(REPLIES_PER_COMMAND_MAX) {
             let mut replies = Vec::new();
             for session in some {
@@ -526,7 +528,8 @@ impl SessionTracker {
         let began = Instant::now();
         let view = self.context.view();
         if view.feature_level() >= level::BOUNDED_WORK {
-            let (work_max, entries_max) = (RECLAIM_WORK_MAX, COUNTED_ENTRIES_MAX);
+            let work_max = RECLAIM_WORK_MAX;
+            let entries_max = COUNTED_ENTRIES_MAX;
             let step = if view.has_reclaimable()? {
                 Some(LogBody::Reclaim { work_max })
             } else {

@@ -149,7 +149,8 @@ impl SnapshotKeeper {
 
     /// Keeps the source of a running restore from being deleted automatically.
     pub fn note_restore(&self, id: SnapshotId) {
-        let (mut restored_at, now) = (self.restored_at.lock(), uptime());
+        let mut restored_at = self.restored_at.lock();
+        let now = uptime();
         restored_at.retain(|_, at| now < *at + RESTORING_FOR);
         if restored_at.len() < SNAPSHOTS_MAX {
             restored_at.insert(id, now);
@@ -255,7 +256,8 @@ impl SnapshotKeeper {
     /// Returns for how long this node has led, if it does.
     fn led_for(&self) -> Option<Duration> {
         let term = self.context.consensus.leads_in()?;
-        let (mut since, now) = (self.leads_since.lock(), uptime());
+        let mut since = self.leads_since.lock();
+        let now = uptime();
         since.take_if(|(known, _)| *known != term);
         Some(now.saturating_sub(since.get_or_insert((term, now)).1))
     }
@@ -373,7 +375,8 @@ impl SnapshotKeeper {
     /// as their scan was long.
     async fn count(&self, pause_per_scan: u32) -> anyhow::Result<Arc<SnapshotSpace>> {
         let mut last = self.last_scan.lock().await;
-        let (view, began) = (self.context.view(), Instant::now());
+        let view = self.context.view();
+        let began = Instant::now();
         let snapshots_deleted = view.snapshots_deleted();
         let is_recent = |scan: &Scan| {
             scan.snapshots_deleted == snapshots_deleted && scan.ended.elapsed() < scan.took * pause_per_scan

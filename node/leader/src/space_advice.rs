@@ -27,7 +27,9 @@ struct HeldSpace {
 
 /// Returns the advice, based on the keeper's last count.
 pub fn space_advice(keeper: &SnapshotKeeper, metadata: &MetadataStore) -> String {
-    let (view, figures, protections) = (metadata.view(), keeper.figures(), keeper.protections());
+    let view = metadata.view();
+    let figures = keeper.figures();
+    let protections = keeper.protections();
     let is_unlocked = |id| view.locked_until(id).is_none();
     let mut replaced = Vec::from_iter(view.snapshots());
     replaced.retain(|snapshot| snapshot.kind == SnapshotKind::BeforeRestore && is_unlocked(snapshot.id));

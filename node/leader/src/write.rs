@@ -131,7 +131,8 @@ impl WritePath {
 
     /// Like [`WritePath::put_chunk`], but leaves it to the disks to decide whether there is space.
     pub(super) async fn put_admitted(&self, chunk: Chunk) -> Result<(), PutError> {
-        let (id, term) = (chunk.id(), self.context.consensus.term());
+        let id = chunk.id();
+        let term = self.context.consensus.term();
         // The chunk may already be stored, if the client is retrying after a lost response.
         if !self.not_on_quorum(&[id]).is_empty() {
             let holders = self.replicate(chunk, Head::Leader).await?;
@@ -219,7 +220,8 @@ impl WritePath {
     /// [`TooFragmented`] if it would replace too many extents. Nothing was changed, and it can be retried
     /// after compaction.
     pub async fn mutate(&self, mutation: Mutation) -> Result<ClientResponse, TooFragmented> {
-        let (request, command) = (mutation.request, &mutation.command);
+        let request = mutation.request;
+        let command = &mutation.command;
         let within_bounds = command
             .validate(request.session)
             .and_then(|()| command.validate_bytes());
@@ -494,7 +496,8 @@ impl WritePath {
                 .map(move |answer| (member, answer))
         };
         let mut answers = FuturesUnordered::from_iter(others.iter().map(ask));
-        let (quorum, mut answered) = (self.context.placement.quorum(), BTreeSet::from([own]));
+        let quorum = self.context.placement.quorum();
+        let mut answered = BTreeSet::from([own]);
         let is_quorum = |nodes: &BTreeSet<NodeId>| quorum.is_enough(|node| nodes.contains(node));
         while !holders.iter().all(is_quorum) {
             // The previous leader may never respond. Resending the chunks is faster than waiting for the full
@@ -527,7 +530,8 @@ impl WritePath {
 
     /// Returns the chunks that are not known to be on a quorum.
     fn not_on_quorum(&self, stored: &[ChunkId]) -> Vec<ChunkId> {
-        let (term, quorum) = (self.context.consensus.term(), self.context.placement.quorum());
+        let term = self.context.consensus.term();
+        let quorum = self.context.placement.quorum();
         let known = self.holders.lock();
         known.not_on_quorum(stored, term, &quorum, Instant::now())
     }
@@ -541,7 +545,8 @@ impl WritePath {
         reserved_bytes: u64,
         has_reserved: impl Fn() -> bool,
     ) -> Grant {
-        let (session, command) = (mutation.request.session, &mutation.command);
+        let session = mutation.request.session;
+        let command = &mutation.command;
         let is_in_the_way = async {
             let only_writes = command
                 .written_ranges()

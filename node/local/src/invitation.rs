@@ -124,7 +124,8 @@ impl NodeString {
     }
 
     fn parse(encoded: &str) -> anyhow::Result<NodeString> {
-        let (bytes, mut json) = (BASE64_URL_SAFE_NO_PAD.decode(encoded)?, Vec::new());
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded)?;
+        let mut json = Vec::new();
         ZlibDecoder::new(&bytes[..])
             .take(BYTES_MAX)
             .read_to_end(&mut json)?;

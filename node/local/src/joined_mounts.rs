@@ -119,7 +119,8 @@ impl JoinedMount {
                 REPLY_TIMEOUT.as_secs()
             )
         })?;
-        let (table, path) = (mount_table::read()?, quoted(&self.directory));
+        let table = mount_table::read()?;
+        let path = quoted(&self.directory);
         ensure!(
             mount_table::topmost(&table, &self.directory).is_some_and(|mount| mount.kind == FILESYSTEM_TYPE),
             "not mounted; run `mount {path}` as root. {SEE_LOG}"

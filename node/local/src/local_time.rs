@@ -16,7 +16,8 @@ pub fn shown(rfc3339: &str) -> String {
 
 /// Parses an absolute or relative time. A time of day or a duration is taken to lie before `now`.
 pub fn parse(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
-    let (text, zone) = (text.trim(), now.time_zone().clone());
+    let text = text.trim();
+    let zone = now.time_zone().clone();
     // Require minutes, because a bare number could be either an hour or a duration.
     let time_of_day = |text: &str| {
         Time::strptime("%H:%M", text)

@@ -56,7 +56,8 @@ pub fn read_until(is_complete: fn(&str) -> bool) -> io::Result<String> {
 
 /// Waits for input, and returns all that comes before the next pause.
 fn until_pause(input: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
-    let (mut burst, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut burst = Vec::new();
+    let mut buffer = [0; 4096];
     loop {
         let length = nix::unistd::read(input, &mut buffer)?;
         if burst.len() < PASTE_BYTES_MAX {

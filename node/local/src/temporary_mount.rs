@@ -34,7 +34,8 @@ impl TemporaryMount {
         let program = mount_program()?;
         clean_up(directory)?;
         let directory = directory.canonicalize().or_cannot("open", directory)?;
-        let (point, token_file) = (directory.join(MOUNT_POINT), directory.join(TOKEN));
+        let point = directory.join(MOUNT_POINT);
+        let token_file = directory.join(TOKEN);
         let mount = TemporaryMount { directory, point };
         fs::create_dir(&mount.point)
             .and_then(|()| {

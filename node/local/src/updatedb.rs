@@ -46,7 +46,8 @@ fn missing_text() -> anyhow::Result<Option<String>> {
 /// Returns `text` with the type of the mounts in its list, or `None` if it is there already.
 fn with_our_type(text: &str) -> anyhow::Result<Option<String>> {
     // mlocate and plocate permit one definition. For findutils the file is a script, so the last one counts.
-    let (mut offset, mut definition) = (0, None);
+    let mut offset = 0;
+    let mut definition = None;
     for line in text.split_inclusive('\n') {
         let code = line.split('#').next().unwrap_or_default();
         if let Some((name, _)) = code.split_once('=')

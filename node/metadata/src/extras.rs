@@ -91,7 +91,8 @@ impl Collector<'_> {
     }
 
     fn read(&mut self, of: &Attributes) -> Result<Extras, Failure> {
-        let (mut extras, mut read_bytes) = (Extras::default(), 0);
+        let mut extras = Extras::default();
+        let mut read_bytes = 0;
         if of.kind == FileKind::Symlink {
             extras.target = Some(self.view.read_link(of.inode)?);
         }

@@ -87,7 +87,8 @@ fn tally(view: &View) -> Result<Tallies, StorageFault> {
 
 fn check_extents(view: &View) -> Result<(), StorageFault> {
     let mut references: BTreeMap<ChunkId, u32> = BTreeMap::new();
-    let (mut reserved_bytes, mut last_end) = (0, None);
+    let mut reserved_bytes = 0;
+    let mut last_end = None;
     for row in view.layers.scan::<Extents>(KeyRange::ALL)? {
         let ((inode, offset), extent) = row?;
         assert!(
@@ -154,7 +155,8 @@ fn check_inode(
 ) -> Result<(), StorageFault> {
     let attributes = &record.attributes;
     let is_directory = attributes.kind == FileKind::Directory;
-    let (orphan, unlinked) = (view.get::<Orphans>(&inode)?, view.get::<Unlinked>(&inode)?);
+    let orphan = view.get::<Orphans>(&inode)?;
+    let unlinked = view.get::<Unlinked>(&inode)?;
     let is_detached = is_directory
         && attributes.links > 0
         && unlinked

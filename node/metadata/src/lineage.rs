@@ -180,7 +180,8 @@ mod tests {
     /// Each character is an entry: a digit begins that term, `R` is a recovery into the next term, and a
     /// letter is a command.
     fn lineage(entries: &str) -> Lineage {
-        let (mut lineage, mut term) = (Lineage::default(), 0);
+        let mut lineage = Lineage::default();
+        let mut term = 0;
         for (index, entry) in (1..).zip(entries.chars()) {
             let kind;
             (term, kind) = match entry.to_digit(10) {

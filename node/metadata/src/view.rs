@@ -100,10 +100,8 @@ impl View {
             let snapshot = self.snapshot_named(name)?;
             return Ok(self.listed(parent, snapshot)?.ok_or(FsError::NotFound)?);
         }
-        let (snapshot, key) = (
-            self.summary.snapshot_of(parent)?,
-            DirentKey::new(parent.in_present(), name),
-        );
+        let snapshot = self.summary.snapshot_of(parent)?;
+        let key = DirentKey::new(parent.in_present(), name);
         let entry = self.get_at::<Dirents>(snapshot, &key)?.ok_or(FsError::NotFound)?;
         let Some(snapshot) = snapshot else {
             return self.attributes(entry.inode);
@@ -182,7 +180,8 @@ impl View {
         if self.summary.hides_entries(directory) {
             return Ok(Box::new(std::iter::empty()));
         }
-        let (snapshot, live) = (self.summary.snapshot_of(directory)?, directory.in_present());
+        let snapshot = self.summary.snapshot_of(directory)?;
+        let live = directory.in_present();
         // Saturating is safe, because no cookie reaches `u64::MAX`.
         let first = (live, after.saturating_add(1));
         let rows = self.scan_at::<Dirents>(snapshot, KeyRange::prefix(&live).starting_at(&first))?;
@@ -223,10 +222,8 @@ impl View {
         if self.attributes(inode)?.xattr_count == 0 || HiddenRow::has_name(name) {
             return Err(FsError::NoAttribute.into());
         }
-        let (snapshot, key) = (
-            self.summary.snapshot_of(inode)?,
-            (inode.in_present(), name.clone()),
-        );
+        let snapshot = self.summary.snapshot_of(inode)?;
+        let key = (inode.in_present(), name.clone());
         let value = self.get_at::<Xattrs>(snapshot, &key)?;
         Ok(value.ok_or(FsError::NoAttribute)?)
     }

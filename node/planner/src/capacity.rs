@@ -204,7 +204,8 @@ fn first_full(open: &Stores, rates: &[f64]) -> Option<(NodeId, f64)> {
 /// Returns the fraction of new data that each of the `open` members gets.
 fn rates(open: &Stores, copies: usize) -> Vec<f64> {
     let data = || open.values().filter(|store| !store.is_witness);
-    let (count, assigned) = (data().count(), data().map(|store| store.share).sum::<f64>());
+    let count = data().count();
+    let assigned = data().map(|store| store.share).sum::<f64>();
     let rate = |store: &Store| {
         if store.is_witness {
             (copies.saturating_sub(count) as f64 / (open.len() - count) as f64).min(1.0)

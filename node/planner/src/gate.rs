@@ -65,7 +65,9 @@ pub fn over_cap(
 /// Permits deleting snapshots before their time if measured disks are too full, and that helps. `waiting` is
 /// the reservation of a write that waits for space, which is 0 for an ordinary write.
 pub fn shortage(view: &SpaceView, claims: &Claims, waiting: Option<u64>) -> Option<SnapshotDeletion> {
-    let (permit, lasting, is_short) = (expiry(view, claims)?, &view.lasting, view.is_short(claims));
+    let permit = expiry(view, claims)?;
+    let lasting = &view.lasting;
+    let is_short = view.is_short(claims);
     let would_still_wait = |bytes: &u64| {
         is_short
             || *bytes > lasting.forecast.available_bytes(claims.reserved_bytes)

@@ -138,8 +138,10 @@ mod tests {
 
     #[test]
     fn silent_and_incomplete_members_reduce_the_tolerance() {
-        let (three, five) = (Spread::hashed(1..=3, 3), Spread::hashed(1..=5, 3));
-        let (pair, seven) = (listed(&[&[1, 2]]), listed(&[&[1, 2, 3], &[4, 5, 6], &[1, 6, 7]]));
+        let three = Spread::hashed(1..=3, 3);
+        let five = Spread::hashed(1..=5, 3);
+        let pair = listed(&[&[1, 2]]);
+        let seven = listed(&[&[1, 2, 3], &[4, 5, 6], &[1, 6, 7]]);
         for (states, voters, spread, nodes, added_disks) in [
             ("www", 3, &three, 1, 1),
             ("wwl", 3, &three, 1, 1),

@@ -200,7 +200,8 @@ mod tests {
 
     #[test]
     fn only_a_ready_member_gains_a_vote() {
-        let (table, current) = (table("- - -l - -"), BTreeSet::from([1, 2, 3]));
+        let table = table("- - -l - -");
+        let current = BTreeSet::from([1, 2, 3]);
         assert_eq!(choose(&table, &current, &[1], 3), None);
         assert_eq!(choose(&table, &current, &[5, 4], 3), Some([1, 2, 5].into()));
         assert_eq!(choose(&table, &current, &[2, 1], 1), Some([2].into()));

@@ -21,7 +21,8 @@ use quorumfs_node_core::node::{Components, Node};
 
 /// Carries out `request`, which another member has validated and forwarded.
 pub(super) async fn execute(node: &Node, parts: &Components, request: AdminRequest) -> AdminResult {
-    let (changes, rebalancer) = (&parts.membership_changes, &parts.rebalancer);
+    let changes = &parts.membership_changes;
+    let rebalancer = &parts.rebalancer;
     let mut reply = AdminReply::default();
     parts.context.first_raise().await;
     match request {

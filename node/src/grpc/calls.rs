@@ -99,7 +99,8 @@ pub(super) async fn answer(
     {
         response.tickets = key.issue_for(extents);
     }
-    let (reply, took) = (&executed.unwrap_or_else(ClientResponse::from), began.elapsed());
+    let reply = &executed.unwrap_or_else(ClientResponse::from);
+    let took = began.elapsed();
     response.reply = codec::encode(reply);
     if matches!(reply, ClientResponse::Refused(Refusal::Invalid { .. })) {
         response.level = level();

@@ -47,11 +47,9 @@ type Rejection = (ChunkStatus, String);
 
 /// Serves a put, or a report about one, and records its metrics.
 pub(super) async fn put(caller: Arc<Caller>, request: PutChunkRequest) -> PutChunkResponse {
-    let (began, bytes, is_report) = (
-        Instant::now(),
-        request.payload.len() as u64,
-        request.report.is_some(),
-    );
+    let began = Instant::now();
+    let bytes = request.payload.len() as u64;
+    let is_report = request.report.is_some();
     let session = request.chunk.map_or(0, |chunk| chunk.session);
     let response = store(&caller, request)
         .await
@@ -382,7 +380,8 @@ async fn read_parts(disks: &Disks, parts: &[ChunkPart]) -> Vec<GetChunkResponse>
 
 /// Reads a prefix of `parts` from one disk.
 async fn read_from(store: Arc<Store>, parts: Vec<ChunkPart>) -> Vec<GetChunkResponse> {
-    let (began, shares_locations) = (Instant::now(), store.shares_locations());
+    let began = Instant::now();
+    let shares_locations = store.shares_locations();
     let reading = store.read(move |content| {
         let in_time = parts
             .into_iter()

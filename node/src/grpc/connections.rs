@@ -224,10 +224,8 @@ pub fn protected(
 ) -> impl Stream<Item = io::Result<TlsStream<Incoming>>> {
     let server = certificates.clone();
     let handshake = move |stream: Incoming| {
-        let (peer, accepting) = (
-            stream.connection.client.peer(),
-            certificates.acceptor(Port::Grpc).accept(stream),
-        );
+        let peer = stream.connection.client.peer();
+        let accepting = certificates.acceptor(Port::Grpc).accept(stream);
         async move { (peer, tokio::time::timeout(HANDSHAKE_TIMEOUT, accepting).await) }
     };
     let mut refused = RecentMessages::default();
@@ -323,7 +321,8 @@ impl AsyncRead for Incoming {
             return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
         }
         self.connection.slot.check(context)?;
-        let (before, room) = (buffer.filled().len(), buffer.remaining());
+        let before = buffer.filled().len();
+        let room = buffer.remaining();
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         match &read {
             Ok(()) if room > 0 && buffer.filled().len() == before => {

@@ -180,7 +180,8 @@ fn redeem(
         ..RedeemReply::default()
     };
     if let (Some(seat), Some(Key::PublicKey(key))) = (invitation.node, &request.key) {
-        let (ca, host) = (rules::issuer(identities, tls.own())?, seat.host().to_string());
+        let ca = rules::issuer(identities, tls.own())?;
+        let host = seat.host().to_string();
         let subject = Subject {
             name: host.clone(),
             role: "node".into(),

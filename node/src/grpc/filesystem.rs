@@ -104,7 +104,8 @@ impl FileSystem for FileSystemService {
                 stream.notices(),
             ));
         }
-        let (client, stream) = (caller.clone(), Arc::new(stream));
+        let client = caller.clone();
+        let stream = Arc::new(stream);
         let answer = move |mut request: wire::CallRequest| {
             // Handle the hello before spawning the request's task, because the following requests depend on
             // it.

@@ -158,7 +158,9 @@ impl Peer for PeerService {
     async fn hello(&self, request: Request<wire::HelloRequest>) -> Rpc<wire::HelloResponse> {
         let request = request.into_inner();
         let from = request.from.and_then(|from| Member::try_from(from).ok());
-        let (mut asker_is_member, mut asker_was_removed, mut leader) = (None, false, None);
+        let mut asker_is_member = None;
+        let mut asker_was_removed = false;
+        let mut leader = None;
         if let (Some(parts), Some(from)) = (self.node.parts(), from) {
             parts.relocations.claim(&from);
             let consensus = &parts.context.consensus;
@@ -229,7 +231,8 @@ impl Peer for PeerService {
             .ok_or_else(|| Status::unavailable("the node is not participating in consensus"))?;
         let request = request.into_inner();
         let of = ClusterId::from_bytes(&request.cluster_id);
-        let (cluster, directory) = (parts.context.consensus.cluster(), self.node.directory());
+        let cluster = parts.context.consensus.cluster();
+        let directory = self.node.directory();
         let is_related =
             || codec::decode(&request.lineage).is_ok_and(|theirs| self.node.lineage().is_related_to(&theirs));
         // The caller belongs to the cluster that this node replaced in a manual recovery, or to another
@@ -457,10 +460,12 @@ impl Peer for PeerService {
         request: Request<Streaming<wire::GetChunkRequest>>,
     ) -> Rpc<Self::FetchChunksStream> {
         let parts = self.admit_to_read(&request)?;
-        let (content, repair) = (parts.context.content.clone(), parts.repair.clone());
+        let content = parts.context.content.clone();
+        let repair = parts.repair.clone();
         let peers = parts.context.peers.clone();
         let answer = move |request: wire::GetChunkRequest| {
-            let (content, repair) = (content.clone(), repair.clone());
+            let content = content.clone();
+            let repair = repair.clone();
             let is_busy = peers.is_busy();
             async move {
                 let (id, offset, length) = match requested_range(&request) {
@@ -499,7 +504,8 @@ impl Peer for PeerService {
 
     async fn held_chunks(&self, request: Request<wire::HeldChunksRequest>) -> Rpc<wire::HeldChunksResponse> {
         let parts = self.admit(&request)?;
-        let (content, placement) = (parts.context.content.clone(), parts.context.placement.clone());
+        let content = parts.context.content.clone();
+        let placement = parts.context.placement.clone();
         let wire::HeldChunksRequest { chunks, digests } = request.into_inner();
         if chunks.len() > HELD_IDS_MAX {
             return Err(Status::invalid_argument(format!(
@@ -622,8 +628,10 @@ impl Peer for PeerService {
         let bad_replicas = parts.repair.unrepaired_count();
         let (ending_certificates, certificate_ends) = self.node.expiring_certificates().into_iter().unzip();
         let is_counting_missing = !parts.recovery.knows_what_is_missing();
-        let (recovery, metrics) = (parts.recovery.status(), self.node.metrics());
-        let (now, mounts) = (throughput(metrics), metrics.mounts.rows());
+        let recovery = parts.recovery.status();
+        let metrics = self.node.metrics();
+        let now = throughput(metrics);
+        let mounts = metrics.mounts.rows();
         let (chunks_held, chunk_bytes_held) = parts.context.content.counts();
         Ok(Response::new(wire::NodeStatusResponse {
             slow_links: slow_links(

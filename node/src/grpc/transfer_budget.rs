@@ -94,10 +94,8 @@ mod tests {
     #[tokio::test]
     async fn streams_share_a_budget() {
         let budget = Arc::new(Semaphore::new(4 << 20));
-        let (greedy, modest) = (
-            StreamBudget::new(&budget, |_| MIB),
-            StreamBudget::new(&budget, |_| MIB),
-        );
+        let greedy = StreamBudget::new(&budget, |_| MIB);
+        let modest = StreamBudget::new(&budget, |_| MIB);
         let admit = |share: &StreamBudget<()>| share.admit(&()).now_or_never().flatten();
         let mut permits: Vec<_> = std::iter::from_fn(|| admit(&greedy)).collect();
         assert_eq!(permits.len(), 5, "the shared budget, and one chunk of the stream");

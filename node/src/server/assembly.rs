@@ -46,7 +46,9 @@ pub(super) struct OpenState {
 }
 
 pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> Components {
-    let (context, leases, tasks) = (&state.context, state.leases, node.tasks());
+    let context = &state.context;
+    let leases = state.leases;
+    let tasks = node.tasks();
 
     // This node's replicas.
     let recovery = Recovery::start(context, config.recovery_bytes_per_s);

@@ -181,8 +181,11 @@ pub async fn serve_http(
     stopped: watch::Receiver<bool>,
 ) -> anyhow::Result<()> {
     let limits = Limits::within(port.connections_max);
-    let (for_status, for_level, for_purge) = (node.clone(), node.clone(), node.clone());
-    let (for_backups, for_restores) = (node.clone(), node.clone());
+    let for_status = node.clone();
+    let for_level = node.clone();
+    let for_purge = node.clone();
+    let for_backups = node.clone();
+    let for_restores = node.clone();
     let scheme = if tls.is_some() { "https" } else { "http" };
     let urls = admin::Urls {
         http: format!("{scheme}://{}", config.http),

@@ -24,7 +24,8 @@ const SAVE_INTERVAL_S: u64 = 60;
 
 /// Starts the jobs. They do not keep `node` alive between their steps.
 pub(super) fn start(node: &Arc<Node>, summary_interval: Duration) {
-    let (tasks, weak) = (node.tasks(), Arc::downgrade(node));
+    let tasks = node.tasks();
+    let weak = Arc::downgrade(node);
     node.metrics().start(tasks);
     tasks
         .worker("metrics-summary", &(weak.clone(), summary_interval))

@@ -294,7 +294,8 @@ impl Facts {
 
     /// Returns the problems of a member that has sent its `report`.
     fn member_problems<'a>(&self, member: &MemberState, report: &'a MemberReport) -> Vec<Finding<'a>> {
-        let (slot, said) = (member.id.slot, &report.said);
+        let slot = member.id.slot;
+        let said = &report.said;
         if said.has_diverged {
             return vec![Finding::HistoryDiverged(slot)];
         }

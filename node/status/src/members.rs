@@ -62,7 +62,8 @@ pub fn node_view(member: &MemberState) -> NodeView {
 }
 
 fn node_summary(report: &MemberReport) -> NodeSummary {
-    let (said, space) = (report.said.clone(), report.space);
+    let said = report.said.clone();
+    let space = report.space;
     NodeSummary {
         capacity_bytes: space.capacity_bytes,
         usable_bytes: report.usable_bytes,

@@ -189,7 +189,8 @@ impl Notifier {
         monitor: Option<&HealthMonitor>,
     ) {
         if source == Source::Cluster && std::mem::take(&mut self.cluster.lock().is_unsaved) {
-            let (data, url) = (self.data.clone(), self.cluster_url());
+            let data = self.data.clone();
+            let url = self.cluster_url();
             write(move || save_url(&data, url.as_deref())).await;
         }
         let webhook = self.webhook(source);
@@ -229,7 +230,8 @@ impl Notifier {
             calm_ticks,
             ..
         } = progress;
-        let (health, version) = (&seen.assessment, own.ledger.version);
+        let health = &seen.assessment;
+        let version = own.ledger.version;
         let states = seen.monitor.iter().flat_map(|monitor| monitor.notifier_states());
         let mut peers = Vec::<Shared>::new();
         for state in states {
@@ -323,7 +325,8 @@ impl Notifier {
     /// Saves the ledger if the disk permits. Without the file, a restart of all nodes announces the ongoing
     /// problems again.
     async fn save(&self, source: Source, ledger: &Ledger) {
-        let (file, bytes) = (self.file(source), encode(ledger));
+        let file = self.file(source);
+        let bytes = encode(ledger);
         write(move || atomic_file::replace(&file, &bytes, PRIVATE, Flush::Nothing)).await;
     }
 

@@ -98,7 +98,8 @@ impl Owner {
         initialize: Initialize,
         known_ids: &BTreeSet<String>,
     ) -> Result<Option<Marker>, DiskError> {
-        let (shown, failed) = (path.display(), |error| DiskError::io(path, &error));
+        let shown = path.display();
+        let failed = |error| DiskError::io(path, &error);
         if let Some(marker) = records::read::<Marker>(path, MARKER_FILE).map_err(failed)? {
             let is_ours = |cluster| cluster == self.cluster || self.replaces.contains(&cluster);
             let is_of_cluster = ClusterId::from_hex(&marker.cluster).is_some_and(is_ours);
@@ -188,11 +189,9 @@ pub(super) fn filesystem_of(path: &Path) -> io::Result<String> {
 pub(super) fn pool_of(path: &Path, mounts: &str) -> Option<String> {
     let above = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ');
-        let (source, at, kind) = (
-            fields.next()?,
-            fields.next()?.replace("\\040", " "),
-            fields.next()?,
-        );
+        let source = fields.next()?;
+        let at = fields.next()?.replace("\\040", " ");
+        let kind = fields.next()?;
         let pool = if kind == "zfs" {
             source.split('/').next()?
         } else {

@@ -197,7 +197,8 @@ impl DiskManager {
                 ))
             })?;
             let space = manager.disks.space().map_err(refused)?;
-            let (needed, free) = (store.content.counts().1, space.space_bytes.saturating_sub(store.free_bytes()));
+            let needed = store.content.counts().1;
+            let free = space.space_bytes.saturating_sub(store.free_bytes());
             if needed > free && !store.is_draining() {
                 return Err(DiskError::Refused(format!(
                     "{shown} holds {}, but the node's other disks have only {} free; add a disk first, or run `quorumfs disk \
@@ -253,13 +254,15 @@ impl DiskManager {
                 path.display()
             )));
         }
-        let (manager, path) = (self.clone(), path.to_path_buf());
+        let manager = self.clone();
+        let path = path.to_path_buf();
         let changed = quorumfs_runtime::blocking(move || change(&manager, &mut manager.list.lock(), &path));
         changed.await.map_err(refused)?
     }
 
     fn record(&self, list: &mut DiskList, change: impl FnOnce(&mut DiskList)) -> Result<(), DiskError> {
-        let (data, mut next) = (&self.disks.home.path, list.clone());
+        let data = &self.disks.home.path;
+        let mut next = list.clone();
         change(&mut next);
         if next != *list {
             let written = (self.owner.raise_version)().and_then(|()| records::write(data, LIST_FILE, &next));
@@ -336,7 +339,9 @@ impl DiskManager {
             }
             usage.opening.insert(path.clone(), attempt.clone());
         }
-        let (manager, at, running) = (self.clone(), path.clone(), attempt.clone());
+        let manager = self.clone();
+        let at = path.clone();
+        let running = attempt.clone();
         let mut opening = quorumfs_runtime::blocking(move || {
             let result = manager.open_and_attach(&at, requested, &running);
             let mut usage = manager.usage.lock();
@@ -437,7 +442,8 @@ impl DiskManager {
 
     fn claim_filesystem(&self, path: &Path) -> Result<(), DiskError> {
         let of = |path: &Path| filesystem_of(path).map_err(|error| DiskError::io(path, &error));
-        let (filesystem, home) = (of(path)?, of(self.disks.home().directory())?);
+        let filesystem = of(path)?;
+        let home = of(self.disks.home().directory())?;
         let mut usage = self.usage.lock();
         let mut claimed = usage
             .filesystems

@@ -111,7 +111,8 @@ impl Mover {
     /// Restores the headroom of the home store once half of it is used up. Large chunks leave first.
     pub(super) async fn relieve_home(&self, relieved_at: &mut Option<Instant>) {
         let home = &self.disks.home;
-        let (free_bytes, headroom_bytes) = (home.free_bytes(), home.headroom_bytes());
+        let free_bytes = home.free_bytes();
+        let headroom_bytes = home.headroom_bytes();
         if free_bytes >= headroom_bytes / 2 || relieved_at.is_some_and(|at| at.elapsed() < RELIEF_INTERVAL) {
             return;
         }
@@ -143,14 +144,16 @@ impl Mover {
         length_min: u32,
         bytes_max: u64,
     ) -> Result<u64, ContentError> {
-        let (mut after, mut bytes) = (None, 0);
+        let mut after = None;
+        let mut bytes = 0;
         while bytes < bytes_max && (source.is_home() || source.is_retiring()) {
             let began = Instant::now();
             let page = source.content.ids_after(after, PAGE_CHUNKS);
             if page.is_empty() {
                 break;
             }
-            let (mut batch, end) = (Vec::new(), bytes_max.min(bytes + BATCH_BYTES));
+            let mut batch = Vec::new();
+            let end = bytes_max.min(bytes + BATCH_BYTES);
             for id in page {
                 after = Some(id);
                 if let Some(length) = source.content.length(id).filter(|length| *length >= length_min) {
@@ -173,7 +176,8 @@ impl Mover {
         if targets.iter().all(|store| store.free_bytes() == 0) {
             return Err(ContentError::NoSpace);
         }
-        let (mut moved, mut copying) = (Vec::new(), Vec::new());
+        let mut moved = Vec::new();
+        let mut copying = Vec::new();
         for id in ids {
             // A put would rely on an existing copy without reading it.
             let existing = targets.iter().find(|store| store.content.contains(id));
@@ -275,7 +279,8 @@ impl Mover {
         if moved.is_empty() {
             return Ok(());
         }
-        let (disks, source) = (self.disks.clone(), source.clone());
+        let disks = self.disks.clone();
+        let source = source.clone();
         let dropped = quorumfs_runtime::blocking(move || disks.drop_moved(&source, moved)).await;
         // A panic has been logged, and leaves only duplicates.
         dropped.unwrap_or(Ok(0)).map(drop)

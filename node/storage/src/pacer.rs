@@ -100,8 +100,10 @@ mod tests {
     /// Runs jobs with these shares on one disk for the time of 1000 steps, and returns how many each has
     /// made.
     fn steps<const JOBS: usize>(shares: [u32; JOBS]) -> [u32; JOBS] {
-        let (pacer, start) = (Pacer::default(), Instant::now());
-        let (mut due, mut counts) = ([start; JOBS], [0; JOBS]);
+        let pacer = Pacer::default();
+        let start = Instant::now();
+        let mut due = [start; JOBS];
+        let mut counts = [0; JOBS];
         loop {
             let job = (0..JOBS).min_by_key(|job| due[*job]).unwrap();
             if due[job] >= start + 1000 * STEP {
@@ -134,7 +136,8 @@ mod tests {
 
     #[test]
     fn long_rest_stalls_no_other_job() {
-        let (pacer, now) = (Pacer::default(), Instant::now());
+        let pacer = Pacer::default();
+        let now = Instant::now();
         let rest = pacer.book(now, STEP, Pace::Rate(&mut RateLimit::new(1), 60));
         assert_eq!(rest, Duration::from_secs(60));
         assert_eq!(pacer.book(now + 2 * STEP, STEP, Pace::Share(2)), STEP);
@@ -142,7 +145,8 @@ mod tests {
 
     #[test]
     fn jobs_give_way_to_claims() {
-        let (pacer, now) = (Pacer::default(), Instant::now());
+        let pacer = Pacer::default();
+        let now = Instant::now();
         for _ in 0..32 {
             pacer.claim(now, STEP);
         }
@@ -153,7 +157,8 @@ mod tests {
 
     #[test]
     fn limit_spreads_bytes_over_time() {
-        let (mut limit, start) = (RateLimit::new(1000), Instant::now());
+        let mut limit = RateLimit::new(1000);
+        let start = Instant::now();
         assert_eq!(limit.charge(start, 500), 5 * STEP);
         assert_eq!(limit.charge(start, 500), 10 * STEP);
         assert_eq!(limit.charge(start + 6 * STEP, 100), 5 * STEP);

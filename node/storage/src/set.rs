@@ -279,7 +279,8 @@ impl Disks {
         while let Some(at) = choose(&stores, &chunk) {
             let store = stores.remove(at);
             let has_alternative = stores.iter().any(|other| other.spare_bytes() > 0);
-            let (target, copy) = (store.clone(), chunk.clone());
+            let target = store.clone();
+            let copy = chunk.clone();
             let mut put = Box::pin(async move { target.put(copy).await });
             let ended = tokio::select! {
                 biased;
@@ -287,8 +288,10 @@ impl Disks {
                 () = store.silent_for(STALLED_TICKS), if has_alternative => None,
             };
             let Some(result) = ended else {
-                let (duplicates, id) = (self.duplicates.clone(), chunk.id());
-                let (others, home) = (stores.clone(), self.home.clone());
+                let duplicates = self.duplicates.clone();
+                let id = chunk.id();
+                let others = stores.clone();
+                let home = self.home.clone();
                 quorumfs_runtime::spawn(async move {
                     if put.await.is_ok() {
                         duplicates.add(id);
@@ -476,7 +479,9 @@ impl Disks {
         bytes_per_s: u64,
         activity: Activity,
     ) -> Result<(Rewritten, Duration), ContentError> {
-        let (mut all, mut rest, mut failure) = (Rewritten::default(), Duration::ZERO, None);
+        let mut all = Rewritten::default();
+        let mut rest = Duration::ZERO;
+        let mut failure = None;
         for store in self
             .stores()
             .iter()
@@ -618,7 +623,8 @@ fn status_of(store: &Store) -> DiskStatus {
         );
         return lost(&store.path, DiskState::Failed, problem);
     }
-    let (is_draining, free_bytes) = (store.is_draining(), store.free_bytes());
+    let is_draining = store.is_draining();
+    let free_bytes = store.free_bytes();
     let (chunks, used_bytes) = store.content.counts();
     let state = match (is_draining, chunks) {
         (false, _) if store.content.is_read_only() => DiskState::ReadOnly,

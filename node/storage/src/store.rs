@@ -293,7 +293,8 @@ impl Store {
         budget_bytes: u64,
         activity: Activity,
     ) -> Result<Rewritten, ContentError> {
-        let (content, space_bytes) = (&self.content, self.observed.lock().space.space_bytes);
+        let content = &self.content;
+        let space_bytes = self.observed.lock().space.space_bytes;
         let inputs = [
             content.turnover_bytes(),
             content.write_steps(),

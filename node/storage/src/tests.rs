@@ -224,7 +224,8 @@ async fn hanging_reads_delay_only_their_disk() {
     let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
     stores[1].put(chunk(1, 100)).await.unwrap();
     stores[2].put(chunk(2, 100)).await.unwrap();
-    let (mut releases, mut reads) = (Vec::new(), Vec::new());
+    let mut releases = Vec::new();
+    let mut reads = Vec::new();
     for _ in 0..20 {
         let (release, released) = std::sync::mpsc::channel::<()>();
         let mut read = Box::pin(stores[1].read(move |_| Ok(released.recv())));
@@ -238,7 +239,8 @@ async fn hanging_reads_delay_only_their_disk() {
     while !stores[1].reads.is_running() {
         tokio::task::yield_now().await;
     }
-    let (generation, mut watchdog) = (disks.generation(), Watchdog::new(stores[1].clone()));
+    let generation = disks.generation();
+    let mut watchdog = Watchdog::new(stores[1].clone());
     for _ in 0..HUNG_TICKS {
         assert!(disks.holds(id(1)));
         watchdog.tick();
@@ -287,7 +289,8 @@ fn a_disk_is_accepted_only_by_its_node() {
         replaces: vec![ClusterId([replaced; 16])],
         raise_version: Box::new(|| Ok(())),
     };
-    let (path, none) = (root.path(), BTreeSet::new());
+    let path = root.path();
+    let none = BTreeSet::new();
     let unmarked = owner(1, 1, 0).examine(path, Initialize::Never, &none);
     assert!(matches!(unmarked, Err(DiskError::Missing(_))));
     let accepts =

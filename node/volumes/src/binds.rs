@@ -48,7 +48,8 @@ pub fn outside(state: &Path) -> anyhow::Result<Vec<Bind>> {
         .context("cannot list the processes")?
         .flatten();
     let processes = processes.filter(|entry| entry.file_name().as_encoded_bytes()[0].is_ascii_digit());
-    let (mut seen, mut binds) = (HashSet::new(), Vec::new());
+    let mut seen = HashSet::new();
+    let mut binds = Vec::new();
     for process in processes.map(|entry| entry.path()) {
         let namespace = fs::read_link(process.join("ns/mnt")).ok();
         if namespace
@@ -85,7 +86,8 @@ pub fn namespace_of(process: &Path) -> anyhow::Result<Option<(Vec<Mount>, OwnedF
     // The process's own table omits the mounts outside its root directory, so a thread enters the namespace
     // instead.
     let enter = || -> io::Result<_> {
-        let (proc, namespace) = (File::open("/proc")?, File::open(process.join("ns/mnt"))?);
+        let proc = File::open("/proc")?;
+        let namespace = File::open(process.join("ns/mnt"))?;
         // SAFETY: the calls take no pointers, and change only this thread, which then ends.
         unsafe {
             Errno::result(libc::unshare(libc::CLONE_FS))?;

@@ -69,7 +69,8 @@ impl Driver {
 
     /// Cleans up, in the background, after interrupted calls, older plugins and crashed mounts.
     pub fn start_sweep(&self) {
-        let (drafts, worker) = (self.drafts.clone(), self.worker.clone());
+        let drafts = self.drafts.clone();
+        let worker = self.worker.clone();
         let sweep = move || {
             drafts.sweep();
             if let Err(error) = worker.report_dead_mounts() {
@@ -114,7 +115,8 @@ async fn call<S: Send + Sync + 'static, Q: Send + 'static, T: Send + 'static>(
     request: Request<Q>,
     work: fn(&S, &Q) -> anyhow::Result<T>,
 ) -> Reply<T> {
-    let (service, request) = (service.clone(), request.into_inner());
+    let service = service.clone();
+    let request = request.into_inner();
     let work = move || work(&service, &request).map_err(|error| status_of(&error));
     let result = tokio::task::spawn_blocking(work).await;
     result

@@ -328,7 +328,8 @@ impl Plugin {
         if !caller.is_listing {
             self.asked.lock().insert(name.clone());
         }
-        let (mut volume, wanted) = (self.describe(name)?, name.clone());
+        let mut volume = self.describe(name)?;
+        let wanted = name.clone();
         if self.outage.lock().is_none() {
             let status = self.query(Duration::ZERO, move |plugin, catalog| {
                 // The refresh tries again, and logs a failure.
@@ -341,7 +342,8 @@ impl Plugin {
     }
 
     fn create(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
-        let (name, settings) = (&request.name, request.settings()?);
+        let name = &request.name;
+        let settings = request.settings()?;
         let catalog = self.catalog(QUORUM_TIMEOUT)?;
         catalog.create(name, &settings, &self.drafts)?;
         self.known.lock().add(name);
@@ -374,7 +376,8 @@ impl Plugin {
     }
 
     fn acquire(self: &Arc<Self>, name: &VolumeName, user: Option<&str>) -> anyhow::Result<()> {
-        let (stored, wanted) = (self.host.mount_string(name), name.clone());
+        let stored = self.host.mount_string(name);
+        let wanted = name.clone();
         // A mount follows its directory, and another volume may have taken the name.
         let token_status = self.query(START_TIMEOUT, move |_, catalog| match stored {
             Some(string) => catalog.token_status(&wanted, &string),

@@ -120,7 +120,9 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
     let plugin = Plugin::new(contact, host.clone(), driver.drafts.clone(), directory);
 
     // Neither a slow cluster nor a slow engine may delay the other thread's work.
-    let (refreshed, repaired, swept) = (plugin.clone(), plugin.clone(), driver.clone());
+    let refreshed = plugin.clone();
+    let repaired = plugin.clone();
+    let swept = driver.clone();
     let refreshed_host = csi_host.clone();
     repeat(REFRESH_INTERVAL, move || {
         if refreshed.refresh(refreshed_host.clone()) {
@@ -158,8 +160,8 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
         }
     };
     runtime.block_on(async {
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         tokio::select! {
             result = futures::future::try_join(docker, csi) => return result.map(drop),
             _ = terminate.recv() => {}

@@ -84,7 +84,9 @@ impl<T: Clone + Send + 'static> Outstanding<T> {
     fn ask(&self, device: &str, path: &Path, question: fn(PathBuf) -> T) -> Option<T> {
         let mut outstanding = self.0.lock();
         if !outstanding.contains_key(device) {
-            let (all, key, path) = (self.0.clone(), device.to_string(), path.to_owned());
+            let all = self.0.clone();
+            let key = device.to_string();
+            let path = path.to_owned();
             let ask = move || {
                 let answer = question(path);
                 if let Some(reply) = all.lock().remove(&key) {

@@ -62,7 +62,8 @@ impl Request {
     }
 
     pub fn settings(&self) -> anyhow::Result<Settings> {
-        let (mut settings, mut limits) = (Settings::default(), QuotaRequest::default());
+        let mut settings = Settings::default();
+        let mut limits = QuotaRequest::default();
         for (option, value) in self.options.iter().flatten() {
             let (limit, number, example) = match option.as_str() {
                 "size" => (

@@ -14,7 +14,8 @@ pub struct ClusterSettingsView(pub Map<String, Value>);
 impl From<ClusterSettings> for ClusterSettingsView {
     fn from(settings: ClusterSettings) -> ClusterSettingsView {
         ClusterSettingsView(Map::from_iter(Setting::ALL.iter().map(|&setting| {
-            let (definition, number) = (setting.definition(), settings.get(setting));
+            let definition = setting.definition();
+            let number = settings.get(setting);
             let value = match definition.values {
                 Values::Switch => Value::from(settings.is_on(setting)),
                 Values::Number { .. } => Value::from(number),

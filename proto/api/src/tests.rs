@@ -56,7 +56,8 @@ fn only_requests_reject_unknown_fields() {
 
 #[test]
 fn requests_omit_unused_fields() {
-    let (remove, set) = (json!({"slots": [4]}), json!({"slot": 4, "zone": null}));
+    let remove = json!({"slots": [4]});
+    let set = json!({"slot": 4, "zone": null});
     assert_eq!(
         json!(from_value::<RemoveRequest>(remove.clone()).unwrap()),
         remove

@@ -7,7 +7,8 @@ use quorumfs_proto::Timestamp;
 
 /// Formats a time according to RFC 3339, in UTC with nanoseconds, such as `2026-11-05T12:34:56.000000789Z`.
 pub fn rfc3339(time: Timestamp) -> String {
-    let (days, second_of_day) = (time.seconds.div_euclid(86_400), time.seconds.rem_euclid(86_400));
+    let days = time.seconds.div_euclid(86_400);
+    let second_of_day = time.seconds.rem_euclid(86_400);
     let (year, month, day) = civil_from_days(i128::from(days));
     format!(
         "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:09}Z",

@@ -119,7 +119,8 @@ impl LinkMeter {
 
     /// Whether taking `time` per MiB counts as slow, and this link is known to be much faster.
     pub fn outpaces(&self, time: Duration) -> bool {
-        let (state, time_s) = (self.0.lock(), time.as_secs_f64());
+        let state = self.0.lock();
+        let time_s = time.as_secs_f64();
         let is_known = state.recent().is_some_and(|measured| !measured.is_lower_bound);
         time_s >= OUTPACED_S_PER_MIB && is_known && state.s_per_mib() * OUTPACED_FACTOR < time_s
     }
@@ -205,7 +206,9 @@ impl Drop for Transfer {
         if self.bytes < BULK_BYTES_MIN {
             return;
         }
-        let (now, service_s, recent) = (Instant::now(), state.pending_s(), state.recent());
+        let now = Instant::now();
+        let service_s = state.pending_s();
+        let recent = state.recent();
         // It is unknown how much of an abandoned transfer has arrived, so it counts as a whole MiB.
         let s_per_mib = service_s
             * if self.is_complete {
@@ -282,7 +285,8 @@ mod tests {
 
     #[tokio::test(crate = "quorumfs_machines")]
     async fn long_transfer_shows_slowdown() {
-        let (meter, always_slow) = (LinkMeter::default(), LinkMeter::default());
+        let meter = LinkMeter::default();
+        let always_slow = LinkMeter::default();
         assert!(meter.is_untried());
         carry(&meter, 1, SECOND / 10).await;
         carry(&always_slow, 1, SECOND).await;
@@ -296,7 +300,8 @@ mod tests {
     async fn a_late_refusal_does_not_count_as_slowness() {
         let meter = LinkMeter::default();
         carry(&meter, 1, SECOND / 100).await;
-        let (before, transfer) = (meter.reading().bytes_per_s, meter.begin(1 << 20));
+        let before = meter.reading().bytes_per_s;
+        let transfer = meter.begin(1 << 20);
         tokio::time::sleep(5 * SECOND).await;
         transfer.refuse();
         assert_eq!(meter.reading().bytes_per_s, before);
@@ -305,7 +310,8 @@ mod tests {
 
     #[tokio::test(crate = "quorumfs_machines")]
     async fn a_slow_link_may_be_silent_for_longer() {
-        let (slow, fast) = (LinkMeter::default(), LinkMeter::default());
+        let slow = LinkMeter::default();
+        let fast = LinkMeter::default();
         carry(&slow, 1, 4 * SECOND).await;
         assert!(fast.is_stalled(SECOND / 2, SECOND / 2));
         assert!(!slow.is_stalled(SECOND, SECOND / 2));

@@ -52,7 +52,8 @@ mod tests {
     #[tokio::test(crate = "quorumfs_machines")]
     async fn connections_share_the_minimum() {
         let path = |peer: u8| Path::between([192, 0, 2, 1].into(), [192, 0, 2, peer].into());
-        let (short, long) = (Duration::from_micros(100), Duration::from_millis(300));
+        let short = Duration::from_micros(100);
+        let long = Duration::from_millis(300);
         let first = path(2);
         first.min_round_trip(short);
         assert_eq!(path(2).min_round_trip(long), short);

@@ -152,7 +152,8 @@ impl Resolver {
         if name
             .send_if_modified(|name| name.due <= Some(now) && !std::mem::replace(&mut name.is_looking, true))
         {
-            let (entry, wanted) = (name.clone(), host.to_owned());
+            let entry = name.clone();
+            let wanted = host.to_owned();
             let look = move || self.record(&wanted, &entry, (self.ask)(&wanted));
             if let Err(error) = std::thread::Builder::new().name("resolver".into()).spawn(look) {
                 self.record(host, &name, Err(error));

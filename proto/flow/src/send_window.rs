@@ -149,8 +149,11 @@ mod tests {
     /// delay of `foreign_s`.
     fn share_link(connections: usize, mbit: f64, base_s: f64, foreign_s: f64) -> Outcome {
         let mut windows = Vec::from_iter((0..connections).map(|_| SendWindow::INITIAL));
-        let (began, step, rate) = (Instant::now(), Duration::from_millis(10), mbit * 1e6 / 8.0);
-        let (mut total, mut delay_max_s) = (0.0, 0.0_f64);
+        let began = Instant::now();
+        let step = Duration::from_millis(10);
+        let rate = mbit * 1e6 / 8.0;
+        let mut total = 0.0;
+        let mut delay_max_s = 0.0_f64;
         for number in 0..30_000 {
             let in_flight: usize = windows.iter().map(SendWindow::bytes).sum();
             let round_trip_s = (in_flight as f64 / rate + foreign_s).max(base_s + foreign_s);
@@ -213,7 +216,8 @@ mod tests {
 
     #[test]
     fn a_path_that_has_become_longer_closes_the_window_only_once() {
-        let (mut window, began) = (SendWindow::INITIAL, Instant::now());
+        let mut window = SendWindow::INITIAL;
+        let began = Instant::now();
         let sample = Sample {
             min_round_trip: Duration::from_millis(4),
             round_trip: Duration::from_millis(200),

@@ -34,8 +34,10 @@ impl RemoteSocket {
     /// Returns the socket of `stream`; `None` if the peer is on this machine or an address is unavailable.
     /// `stream` must outlive the result.
     pub(crate) fn of(stream: &TcpStream) -> Option<RemoteSocket> {
-        let (local, peer) = (stream.local_addr().ok()?.ip(), stream.peer_addr().ok()?.ip());
-        let (local, peer) = (local.to_canonical(), peer.to_canonical());
+        let local = stream.local_addr().ok()?.ip();
+        let peer = stream.peer_addr().ok()?.ip();
+        let local = local.to_canonical();
+        let peer = peer.to_canonical();
         (local != peer && !peer.is_loopback()).then(|| RemoteSocket {
             descriptor: stream.as_raw_fd(),
             path: Path::between(local, peer),

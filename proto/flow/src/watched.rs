@@ -270,7 +270,8 @@ mod tests {
                 far.write_u8(7).await.unwrap();
             }
         });
-        let (mut received, mut polls) = ([0; 10], 0);
+        let mut received = [0; 10];
+        let mut polls = 0;
         let mut reading = std::pin::pin!(near.read_exact(&mut received));
         let counting = std::future::poll_fn(|context| {
             polls += 1;
@@ -311,7 +312,8 @@ mod tests {
         let mut waits = Vec::new();
         for is_cut in [false, true] {
             let stream = TcpStream::connect((far.address(), 1)).await.unwrap();
-            let (mut near, began) = (Watched::new(stream, SILENCE, Activity::default()), Instant::now());
+            let mut near = Watched::new(stream, SILENCE, Activity::default());
+            let began = Instant::now();
             if is_cut {
                 far.cut_power();
             }

@@ -159,7 +159,8 @@ mod tests {
 
     #[tokio::test(crate = "quorumfs_machines")]
     async fn window_follows_link_speed() {
-        let (window, mut in_flight) = (Window::new(4 * MIB, 32 * MIB), VecDeque::new());
+        let window = Window::new(4 * MIB, 32 * MIB);
+        let mut in_flight = VecDeque::new();
         let mut after = async |ms| in_flight_after(&window, &mut in_flight, Duration::from_millis(ms)).await;
         assert_eq!(after(5).await, 32);
         assert_eq!(after(2_000).await, 5);

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_state_is_current_from_the_last_change_on() {
-        let (one, other) = (InodeNumber(1), InodeNumber(2));
+        let one = InodeNumber(1);
+        let other = InodeNumber(2);
         let mut changes = RecentChanges::new(10, 4);
         assert!(
             !changes.is_current(one, 3),

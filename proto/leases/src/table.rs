@@ -324,7 +324,8 @@ impl LeaseTable {
             held_since: as_of,
             yield_state: YieldState::Spare,
         };
-        let (mut all, valid_from) = (true, holder.valid_from);
+        let mut all = true;
+        let valid_from = holder.valid_from;
         for inode in inodes {
             let held = self.grants.get(inode).into_iter().flatten().find(|known| {
                 known.session == session && known.epoch >= valid_from && !known.yield_state.has_yielded()

@@ -24,7 +24,8 @@ use syn::{ItemStruct, parse_macro_input};
 #[proc_macro_derive(ThreadSafe)]
 pub fn thread_safe(item: TokenStream) -> TokenStream {
     let item = parse_macro_input!(item as ItemStruct);
-    let (name, fields) = (&item.ident, item.fields.iter().map(|field| &field.ty));
+    let name = &item.ident;
+    let fields = item.fields.iter().map(|field| &field.ty);
     let (parameters, arguments, bounds) = item.generics.split_for_impl();
     quote! {
         const _: () = {

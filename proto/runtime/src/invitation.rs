@@ -55,7 +55,8 @@ impl Invitation {
 
     /// Returns the text, which is a secret. It has as many of the addresses as fit.
     pub fn encode(&self) -> String {
-        let (host, mut count) = (self.host.as_deref().unwrap_or_default(), self.addresses.len());
+        let host = self.host.as_deref().unwrap_or_default();
+        let mut count = self.addresses.len();
         loop {
             let names = format!("{host}\n{}", self.addresses[..count].join(","));
             let bytes = [&self.secret[..], &self.fingerprint, names.as_bytes()].concat();

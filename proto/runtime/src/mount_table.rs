@@ -52,7 +52,10 @@ pub fn parse_mounts(text: &[u8]) -> Vec<Mount> {
     let decode = |field: &[u8]| String::from_utf8_lossy(&unescape(field)).into_owned();
     let parse = |line: &[u8]| {
         let mut fields = line.split(|&byte| byte == b' ');
-        let (device, root, path, flags) = (fields.nth(2)?, fields.next()?, fields.next()?, fields.next()?);
+        let device = fields.nth(2)?;
+        let root = fields.next()?;
+        let path = fields.next()?;
+        let flags = fields.next()?;
         let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
         Some(Mount {
             device: decode(device),

@@ -208,7 +208,8 @@ impl Runner {
             leader.elected().await;
         }
         let leads_in = || self.leader.as_ref().map_or(Some(0), |leader| leader.leads_in());
-        let (term, mut backoff) = (leads_in(), Backoff::default());
+        let term = leads_in();
+        let mut backoff = Backoff::default();
         if self.starts_idle {
             self.idle(self.next_turn(), self.subscribe()).await;
         }

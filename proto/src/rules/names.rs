@@ -113,7 +113,8 @@ pub(crate) fn unlink<R: Rows>(
         return Err(FsError::IsDirectory.into());
     }
     remove_entry(rows, (parent, name), entry)?;
-    let (inode, last) = (entry.inode, drop_link(rows, entry, held)?);
+    let inode = entry.inode;
+    let last = drop_link(rows, entry, held)?;
     Ok(OperationResult::Removed { inode, last })
 }
 
@@ -129,7 +130,8 @@ pub(crate) fn remove_directory<R: Rows>(
     require_empty(rows, entry.inode)?;
     remove_entry(rows, (parent, name), entry)?;
     // The directory may be the working directory of a process, so all sessions are queried, as for files.
-    let (inode, last) = (entry.inode, drop_link(rows, entry, Held::Open)?);
+    let inode = entry.inode;
+    let last = drop_link(rows, entry, Held::Open)?;
     Ok(OperationResult::Removed { inode, last })
 }
 

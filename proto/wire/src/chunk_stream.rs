@@ -220,7 +220,8 @@ impl Reader {
         }
         let mut prefix = Vec::with_capacity(PREFIX_BYTES);
         self.append(&mut prefix, PREFIX_BYTES).await?;
-        let (is_compressed, length) = (prefix[0] != 0, (&prefix[1..]).get_u32() as usize);
+        let is_compressed = prefix[0] != 0;
+        let length = (&prefix[1..]).get_u32() as usize;
         if is_compressed {
             return Err(Status::unimplemented("chunks must be sent without compression"));
         }

@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn only_changed_groups_are_sent_again() {
-        let (mut groups, mut known) = (groups_of_64_members(), KnownGroups::default());
+        let mut groups = groups_of_64_members();
+        let mut known = KnownGroups::default();
         let all = GroupUpdate::between(&[], &groups);
         assert!(all.encoded_len() < 14_000);
         known.apply(&all);

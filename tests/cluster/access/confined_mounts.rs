@@ -55,7 +55,8 @@ fn token_file_suffices_for_tls() {
     drop(open);
     assert_eq!(errno(fs::read(mount.path("new"))), libc::EACCES);
     assert_eq!(cluster.http(1).get("/download/a/old").text(), "old");
-    let (file, directory) = (token.file.display(), mount.directory().display());
+    let file = token.file.display();
+    let directory = mount.directory().display();
     let script =
         format!("umount -i {directory}; fails revoked quorumfs-mount --token-file {file} {directory}");
     shell(&cluster.script_in(sandbox.folder(), &script));
@@ -74,10 +75,8 @@ fn owners_snapshots_and_quotas_work_inside_a_scope() {
     let writing =
         create(json!({"name": "w", "directory": "private/a", "scope": "write", "owner": "700:701"}));
     let reading = create(json!({"name": "r", "directory": "private/a", "scope": "read"}));
-    let (writer, reader) = (
-        writing.mount(&sandbox, "uid=800,gid=801"),
-        reading.mount(&sandbox, ""),
-    );
+    let writer = writing.mount(&sandbox, "uid=800,gid=801");
+    let reader = reading.mount(&sandbox, "");
     let script = format!(
         r#"all={} reader={}
         user() {{ setpriv --reuid 800 --regid 801 --clear-groups "$@"; }}
@@ -135,21 +134,21 @@ fn a_token_whose_directory_was_deleted_does_not_mount() {
 fn files_that_use_parts_of_a_chunk_are_read_correctly() {
     let sandbox = Sandbox::light("confined-tickets");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (all, mut random) = (cluster.mount(), Random::announced());
+    let all = cluster.mount();
+    let mut random = Random::announced();
     let original = random.bytes(2_200_000);
     fs::create_dir(all.path("a")).expect("mkdir");
     write_synced(&all.path("a/original"), &original).expect("write");
     // The copy shares the chunks of the original.
     fs::copy(all.path("a/original"), all.path("a/patched")).expect("copy");
-    let (file, mut patched) = (
-        File::options()
-            .write(true)
-            .open(all.path("a/patched"))
-            .expect("open"),
-        original.clone(),
-    );
+    let file = File::options()
+        .write(true)
+        .open(all.path("a/patched"))
+        .expect("open");
+    let mut patched = original.clone();
     for _ in 0..100 {
-        let (at, patch) = (random.below(2_190_000) as usize, random.bytes(700));
+        let at = random.below(2_190_000) as usize;
+        let patch = random.bytes(700);
         file.write_all_at(&patch, at as u64).expect("write");
         patched[at..at + patch.len()].copy_from_slice(&patch);
     }
@@ -163,7 +162,8 @@ fn files_that_use_parts_of_a_chunk_are_read_correctly() {
         &sandbox,
         &format!("cache-dir={}", sandbox.path("cache").display()),
     );
-    let (file, mut block) = (open_uncached(&mount.path("patched")), [0; 8192]);
+    let file = open_uncached(&mount.path("patched"));
+    let mut block = [0; 8192];
     for _ in 0..40 {
         let at = 4096 * random.below(500) as usize;
         file.read_exact_at(&mut block, at as u64).expect("read");

@@ -282,7 +282,8 @@ fn modified_client_stays_confined() {
 fn rotation_after_theft_ends_tickets() {
     let sandbox = Sandbox::light("stolen-tickets");
     let setting = Setting::start(&sandbox);
-    let (cluster, data) = (&setting.cluster, Random::seeded(1).bytes(8 << 20));
+    let cluster = &setting.cluster;
+    let data = Random::seeded(1).bytes(8 << 20);
     cluster
         .http(1)
         .post("/upload/a/large", data.clone())
@@ -293,10 +294,8 @@ fn rotation_after_theft_ends_tickets() {
     let token = MountString::decode(text.trim()).expect("a mount string").token;
     let mount = desk.mount(&sandbox, "");
     // The first read gives the mount the tickets for the rest of the file.
-    let (mut file, mut read) = (
-        std::fs::File::open(mount.path("large")).expect("open"),
-        vec![0; 10],
-    );
+    let mut file = std::fs::File::open(mount.path("large")).expect("open");
+    let mut read = vec![0; 10];
     file.read_exact(&mut read).expect("read");
     let part = {
         let mut session = setting.session(&token);
@@ -476,10 +475,8 @@ impl Clients {
     }
 
     fn try_chunks(&mut self, node: &Connection) {
-        let (own, other) = (
-            first_part(&mut self.confined, self.a.file),
-            first_part(&mut self.trusted, self.b.file),
-        );
+        let own = first_part(&mut self.confined, self.a.file);
+        let other = first_part(&mut self.trusted, self.b.file);
         let several = |last| GetChunkRequest {
             parts: vec![own, last],
             ..own.into()
@@ -564,7 +561,9 @@ impl Clients {
     }
 
     fn try_operations(&mut self) {
-        let (a, b, client) = (self.a, self.b, &mut self.confined);
+        let a = self.a;
+        let b = self.b;
+        let client = &mut self.confined;
         let [inside, mut outside] = [a, b].map(|tree| {
             calls::changes(
                 client.id,
@@ -572,7 +571,8 @@ impl Clients {
                 lookup(&mut self.trusted, tree.root, "file").content_version,
             )
         });
-        let (from, inodes) = (self.trusted.id, vec![b.file]);
+        let from = self.trusted.id;
+        let inodes = vec![b.file];
         outside.push(Command::single(Operation::ReclaimLocks { from, inodes }));
         let files = vec![(b.file, Vec::new())];
         outside.push(Command::single(Operation::ReclaimSharedLocks { from, files }));
@@ -595,7 +595,8 @@ impl Clients {
             held: Held::NotOpen,
         };
         outside.push(Command::of(vec![removal, unlink]));
-        let (ignored, forbidden) = (calls::ignored(b), calls::forbidden(a, self.snapshot));
+        let ignored = calls::ignored(b);
+        let forbidden = calls::forbidden(a, self.snapshot);
         let tried = outside
             .iter()
             .flat_map(|command| &command.operations)
@@ -628,7 +629,9 @@ impl Clients {
     }
 
     fn try_notices(&mut self) {
-        let (a, b, client) = (self.a, self.b, &mut self.confined);
+        let a = self.a;
+        let b = self.b;
+        let client = &mut self.confined;
         let session = client.id;
         let unlink = |tree: Tree, entry| Operation::Unlink {
             parent: Target::Inode(tree.root),

@@ -186,7 +186,8 @@ impl Judge {
 
     fn note(&mut self, at: usize, text: &str) {
         let seconds = self.began.elapsed().as_secs();
-        let (address, host) = (ADDRESSES[at + 1], self.hosts[at].host());
+        let address = ADDRESSES[at + 1];
+        let host = self.hosts[at].host();
         let text = text.trim().replace('\n', "\n        ");
         self.history
             .push(format!("{seconds:3} s {address} ({host}): {text}"));
@@ -222,7 +223,8 @@ impl Judge {
         let roles = self.hosts.iter().flat_map(|host| &host.roles);
         let volumes = roles.filter(|role| role.kind == Kind::Worker);
         let volumes = String::from_iter(volumes.map(|role| format!(" volumes/{}", role.id)));
-        let (content, file) = (self.content(), &self.file);
+        let content = self.content();
+        let file = &self.file;
         eventually(
             self.desk(),
             &format!(
@@ -256,7 +258,8 @@ impl Judge {
         for (index, _) in self.working_roles(at) {
             self.require(Rule::OthersWork, at, index);
         }
-        let (host, roles) = (&self.hosts[at], self.working_roles(at));
+        let host = &self.hosts[at];
+        let roles = self.working_roles(at);
         if host.claim.is_some() || roles.is_empty() || self.broken.contains(&Rule::Listed) {
             return;
         }
@@ -318,7 +321,8 @@ impl Judge {
                 label,
                 is_lost: false,
             };
-            let (first, machine) = (&self.hosts[0].machine, &self.hosts[at].machine);
+            let first = &self.hosts[0].machine;
+            let machine = &self.hosts[at].machine;
             match at {
                 0 => drop(run(
                     first,
@@ -637,7 +641,8 @@ impl Judge {
     }
 
     fn steal(&mut self) {
-        let (victim, mut loot) = (self.victim, Loot::default());
+        let victim = self.victim;
+        let mut loot = Loot::default();
         let is_node = victim < self.nodes.len();
         if is_node {
             // These stand for the keys that can be computed from a node's data.
@@ -669,7 +674,8 @@ impl Judge {
         let id = self.hosts[victim].id.clone().filter(|_| wants_id);
         let at_risk = self.at_risk(id.is_none());
         let name = id.unwrap_or(name);
-        let (command, excuse) = (format!("stolen {name} --yes"), self.excuse(&name, was_used));
+        let command = format!("stolen {name} --yes");
+        let excuse = self.excuse(&name, was_used);
         self.note(
             victim,
             &format!("is stolen; reason for exit status 1: {excuse:?}"),
@@ -807,11 +813,13 @@ fn stolen_machine_is_shut_out_and_others_work() {
     let number = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
     };
-    let (first, count) = (number("QUORUMFS_TEST_SEED", 0), number("QUORUMFS_TEST_THEFTS", 4));
+    let first = number("QUORUMFS_TEST_SEED", 0);
+    let count = number("QUORUMFS_TEST_THEFTS", 4);
     let left = Mutex::new(0..count);
     let violations = Mutex::new(BTreeMap::<Rule, BTreeSet<u64>>::new());
     while !left.lock().unwrap().is_empty() {
-        let (sandbox, began) = (Sandbox::heavy("thefts"), Instant::now());
+        let sandbox = Sandbox::heavy("thefts");
+        let began = Instant::now();
         let next = || (began.elapsed() < SANDBOX_TIME).then(|| left.lock().unwrap().next())?;
         std::thread::scope(|scope| {
             for _ in 0..PARALLEL {

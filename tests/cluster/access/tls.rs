@@ -83,7 +83,8 @@ impl Papers {
     /// Returns the leader's response to a change of the snapshot settings that is made with these
     /// credentials.
     fn change_settings(&self, leader: &str) -> Result<(), FsError> {
-        let (session, description) = (SessionId(rand::random()), String::new());
+        let session = SessionId(rand::random());
+        let description = String::new();
         let action = SnapshotAction::ChangeSettings(SettingsChange::default());
         let change = ClientRequest::Mutate(Mutation {
             request: RequestId {

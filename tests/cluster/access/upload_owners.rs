@@ -16,10 +16,8 @@ fn create_everything(cluster: &Cluster<'_>, directory: &str, options: &str) -> V
     cluster.wait_at_rest();
     // Another node than the one that created the token, if there is one.
     let slot = cluster.slots().last().expect("a node");
-    let (http, bearer) = (
-        cluster.http(slot).clone().without_token(),
-        format!("Bearer {}", text(&token, "token")),
-    );
+    let http = cluster.http(slot).clone().without_token();
+    let bearer = format!("Bearer {}", text(&token, "token"));
     let ask = |method, route, path: &str, to: &str, body: &str| {
         let to = format!("/dav/{directory}/{to}");
         let headers = [("authorization", &*bearer), ("destination", &*to)];
@@ -120,7 +118,8 @@ fn uploads_into_team_directories_are_group_writable() {
 fn api_token_creates_entries_for_its_owner() {
     let sandbox = Sandbox::light("token-owner");
     let cluster = Cluster::builder(&sandbox).s3().guarded().start();
-    let (http, mount) = (cluster.http(1), cluster.mount());
+    let http = cluster.http(1);
+    let mount = cluster.mount();
     for (name, setup, expected) in [
         ("plain", "chmod 700", "644 7:8,755 7:8"),
         ("team", "chmod 2770", "2775 7:2100,664 7:2100"),

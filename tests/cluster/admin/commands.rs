@@ -47,7 +47,8 @@ fn commands_bypass_frozen_leader() {
         let transfer = scope.spawn(|| http.post("/membership/transfer-leader", ""));
         let successor = wait_until("a follower leads", HANG, || followers.iter().copied().find(leads));
         let elected = Instant::now();
-        let (setting, transfer) = (setting.join().expect("set"), transfer.join().expect("transfer"));
+        let setting = setting.join().expect("set");
+        let transfer = transfer.join().expect("transfer");
         let delay = elected.elapsed();
         println!("the commands completed {delay:?} after the election");
         assert!(delay < DELAY_MAX, "{delay:?}");

@@ -97,7 +97,9 @@ fn parse(text: &str) -> Vec<(String, f64)> {
     let is_name = |name: &str| {
         name.starts_with("quorumfs_") && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
     };
-    let (mut samples, mut helped, mut family) = (Vec::new(), String::new(), (String::new(), String::new()));
+    let mut samples = Vec::new();
+    let mut helped = String::new();
+    let mut family = (String::new(), String::new());
     let mut families = std::collections::BTreeSet::new();
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {

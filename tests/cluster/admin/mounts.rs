@@ -82,7 +82,8 @@ fn an_evicted_mount_loses_its_locks_but_not_its_data() {
 fn a_mount_token_works_from_its_creation_until_its_revocation() {
     let sandbox = Sandbox::light("mounts-token");
     let cluster = Cluster::builder(&sandbox).guarded().start();
-    let (http, whole) = (cluster.http(1), cluster.mount_by_default());
+    let http = cluster.http(1);
+    let whole = cluster.mount_by_default();
     let create = |request: Value| http.post("/tokens", request.to_string());
     // The mount defers some of these, so the nodes do not know them yet.
     fs::create_dir_all(whole.path("a/b/c")).expect("mkdir");

@@ -45,7 +45,8 @@ struct Receiver {
 
 impl Receiver {
     fn start(sandbox: &Sandbox) -> Receiver {
-        let (directory, port) = (sandbox.folder().to_path_buf(), sandbox.port());
+        let directory = sandbox.folder().to_path_buf();
+        let port = sandbox.port();
         let mut command = Command::new("python3");
         command
             .args(["-c", SERVER, &port.to_string()])
@@ -192,7 +193,8 @@ fn one_command_covers_every_node() {
 fn own_webhooks_stay_without_duplicates() {
     let sandbox = Sandbox::light("webhook-both");
     let receiver = Receiver::start(&sandbox);
-    let (url, other_url) = (receiver.url("http"), receiver.url("slack+http") + "/other");
+    let url = receiver.url("http");
+    let other_url = receiver.url("slack+http") + "/other";
     let cluster = Cluster::builder(&sandbox)
         .for_faults()
         .arguments(&FAST)

@@ -204,7 +204,8 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
         return;
     };
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
-    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let mount = cluster.mount();
+    let http = cluster.http(1);
     let wanted = r#"{"name": "anna", "scope": "write", "directory": "home/anna b"}"#;
     let early = http.post("/tokens", wanted).expect(&[201]).text();
     assert!(early.contains("/home/anna b does not exist yet"), "{early}");
@@ -375,7 +376,8 @@ fn names_are_in_natural_order_across_pages() {
         return;
     };
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let mount = cluster.mount();
+    let http = cluster.http(1);
     let mut names =
         Vec::from_iter((1..=520).map(|number| format!("{}{number}", ["scan", "Scan"][number % 2])));
     for name in names.iter().rev() {

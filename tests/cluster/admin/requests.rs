@@ -27,13 +27,11 @@ fn a_command_has_one_id_from_its_mount_to_all_disks() {
         builder.variable(slot, "QUORUMFS_LOG", FILTER)
     });
     let cluster = following.start();
-    let (quiet, mount) = (
-        cluster.mount(),
-        cluster.mount_with(MountOptions {
-            variables: vec![("QUORUMFS_LOG".to_string(), FILTER.to_string())],
-            ..MountOptions::default()
-        }),
-    );
+    let quiet = cluster.mount();
+    let mount = cluster.mount_with(MountOptions {
+        variables: vec![("QUORUMFS_LOG".to_string(), FILTER.to_string())],
+        ..MountOptions::default()
+    });
     fs::create_dir(quiet.path("first")).expect("mkdir");
     assert!(!quiet.log().contains("request{"), "{}", quiet.log());
     fs::create_dir(mount.path("followed\n")).expect("mkdir");

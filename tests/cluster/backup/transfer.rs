@@ -37,13 +37,13 @@ fn random_change(random: &mut Random, home: &std::path::Path) -> String {
             random.below(5)
         )
     };
-    let (one, other) = (path(), path());
-    let (data, length) = (
-        home.join(format!("data-{}", random.number())),
-        1 << random.below(22),
-    );
+    let one = path();
+    let other = path();
+    let data = home.join(format!("data-{}", random.number()));
+    let length = 1 << random.below(22);
     fs::write(&data, random.bytes(length)).expect("write data");
-    let (data, number) = (data.display(), random.below(1 << 21));
+    let data = data.display();
+    let number = random.below(1 << 21);
     let change = match random.below(16) {
         0..4 => format!("rm -rf {one}; cp {data} {one}"),
         4 => format!(
@@ -81,7 +81,9 @@ fn nights(name: &str, count: u64) {
         mount --bind 1 disk; quorumfs backup init disk/vault --job vault --no-timer
         head -c 1M /dev/urandom >/mnt/shared/lasting; quorumfs backup run vault; rm -r disk/vault/2*",
     );
-    let (mut disk, mut faults, rotation) = (1, Vec::new(), random.below(count));
+    let mut disk = 1;
+    let mut faults = Vec::new();
+    let rotation = random.below(count);
     for night in 0..count {
         // Each fault occurs once in so many nights.
         if faults.is_empty() {
@@ -171,7 +173,8 @@ fn pull_fetches_only_differences() {
 fn pull_outlives_its_connections() {
     let sandbox = Sandbox::light("backup-connections");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (relay, node) = (sandbox.address(), cluster.http(1).address().to_string());
+    let relay = sandbox.address();
+    let node = cluster.http(1).address().to_string();
     let listener = TcpListener::bind(&relay).expect("listen");
     // The relay ends each connection after 2 MiB.
     std::thread::spawn(move || {
@@ -213,7 +216,8 @@ fn thirty_runs_repair_a_flipped_bit() {
 fn unreadable_file_keeps_its_earlier_copy() {
     let sandbox = Sandbox::light("backup-skips");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (run, mut random) = (|text: &str| script(&sandbox, &cluster, text), Random::announced());
+    let run = |text: &str| script(&sandbox, &cluster, text);
+    let mut random = Random::announced();
     run("echo earlier | quorumfs put - d/file-0; set_up vault --keep 1; quorumfs backup run vault");
     let files = upload(&cluster, 1, "d", [300_000, 5000, 5000].into_iter(), &mut random);
     damage(&cluster, 1, &files[0], 200_000);
@@ -233,7 +237,8 @@ fn second_cluster_is_a_durable_destination() {
     let sandbox = Sandbox::heavy("backup-second-cluster");
     let [first, second] =
         ["first", "second"].map(|name| Cluster::builder(&sandbox).name(name).nodes(1).start());
-    let (source, mut target) = (first.mount_by_default(), second.mount_by_default());
+    let source = first.mount_by_default();
+    let mut target = second.mount_by_default();
     let size = TreeSize { files: 1, bytes: 1 };
     tree::make(&source.path("tree"), size, &mut Random::announced());
     let places = format!(

@@ -15,7 +15,8 @@ fn assert_intact(release: &str) {
     let sandbox = Sandbox::light(&format!("archive-{release}"));
     let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/compatibility/archives");
     let run = |script: &str| {
-        let (archives, folder) = (archives.display(), sandbox.folder().display());
+        let archives = archives.display();
+        let folder = sandbox.folder().display();
         shell(&format!(
             "archive='{archives}/{release}' sandbox='{folder}'\n{script}"
         ))

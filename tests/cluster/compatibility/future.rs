@@ -131,7 +131,8 @@ fn a_folder_from_the_future_is_refused_and_unchanged() {
     // them would be possible.
     let incarnation = cluster.status(3).expect("status").node.incarnation;
     cluster.kill(3);
-    let (data, kept) = (cluster.data_directory(3), sandbox.path("kept"));
+    let data = cluster.data_directory(3);
+    let kept = sandbox.path("kept");
     let copy = |from: &Path, to: &Path| {
         shell(&format!(
             "rm -rf '{1}'; cp -a '{0}' '{1}'",

@@ -119,7 +119,8 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
 
     // Small files are inlined in the log, and large ones are stored as chunks.
     let content = |round: u64| vec![round as u8; [100, 50_000, 3_000][round as usize % 3]];
-    let (rounds, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+    let rounds = AtomicU64::new(0);
+    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _end = Finally(|| is_over.store(true, Ordering::Relaxed));
         scope.spawn(|| {
@@ -159,7 +160,8 @@ fn nodes_are_upgraded_one_after_the_other_under_load() {
         });
     });
 
-    let (fresh, rounds) = (cluster.mount(), rounds.into_inner());
+    let fresh = cluster.mount();
+    let rounds = rounds.into_inner();
     fs::create_dir(mounts[1].path(".snapshots/upgraded")).expect("make a snapshot");
     tree::assert_equal(&original, &fresh.path("tree"));
     fs::remove_dir_all(mounts[0].path("tree")).expect("the old mount works on");

@@ -187,7 +187,8 @@ pub fn rolling_upgrade(release: &str, check_mixed: fn(&Cluster<'_>), check_fence
     upgrade(release, "upgrade-rolling", check_fence, |cluster, mount| {
         // Small files are inlined in the log, and large ones are stored as chunks.
         let content = |round: u64| vec![round as u8; [100, 50_000][round as usize % 2]];
-        let (rounds, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+        let rounds = AtomicU64::new(0);
+        let is_over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let _end = Finally(|| is_over.store(true, Ordering::Relaxed));
             scope.spawn(|| {

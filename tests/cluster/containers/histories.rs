@@ -220,7 +220,8 @@ impl Judge<'_> {
             return;
         }
         self.remove_container(index, at);
-        let (site, volume) = (self.site, &self.volumes[index]);
+        let site = self.site;
+        let volume = &self.volumes[index];
         let Volume { name, is_single, .. } = *volume;
         let may_be_held = is_single
             && (!volume.containers.is_empty() || self.workers().any(|other| !self.reaches_cluster(other)));
@@ -266,7 +267,8 @@ impl Judge<'_> {
 
     fn schedule(&mut self, index: usize, at: usize, is_wanted: bool) {
         self.serial += 1;
-        let (claim, pod) = (&self.claims[index], is_wanted.then_some(self.serial));
+        let claim = &self.claims[index];
+        let pod = is_wanted.then_some(self.serial);
         self.site.note(&format!(
             "the pod of {} on {} is {pod:?}",
             claim.name, WORKERS[at]
@@ -322,7 +324,8 @@ impl Judge<'_> {
         self.heal();
         self.site.note("all is well");
         let from = self.ledger().len();
-        let (mut idle, mut owner) = (Vec::new(), None);
+        let mut idle = Vec::new();
+        let mut owner = None;
         self.soon(RECOVERY_LIMIT, || {
             let ledger = self.ledger();
             // A writer's first record may have been in flight before.
@@ -388,7 +391,8 @@ impl Judge<'_> {
                     &format!("{name} has {record:?} after another writer's record"),
                 );
             }
-            let (present, start) = (BTreeSet::from_iter(log.lines()), format!("{name} "));
+            let present = BTreeSet::from_iter(log.lines());
+            let start = format!("{name} ");
             let due = (created..ledger.len()).filter(|at| !self.undone.iter().any(|part| part.contains(at)));
             let confirmed = due.filter_map(|at| ledger[at].strip_prefix(&start));
             let lost = Vec::from_iter(confirmed.filter(|record| !present.contains(record)));
@@ -401,7 +405,8 @@ impl Judge<'_> {
 
     fn take_snapshot(&mut self) {
         self.serial += 1;
-        let (name, length) = (format!("state{}", self.serial), self.ledger().len());
+        let name = format!("state{}", self.serial);
+        let length = self.ledger().len();
         self.site.note(&format!("the snapshot {name} is taken"));
         eventually(&self.site.node, &format!("quorumfs snapshot create {name}"));
         self.snapshot = Some((name, length));
@@ -422,12 +427,12 @@ impl Judge<'_> {
     }
 
     fn step(&mut self) {
-        let (at, index, kind) = (
-            self.below(self.workers().len()),
-            self.below(3) / 2,
-            self.below(24),
-        );
-        let (site, host, choice) = (self.site, WORKERS[at], self.below(6));
+        let at = self.below(self.workers().len());
+        let index = self.below(3) / 2;
+        let kind = self.below(24);
+        let site = self.site;
+        let host = WORKERS[at];
+        let choice = self.below(6);
         let is_cut = site.workers[at].is_cut.load(Ordering::Relaxed);
         match kind {
             0..=2 => self.schedule(index, at, choice > 0),
@@ -444,7 +449,7 @@ impl Judge<'_> {
                 }
                 self.fault(&format!("{host} loses power"));
                 site.switch_off(at);
-                if choice % 2 == 0 {
+                if choice.is_multiple_of(2) {
                     self.switch_on(at);
                 }
             }
@@ -589,14 +594,13 @@ fn volumes_have_one_writer_and_recover() {
     let number = |name: &str, default: u64| {
         std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
     };
-    let (first, count) = (
-        number("QUORUMFS_TEST_SEED", 0),
-        number("QUORUMFS_TEST_VOLUMES", 3),
-    );
+    let first = number("QUORUMFS_TEST_SEED", 0);
+    let count = number("QUORUMFS_TEST_VOLUMES", 3);
     let left = Mutex::new(0..count);
     let violations = Mutex::new(BTreeMap::<Rule, BTreeSet<u64>>::new());
     while !left.lock().expect("no thread has panicked").is_empty() {
-        let (sandbox, began) = (Sandbox::heavy("volume-histories"), Instant::now());
+        let sandbox = Sandbox::heavy("volume-histories");
+        let began = Instant::now();
         let next = || {
             (began.elapsed() < SANDBOX_TIME).then(|| left.lock().expect("no thread has panicked").next())?
         };

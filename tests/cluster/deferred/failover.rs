@@ -22,12 +22,14 @@ fn p5_quorum_pause_keeps_write_lease() {
     const FILES: usize = 40;
     let sandbox = Sandbox::light("deferred-quorum");
     let cluster = Cluster::start_for_faults(&sandbox);
-    let (holder, other) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let holder = cluster.mount_by_default();
+    let other = cluster.mount_by_default();
     let content = vec![b'x'; 20_000];
     for (round, (restarts, seconds, pauses_holder)) in OUTAGES.into_iter().enumerate() {
         cluster.wait_ready();
         let followers = cluster.followers();
-        let (here, there) = (holder.path(round.to_string()), other.path(round.to_string()));
+        let here = holder.path(round.to_string());
+        let there = other.path(round.to_string());
         fs::create_dir(&here).expect("mkdir");
         write_synced(&here.join("first"), b"").expect("write");
         fs::metadata(other.directory()).expect("stat");
@@ -75,7 +77,8 @@ fn p6_dead_mount_blocks_only_its_directory() {
     const BEFORE_EVICTION: Duration = Duration::from_secs(10);
     let sandbox = Sandbox::light("deferred-dead-machine");
     let cluster = Cluster::start_for_faults(&sandbox);
-    let (busy, other) = (cluster.mount_by_default(), cluster.mount());
+    let busy = cluster.mount_by_default();
+    let other = cluster.mount();
     for name in ["busy", "elsewhere"] {
         fs::create_dir(other.path(name)).expect("mkdir");
     }

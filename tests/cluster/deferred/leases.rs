@@ -23,7 +23,8 @@ fn p6_a_mount_that_has_finished_its_work_blocks_nobody() {
     const IDLE: Duration = Duration::from_secs(6);
     let sandbox = Sandbox::light("deferred-idle");
     let cluster = Cluster::start(&sandbox);
-    let (holder, other) = (cluster.mount_by_default(), cluster.mount());
+    let holder = cluster.mount_by_default();
+    let other = cluster.mount();
     fs::create_dir(holder.path("work")).expect("mkdir");
     write_synced(&holder.path("work/own"), b"own").expect("write");
     std::thread::sleep(IDLE);
@@ -34,7 +35,8 @@ fn p6_a_mount_that_has_finished_its_work_blocks_nobody() {
 fn p6_a_mount_that_vanishes_does_not_block_a_shared_directory() {
     let sandbox = Sandbox::light("deferred-shared");
     let cluster = Cluster::start(&sandbox);
-    let (holder, other) = (cluster.mount_by_default(), cluster.mount());
+    let holder = cluster.mount_by_default();
+    let other = cluster.mount();
     fs::create_dir(holder.path("work")).expect("mkdir");
     // REST takes no read lease, so only the leader's record of these accesses prevents a write lease. The
     // second one counts for twice the pause before it.

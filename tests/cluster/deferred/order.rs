@@ -97,7 +97,8 @@ fn p5_link_survives_concurrent_unlink() {
     const RACE_TIME: Duration = Duration::from_secs(8);
     let sandbox = Sandbox::light("deferred-link");
     let cluster = Cluster::start(&sandbox);
-    let (linker, remover) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let linker = cluster.mount_by_default();
+    let remover = cluster.mount_by_default();
     for name in ["shared", "kept"] {
         fs::create_dir(linker.path(name)).expect("mkdir");
     }

@@ -138,7 +138,8 @@ fn move_into_a_directory_that_both_create(scenario: &Scenario<'_>) -> Change {
     let change = scenario.during_pause(|| existed_at_mkdir(&scenario.there("out")));
     scenario.drain(change);
     for name in NAMES {
-        let (source, copy) = (text(&scenario.there(name)), format!("out/{name}"));
+        let source = text(&scenario.there(name));
+        let copy = format!("out/{name}");
         if change == Change::Late {
             assert_eq!(
                 source, name,

@@ -69,7 +69,8 @@ fn assert_each_file_has_a_copy(mount: &Mount, other: &Mount) {
 fn p1_source_survives_competition_for_space() {
     let sandbox = Sandbox::heavy("deferred-space-taken");
     let cluster = start_on_small_disks(&sandbox);
-    let (mount, other) = (cluster.mount_by_default(), cluster.mount());
+    let mount = cluster.mount_by_default();
+    let other = cluster.mount();
     fs::create_dir(other.path("images")).expect("mkdir");
     write_sources(&mount);
     compress_until_full(&mount, || posix::fill_disk(&other.path("images/image"), 20 << 20));
@@ -81,10 +82,12 @@ fn p1_source_survives_competition_for_space() {
 fn p1_source_survives_full_and_dead_nodes() {
     let sandbox = Sandbox::heavy("deferred-space-dead");
     let cluster = start_on_small_disks(&sandbox);
-    let (mount, other) = (cluster.mount_by_default(), cluster.mount());
+    let mount = cluster.mount_by_default();
+    let other = cluster.mount();
     write_sources(&mount);
     let followers = cluster.followers();
-    let (full, dead) = (followers[0], followers[1]);
+    let full = followers[0];
+    let dead = followers[1];
     let foreign = sandbox.path(format!("disk-{full}/foreign"));
     posix::fill_disk(&foreign, 2 << 20);
     compress_until_full(&mount, || cluster.kill(dead));
@@ -141,7 +144,8 @@ fn quota_covers_moved_directory() {
     const INODES_MAX: usize = 10;
     let sandbox = Sandbox::light("deferred-quota");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, other) = (cluster.mount_by_default(), cluster.mount());
+    let mount = cluster.mount_by_default();
+    let other = cluster.mount();
     fs::create_dir(mount.path("limited")).expect("mkdir");
     let quota = format!("bytes=1MiB inodes={INODES_MAX}");
     posix::set_xattr(&mount.path("limited"), "user.quorumfs.quota", quota.as_bytes(), 0)

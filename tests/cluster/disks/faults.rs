@@ -283,7 +283,8 @@ fn node_repairs_unreadable_sectors_after_start() {
     let segment = segments.pop().expect("a segment");
     let end = segment.metadata().expect("stat").len();
     let path = segment.display();
-    let (middle, last) = (end / 2 / 4096 * 4096, end - 1);
+    let middle = end / 2 / 4096 * 4096;
+    let last = end - 1;
     let bad = format!(
         "{path} 0 4096\n{path} {middle} {}\n{path} {last} {end}\n",
         middle + 4096

@@ -135,7 +135,8 @@ fn fill(cluster: &Cluster, disks: &[&LoopDisk], files: &mut Vec<SeededFile>) {
 }
 
 fn write_more(cluster: &Cluster, files: &mut Vec<SeededFile>) {
-    let (folder, mut random) = (files.len().to_string(), Random::seeded(files.len() as u64));
+    let folder = files.len().to_string();
+    let mut random = Random::seeded(files.len() as u64);
     files.extend(upload(
         cluster,
         1,

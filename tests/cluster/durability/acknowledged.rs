@@ -48,7 +48,8 @@ fn write_until_the_end(folder: &Path, mut random: Random) -> BTreeMap<PathBuf, K
                 fs::remove_file(&earlier),
             ),
             kind => {
-                let (seed, length) = (random.number(), random.below(200_000));
+                let seed = random.number();
+                let length = random.below(200_000);
                 let write = || {
                     let mut file = File::create(&path)?;
                     std::io::copy(&mut Content::new(seed, length), &mut file)?;
@@ -167,10 +168,12 @@ fn p1_crash_leaves_synced_prefix() {
         let synced = 20;
         let last = std::thread::scope(|scope| {
             let (sender, reached) = std::sync::mpsc::channel();
-            let (folder, counter) = (&folder, &counter);
+            let folder = &folder;
+            let counter = &counter;
             scope.spawn(move || {
                 let make = |number: usize| {
-                    let (new, name) = (folder.join("new"), format!("{number:05}"));
+                    let new = folder.join("new");
+                    let name = format!("{number:05}");
                     let mut file = File::create(&new)?;
                     std::io::copy(&mut numbered_content(number), &mut file)?;
                     posix::close(file)?;
@@ -378,10 +381,8 @@ fn p1_concurrent_calls_share_their_flushes() {
     let flushes = trace.stop().len();
     let after = cluster.status(leader).expect("status").wal;
     let calls = (THREADS * CALLS) as u64;
-    let (counted, entries) = (
-        after.flushes - before.flushes,
-        after.entries_flushed - before.entries_flushed,
-    );
+    let counted = after.flushes - before.flushes;
+    let entries = after.entries_flushed - before.entries_flushed;
     eprintln!(
         "measured: {calls} calls, {entries} entries in {counted} flushes of the log; strace saw {flushes} flushes"
     );

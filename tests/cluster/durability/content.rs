@@ -49,7 +49,8 @@ fn p2_any_two_nodes_serve_everything() {
     for lost in cluster.slots() {
         // Move the node's directory away to simulate its deletion, and restore it for the next round.
         cluster.kill(lost);
-        let (folder, aside) = (cluster.data_directory(lost), sandbox.path("aside"));
+        let folder = cluster.data_directory(lost);
+        let aside = sandbox.path("aside");
         fs::rename(folder, &aside).expect("put the data folder aside");
         let mount = cluster.mount();
         tree::assert_equal(&original, &mount.path("copy"));

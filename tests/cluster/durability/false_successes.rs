@@ -19,7 +19,8 @@ fn fsync_reports_unstored_pages() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount_with(MountOptions::options("durability=fsync"));
     let directory = mount.path("limited");
-    let (document, new) = (directory.join("document"), directory.join("new"));
+    let document = directory.join("document");
+    let new = directory.join("new");
     fs::create_dir(&directory).expect("mkdir");
     write_synced(&document, b"old").expect("write");
     posix::set_xattr(&directory, QUOTA, b"bytes=20000", 0).expect("set the quota");

@@ -53,7 +53,8 @@ fn p7_deleting_files_gives_room_back() {
     let content = random.bytes(1500);
     std::thread::scope(|scope| {
         for thread in 0..8 {
-            let (folder, content) = (&folder, &content);
+            let folder = &folder;
+            let content = &content;
             scope.spawn(move || {
                 for n in (thread..count).step_by(8) {
                     fs::write(folder.join(format!("{n}")), content).expect("write");

@@ -125,7 +125,8 @@ fn mount_finds_recovered_cluster() {
         .expect(&[201]);
     cluster.wait_at_rest();
     let followers = cluster.followers();
-    let (survivor, left_behind) = (followers[0], followers[1]);
+    let survivor = followers[0];
+    let left_behind = followers[1];
     cluster.kill_all();
     let (done, said) = recover(&cluster, survivor, &["--accept-loss"]);
     assert!(done, "{said}");

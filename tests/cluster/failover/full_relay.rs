@@ -23,7 +23,8 @@ fn p6_writes_outlast_a_relay_whose_disk_fills_up() {
         builder = builder.data_directory(slot, sandbox.small_disk(&format!("disk-{slot}"), 700));
     }
     let cluster = builder.start();
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     let seed = Random::announced().number();
     let content = |number| Random::seeded(seed.wrapping_add(number)).bytes(FILE_BYTES);
     let (leader, followers) = cluster.roles();
@@ -40,7 +41,8 @@ fn p6_writes_outlast_a_relay_whose_disk_fills_up() {
     fill_disk(&foreign, 12 << 20);
 
     for number in 1..FILES {
-        let (bytes, began) = (content(number), Instant::now());
+        let bytes = content(number);
+        let began = Instant::now();
         write_synced(&mount.path(number.to_string()), &bytes).expect("write");
         assert!(
             began.elapsed() < DELAY_MAX,

@@ -331,7 +331,8 @@ fn p6_killed_mount_releases_programs() {
         .running()
         .into_iter()
         .for_each(|slot| damage(&cluster, slot, &file, 0));
-    let (one, other) = (cluster.mount(), cluster.mount());
+    let one = cluster.mount();
+    let other = cluster.mount();
     let programs = [
         "while [ -e file-0 ]; do cat file-0; done",
         "while stat file-0; do sleep 0.1; done",

@@ -186,7 +186,9 @@ fn p6_timed_out_call_spares_later_write() {
     let sandbox = Sandbox::light("p6-overtaken");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount_with(MountOptions::options("timeout=2"));
-    let (overwritten, cut, moved) = (mount.path("overwritten"), mount.path("cut"), mount.path("moved"));
+    let overwritten = mount.path("overwritten");
+    let cut = mount.path("cut");
+    let moved = mount.path("moved");
     for round in 0..ROUNDS {
         let spare = mount.path("spare");
         // On a busy machine two seconds can be too short even now.

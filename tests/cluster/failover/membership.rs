@@ -126,7 +126,8 @@ fn p7_nodes_with_new_addresses_find_each_other() {
         alone.grpc_address(2),
         moved.grpc_address(3),
     ];
-    let (its_own, theirs) = (alone.members(), members.join(","));
+    let its_own = alone.members();
+    let theirs = members.join(",");
     let given = alone.command(2);
     let mut command = std::process::Command::new(given.get_program());
     command.args(

@@ -71,7 +71,8 @@ impl Network<'_> {
             machine.run_checked(&format!("mount --bind '{}' /etc/resolv.conf", settings.display()));
         }
         let names = Arc::new(NameServer::default());
-        let (server, socket) = (names.clone(), machines[0].bind_udp("10.99.0.1:53"));
+        let server = names.clone();
+        let socket = machines[0].bind_udp("10.99.0.1:53");
         std::thread::spawn(move || server.serve(&socket));
         Network {
             sandbox,
@@ -187,7 +188,8 @@ fn stopped_node_causes_no_flood() {
     let network = Network::new(&sandbox);
     network.start(&SLOTS, "");
     network.wait_healthy();
-    let (began, logged) = (Instant::now(), network.log(3).len());
+    let began = Instant::now();
+    let logged = network.log(3).len();
     network.names.queries.store(0, Relaxed);
     network.machines[1].kill("quorumfs-node");
     wait_for("the node is missed", HANG, || {
@@ -302,7 +304,8 @@ fn slow_handshakes_only_delay_mounts() {
         .start();
     let data = vec![7; 300_000];
     cluster.http(1).post("/upload/file", data.clone()).expect(&[201]);
-    let (relay, node) = (sandbox.address(), cluster.grpc_address(1).to_owned());
+    let relay = sandbox.address();
+    let node = cluster.grpc_address(1).to_owned();
     let listener = TcpListener::bind(&relay).unwrap();
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {

@@ -130,7 +130,8 @@ fn documented(cluster: &Cluster<'_>) -> Vec<Route> {
 fn slow_bodies_stay_within_memory() {
     let sandbox = Sandbox::light("slow-bodies");
     let cluster = start(&sandbox);
-    let (http, s3) = (cluster.http(1), cluster.s3(1));
+    let http = cluster.http(1);
+    let s3 = cluster.s3(1);
     let blank = vec![b' '; 16 * MIB];
     s3.put("/bucket", "").expect(&[200]);
     s3.put("/bucket/file", &blank[..MIB]).expect(&[200]);

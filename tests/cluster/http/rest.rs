@@ -77,7 +77,8 @@ fn rest_upload_is_served_by_every_node() {
 fn http_creation_inherits_default_acl() {
     let sandbox = Sandbox::light("rest-default-acl");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, rest) = (cluster.mount(), cluster.http(1));
+    let mount = cluster.mount();
+    let rest = cluster.http(1);
     let run = |script: &str| quorumfs_tests::shell(&cluster.script_in(mount.directory(), script));
     run("mkdir team source; echo x >source/file; chmod 666 source/file; chmod 777 source; setfacl -dm g:600:rwx,o::- team
         touch team/file; mkdir team/directory; echo old >team/kept; setfacl -b team/kept; chmod 600 team/kept");

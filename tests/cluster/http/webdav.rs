@@ -138,7 +138,8 @@ fn reader_never_misses_file_in_thousand_saves() {
 fn save_beside_reader(saves: usize) {
     let sandbox = Sandbox::light(&format!("webdav-editor-{saves}"));
     let cluster = Cluster::start(&sandbox);
-    let (mount, http) = (cluster.mount_by_default(), cluster.http(1));
+    let mount = cluster.mount_by_default();
+    let http = cluster.http(1);
     let version = |number: usize| number.to_string().repeat(5000);
     fs::write(mount.path("document"), version(0)).expect("write");
     let lock = "<D:lockinfo xmlns:D='DAV:'><D:lockscope><D:exclusive/></D:lockscope><D:locktype><D:write/></D:locktype></D:lockinfo>";

@@ -341,7 +341,8 @@ fn restic_and_borg_read_only_changed_files_from_a_newer_snapshot() {
     }
     let sandbox = Sandbox::light("manual-restic");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, home) = (cluster.mount(), sandbox.make_directory("backup"));
+    let mount = cluster.mount();
+    let home = sandbox.make_directory("backup");
     let run = |script: &str| {
         let settings = "exec 2>&1; export RESTIC_PASSWORD=test RESTIC_CACHE_DIR=$PWD/cache BORG_BASE_DIR=$PWD QUORUMFS_BACKUP_STATE=state";
         let live = mount.directory().display();
@@ -394,10 +395,8 @@ fn run_sample(name: &str, printed: &str, expected: &[&str]) {
     let programs = programs();
     let [machine] = machines(&sandbox, &programs, ["sample"]);
     // The developer's own sample cluster may be in /tmp/quorumfs, and /usr/share/doc may be large.
-    let (state, documents) = (
-        sandbox.make_directory("state"),
-        sandbox.make_directory("share/doc"),
-    );
+    let state = sandbox.make_directory("state");
+    let documents = sandbox.make_directory("share/doc");
     shell(&format!("cp -a /usr/share/doc/[a-c]* '{}'", documents.display()));
     let printed = printed
         .replace("target/debug", "\"$QUORUMFS_BIN_DIR\"")

@@ -20,7 +20,8 @@ fn p5_other_mount_sees_changes_immediately() {
 fn p5_a_name_can_be_opened_whatever_others_do_with_it() {
     let sandbox = Sandbox::light("p5-names");
     let cluster = Cluster::start(&sandbox);
-    let (here, there) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let here = cluster.mount_by_default();
+    let there = cluster.mount_by_default();
     let put = |text: &str| {
         cluster.http(1).post("/upload/replaced", text).expect(&[201]);
     };

@@ -59,7 +59,8 @@ fn pjdfstest(label: &str, mount: fn(&Sandbox, &Cluster) -> Mount) {
     let sandbox = Sandbox::heavy(label);
     let cluster = Cluster::start(&sandbox);
     let mount = mount(&sandbox, &cluster);
-    let (configuration, place) = (sandbox.path("pjdfstest.toml"), mount.path("p"));
+    let configuration = sandbox.path("pjdfstest.toml");
+    let place = mount.path("p");
     fs::write(&configuration, PJDFSTEST_CONFIGURATION).expect("write");
     fs::create_dir(&place).expect("mkdir");
     let mut command = Command::new("timeout");
@@ -81,7 +82,8 @@ fn pjdfstest(label: &str, mount: fn(&Sandbox, &Cluster) -> Mount) {
         let of = said.lines().filter(|line| line.trim_end().ends_with(word));
         of.filter_map(|line| line.split_whitespace().next()).collect()
     };
-    let (failed, passed) = (verdict("FAILED"), verdict(" ok"));
+    let failed = verdict("FAILED");
+    let passed = verdict(" ok");
     let summary = summary.unwrap_or_else(|| panic!("pjdfstest did not end:\n{said}"));
     eprintln!("measured: {summary}");
     let known: BTreeMap<&str, &str> = KNOWN_FAILURES.iter().copied().collect();
@@ -106,7 +108,8 @@ fn fsx_finds_nothing() {
     let sandbox = Sandbox::light("conformance-fsx");
     let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);
-    let (mount, other) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let mount = cluster.mount_by_default();
+    let other = cluster.mount_by_default();
     let configuration = sandbox.path("fsx.toml");
     fs::write(&configuration, FSX_CONFIGURATION).expect("write");
     for (round, seed) in [42, 43, random.below(1 << 31)].into_iter().enumerate() {

@@ -158,7 +158,8 @@ fn mount_explains_unreachable_cluster_and_exits() {
     let mount = binary("quorumfs-mount");
     let place = sandbox.make_directory("nothing");
     // Try the REST port, which a user may give by mistake, and a port on which nothing listens.
-    let (rest, nobody) = (cluster.http(1).address(), sandbox.address());
+    let rest = cluster.http(1).address();
+    let nobody = sandbox.address();
     let error = shell_fails(&format!(
         "'{}' -o mount-timeout=3 '{rest},{nobody}' '{}'",
         mount.display(),

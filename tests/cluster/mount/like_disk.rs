@@ -178,7 +178,8 @@ impl Judge<'_> {
 
     /// Creates a file in `directory`, and returns its path from the root.
     fn create(&mut self, directory: &str, content: &[u8]) -> String {
-        let (path, mount) = (format!("{directory}/file"), self.any_mount());
+        let path = format!("{directory}/file");
+        let mount = self.any_mount();
         self.on_both(mount, |root| write_synced(&root.join(&path), content));
         path
     }
@@ -194,7 +195,8 @@ impl Judge<'_> {
 
     /// Compares `path` on both mounts and on a fresh one.
     fn same_everywhere(&self, rule: Rule, path: &str) -> Outcome {
-        let (expected, fresh) = (self.expected(path), self.further_mount());
+        let expected = self.expected(path);
+        let fresh = self.further_mount();
         let mounts = [
             ("a fresh mount", &fresh),
             ("mount 0", &self.mounts[0]),
@@ -253,7 +255,8 @@ impl Judge<'_> {
                 other.is_stale |= other.is_cut;
             }
             5..=9 => {
-                let (seeks, maps) = (self.random.below(2) == 0, self.random.below(3) != 0);
+                let seeks = self.random.below(2) == 0;
+                let maps = self.random.below(3) != 0;
                 let query = if seeks { "lseek" } else { "fstat" };
                 let access = if maps { "map" } else { "read" };
                 self.trace.push(format!("{mount}: {query}, and {access} {size}"));
@@ -334,10 +337,8 @@ impl Judge<'_> {
         let content = self.random.bytes((PAGES * PAGE_BYTES) as usize);
         let path = self.create(directory, &content);
         let mut doomed = self.further_mount();
-        let (here, local) = (
-            open(&doomed.path(&path), at_open),
-            open(&self.local.join(&path), 0),
-        );
+        let here = open(&doomed.path(&path), at_open);
+        let local = open(&self.local.join(&path), 0);
         for step in 1..=STEPS {
             // Appends can be durable for other reasons.
             let is_direct = step == STEPS || self.random.below(2) == 0;
@@ -346,7 +347,8 @@ impl Judge<'_> {
             let direct = if is_direct { libc::O_DIRECT } else { 0 };
             posix::set_status_flags(&here, append | direct).expect("fcntl");
             posix::set_status_flags(&local, append).expect("fcntl");
-            let (offset, bytes) = (self.random.below(PAGES) * PAGE_BYTES, self.any_pages(4));
+            let offset = self.random.below(PAGES) * PAGE_BYTES;
+            let bytes = self.any_pages(4);
             let length = bytes.len();
             self.trace.push(format!(
                 "write {length} at {offset}, direct: {is_direct}, append: {appends}"
@@ -407,7 +409,8 @@ impl Judge<'_> {
                 self.on_both(mount, |root| fs::create_dir(root.join(place)));
             }
             for (file, path) in paths.iter_mut().enumerate() {
-                let (old, value) = (path.clone(), self.any_acl());
+                let old = path.clone();
+                let value = self.any_acl();
                 let removes = self.random.below(4) == 0;
                 self.on_both(mount, |root| {
                     let path = root.join(&old);
@@ -465,10 +468,8 @@ impl Judge<'_> {
             set_quota(b"bytes=1MiB");
         }
         let path = self.create(directory, b"image");
-        let (here, local) = (
-            open(&self.mounts[mount].path(&path), 0),
-            open(&self.local.join(&path), 0),
-        );
+        let here = open(&self.mounts[mount].path(&path), 0);
+        let local = open(&self.local.join(&path), 0);
         for file in [&here, &local] {
             file.set_len(FILE_BYTES).expect("ftruncate");
         }
@@ -485,7 +486,9 @@ impl Judge<'_> {
                 libc::ENOSPC
             }
         };
-        let (start, mut failures, mut outcome) = (Stopwatch::start(), 0, Ok(()));
+        let start = Stopwatch::start();
+        let mut failures = 0;
+        let mut outcome = Ok(());
         while failures < FAILURES && outcome.is_ok() {
             assert!(start.elapsed() < HANG, "writes do not fail: {shortage:?}");
             // Some of the writes extend the file.
@@ -554,7 +557,8 @@ impl Judge<'_> {
                 .http(1)
                 .delete(&format!("/mounts/{session}"))
                 .expect(&[204]);
-            let (mount, bytes) = (self.any_mount(), self.any_bytes());
+            let mount = self.any_mount();
+            let bytes = self.any_bytes();
             self.on_both(mount, |root| {
                 let file = open(&root.join(&path), 0);
                 file.lock()?;

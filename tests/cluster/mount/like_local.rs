@@ -227,7 +227,8 @@ fn answer(root: &Path, call: &Call) -> io::Result<Vec<u8>> {
         Call::Look { at } => {
             let found = fs::symlink_metadata(path(at))?;
             let size = if found.is_dir() { 0 } else { found.len() };
-            let (mode, links) = (found.mode(), found.nlink());
+            let mode = found.mode();
+            let links = found.nlink();
             Ok(format!("{mode:o} {links} {size}").into_bytes())
         }
     }
@@ -307,7 +308,8 @@ fn p5_two_mounts_agree_through_leader_kills() {
             0 if held.len() < HELD_MAX => {
                 let at = PATHS[random.below(PATHS.len() as u64) as usize];
                 let open = |root: &Path| OpenOptions::new().read(true).write(true).open(root.join(at));
-                let (here, local) = (open(mounts[mount].directory()), open(&local));
+                let here = open(mounts[mount].directory());
+                let local = open(&local);
                 match (here, local) {
                     (Ok(here), Ok(local)) => held.push(Held {
                         mount,
@@ -337,7 +339,8 @@ fn p5_two_mounts_agree_through_leader_kills() {
                     local,
                     ..
                 } = &held[place];
-                let (offset, bytes) = (random.below(100_000), random.bytes(3000));
+                let offset = random.below(100_000);
+                let bytes = random.bytes(3000);
                 let write = |file: &File| -> io::Result<Vec<u8>> {
                     file.write_all_at(&bytes, offset)?;
                     file.sync_all().map(|()| Vec::new())
@@ -347,7 +350,8 @@ fn p5_two_mounts_agree_through_leader_kills() {
                     write(here),
                     write(local),
                 );
-                let (mount, inode) = (*mount, local.metadata().expect("stat").ino());
+                let mount = *mount;
+                let inode = local.metadata().expect("stat").ino();
                 held.iter_mut().for_each(|held| held.note_write(mount, inode));
             }
             2 if !held.is_empty() => {
@@ -367,7 +371,8 @@ fn p5_two_mounts_agree_through_leader_kills() {
             }
             _ => {
                 let call = call(&mut random);
-                let (here, there) = (answer(mounts[mount].directory(), &call), answer(&local, &call));
+                let here = answer(mounts[mount].directory(), &call);
+                let there = answer(&local, &call);
                 trace.compare((mount, &call), here, there);
                 let written = match call {
                     Call::Write { at, .. }

@@ -49,7 +49,8 @@ fn lock_timeout_ends_only_silent_mounts() {
     let [idle, silent, other] = [(); 3].map(|()| cluster.mount_by_default());
     let try_lock = |file: &File| lock_range(file, libc::F_OFD_SETLK, libc::F_WRLCK, 0, 10);
     let hold = |mount: &Mount, name| {
-        let (held, wanted) = (open_to_lock(&mount.path(name)), open_to_lock(&other.path(name)));
+        let held = open_to_lock(&mount.path(name));
+        let wanted = open_to_lock(&other.path(name));
         try_lock(&held).expect("nobody has it");
         assert_eq!(errno(try_lock(&wanted)), libc::EAGAIN);
         (held, wanted)
@@ -111,7 +112,8 @@ fn p5_sqlite_survives_leader_kills() {
     ));
     std::thread::scope(|scope| {
         let insert = |at: usize| {
-            let (script, name) = (script.display(), database(&mounts[at]));
+            let script = script.display();
+            let name = database(&mounts[at]);
             shell(&format!("python3 {script} '{name}' {at} {ROWS}"))
         };
         let inserting = [0, 1].map(|at| scope.spawn(move || insert(at)));

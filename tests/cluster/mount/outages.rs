@@ -163,7 +163,8 @@ fn stale_root_admits_nobody() {
     }
     let mut wrong = Vec::new();
     for (output, is_allowed, user) in users {
-        let (status, text) = (user.wait_ended(), printed(&output));
+        let status = user.wait_ended();
+        let text = printed(&output);
         if (status.success(), text.contains("secret")) != (is_allowed, is_allowed) {
             wrong.push(format!("{output}: {status}: {text}"));
         }

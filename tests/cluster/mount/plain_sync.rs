@@ -149,10 +149,8 @@ fn p1_sync_commits_everything() {
     for stays_open in [true, false] {
         let link = SlowLink::start(&sandbox, cluster.grpc_address(1), 2_000_000);
         let mut mount = listening_mount(&sandbox, link.address());
-        let (name, content) = (
-            format!("detached-{stays_open}"),
-            Random::announced().bytes(800_000),
-        );
+        let name = format!("detached-{stays_open}");
+        let content = Random::announced().bytes(800_000);
         let mut file = File::create(mount.path(&name)).expect("create");
         umount2(mount.directory(), MntFlags::MNT_DETACH).expect("umount -l");
         file.write_all(&content).expect("write");
@@ -210,7 +208,8 @@ fn sync_gives_up_without_progress() {
         sync();
         file.write_all(b"two ").expect("write");
         {
-            let (start, logged) = (Stopwatch::start(), mount.log().len());
+            let start = Stopwatch::start();
+            let logged = mount.log().len();
             let _resume = Finally(|| {
                 cluster.signal(1, Signal::SIGCONT);
                 mount.signal(Signal::SIGCONT);

@@ -48,7 +48,8 @@ fn a_real_tree_is_copied_compared_and_still_there_after_remounting() {
 fn an_unlinked_file_lives_as_long_as_it_is_open() {
     let sandbox = Sandbox::light("posix-unlinked");
     let cluster = Cluster::start_for_faults(&sandbox);
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     let content = |n: u64| Content::new(n, 2_000_000);
     for (number, remover) in [(0, &mount), (1, &other)] {
         let name = format!("file-{number}");

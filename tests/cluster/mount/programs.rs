@@ -49,7 +49,8 @@ fn postgresql_does_not_notice_that_the_leader_dies() {
     let sandbox = Sandbox::heavy("pg");
     let cluster = Cluster::start_for_faults(&sandbox);
     let mount = cluster.mount_by_default();
-    let (data, socket) = (mount.path("data"), sandbox.make_directory("s"));
+    let data = mount.path("data");
+    let socket = sandbox.make_directory("s");
     shell(&format!(
         "mkdir '{0}'; chown postgres '{0}' '{1}'; chmod 700 '{0}'",
         data.display(),
@@ -101,7 +102,8 @@ fn postgresql_does_not_notice_that_the_leader_dies() {
     assert!(said.contains("number of failed transactions: 0"), "{said}");
     // Simulate a machine failure under load. PostgreSQL must find all data that was acknowledged as durable.
     let postmaster = shell(&format!("head -n 1 '{}/postmaster.pid'", data.display()));
-    let (postmaster, directory) = (postmaster.trim(), mount.directory().to_path_buf());
+    let postmaster = postmaster.trim();
+    let directory = mount.directory().to_path_buf();
     let cut_short = std::thread::scope(|scope| {
         let working = scope.spawn(|| run(&as_postgres("pgbench -n -c 4 -T 120 postgres 2>&1")));
         wait_for("more transactions", HANG, || {
@@ -123,7 +125,8 @@ fn postgresql_does_not_notice_that_the_leader_dies() {
         socket.display()
     ));
     shell(&control("start"));
-    let (acknowledged, kept) = (processed(&said) + processed(&cut_short), transactions());
+    let acknowledged = processed(&said) + processed(&cut_short);
+    let kept = transactions();
     assert!(kept >= acknowledged, "{kept} of {acknowledged} transactions");
     let balances =
         "select (select sum(delta) from pgbench_history) = (select sum(abalance) from pgbench_accounts)";

@@ -38,7 +38,8 @@ fn p5_only_used_inodes_survive_remote_removal() {
     const IN_USE: u64 = 6;
     let sandbox = Sandbox::light("removed-in-use");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (here, there) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let here = cluster.mount_by_default();
+    let there = cluster.mount_by_default();
     let empty = used_inodes(&here);
     shell(&format!(
         "cd '{}'; for name in bound path cached linked; do printf old >$name; done
@@ -54,7 +55,8 @@ fn p5_only_used_inodes_survive_remote_removal() {
     fs::write(&bound, "").expect("write");
     bind(&here.path("bound"), &bound);
     let unbind = Finally(|| umount2(&bound, MntFlags::MNT_DETACH).expect("umount"));
-    let (path, link) = (open_path(&here.path("path")), open_path(&here.path("link")));
+    let path = open_path(&here.path("path"));
+    let link = open_path(&here.path("link"));
     let mut fifo = File::options()
         .read(true)
         .write(true)

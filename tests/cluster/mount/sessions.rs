@@ -34,7 +34,8 @@ fn p8_unlinked_files_are_freed_although_a_session_holds_many() {
     let cluster = Cluster::start(&sandbox);
     // Batch many changes in one command, because only their later processing is under test.
     let quick = || cluster.mount_with(MountOptions::options("durability=fsync"));
-    let (mount, other) = (quick(), quick());
+    let mount = quick();
+    let other = quick();
     let before = inodes(&mount);
     let name = |n: usize| format!("held-{n}");
     for n in 0..HELD {

@@ -75,7 +75,8 @@ fn s3_keys_follow_their_token() {
             .expect(name)
             .to_string()
     };
-    let (id, secret) = (variable("ACCESS_KEY_ID"), variable("SECRET_ACCESS_KEY"));
+    let id = variable("ACCESS_KEY_ID");
+    let secret = variable("SECRET_ACCESS_KEY");
     assert_eq!(variable("ENDPOINT_URL"), cluster.s3(1).endpoint());
     assert_eq!(quorumfs(&cluster, &format!("token s3 {id}")), printed);
     cluster.wait_at_rest();
@@ -159,7 +160,8 @@ fn a_node_that_lags_knows_new_and_revoked_s3_keys() {
     let sandbox = Sandbox::light("s3-lag");
     let cluster = Cluster::builder(&sandbox).s3().guarded().for_faults().start();
     let (leader, followers) = cluster.roles();
-    let (http, s3) = (cluster.http(leader), cluster.s3(followers[0]));
+    let http = cluster.http(leader);
+    let s3 = cluster.s3(followers[0]);
     for _ in 0..5 {
         let token = create_token(http, json!({"name": "new", "scope": "read", "s3": true}));
         s3.with_keys(keys_of(&token)).get("/").expect(&[200]);
@@ -208,7 +210,8 @@ fn open_node_still_confines_tokens() {
 fn share_link_keeps_type_and_encoding() {
     let sandbox = Sandbox::light("share-headers");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (s3, http) = (cluster.s3(1), cluster.http(1));
+    let s3 = cluster.s3(1);
+    let http = cluster.http(1);
     s3.put("/bucket", "").expect(&[200]);
     let headers = [
         ("content-type", "text/csv"),
@@ -241,7 +244,8 @@ fn share_link_keeps_type_and_encoding() {
 fn share_link_works_until_expiry() {
     let sandbox = Sandbox::light("share-links");
     let cluster = Cluster::builder(&sandbox).guarded().start();
-    let (http, stranger) = (cluster.http(1), cluster.http(2).clone().without_token());
+    let http = cluster.http(1);
+    let stranger = cluster.http(2).clone().without_token();
     for path in [
         "anna/a%20b.html",
         "anna/other",
@@ -262,7 +266,8 @@ fn share_link_works_until_expiry() {
     stranger.ask("POST", "/shares/anna", "").expect(&[401]);
     let made: Value = share("anna/a%20b.html").expect(&[201]).json();
     assert_eq!(text(&made, "expires")[..19], text(&anna, "expires")[..19]);
-    let (file, directory) = (text(&made, "path"), text(&share("anna").json(), "path"));
+    let file = text(&made, "path");
+    let directory = text(&share("anna").json(), "path");
     cluster.wait_at_rest();
 
     let reply = stranger.get(&file).expect(&[200]);
@@ -328,7 +333,8 @@ fn share_link_works_until_expiry() {
         cluster.wait_at_rest();
         serde_json::from_str(&printed).expect("JSON")
     };
-    let (short, long) = (as_root("1s"), as_root("1y"));
+    let short = as_root("1s");
+    let long = as_root("1y");
     assert_eq!(short["token_id"], long["token_id"]);
     http.get(&format!("/tokens/{}/s3-credentials", text(&long, "token_id")))
         .expect(&[404]);

@@ -58,7 +58,8 @@ fn page_of_another_origin_uploads_and_plays() {
         return;
     };
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().guarded().start();
-    let (s3, application) = (cluster.s3(1), start_application(&sandbox));
+    let s3 = cluster.s3(1);
+    let application = start_application(&sandbox);
     let link = |method: &str, target: &str| json!(s3.endpoint() + &s3.presign(method, target, 600));
     let run = |script: String| {
         browser.script(&format!(
@@ -166,7 +167,8 @@ fn uploaded_page_cannot_use_the_cookie() {
         return;
     };
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().guarded().start();
-    let (s3, http) = (cluster.s3(1), cluster.http(1));
+    let s3 = cluster.s3(1);
+    let http = cluster.http(1);
     let dashboard = format!("http://{}", http.address());
     browser.open(&dashboard);
     browser.fill(

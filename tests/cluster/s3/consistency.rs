@@ -49,7 +49,8 @@ fn s3_and_mount_are_coherent() {
     let cluster = Cluster::builder(&sandbox).s3().start();
     let nodes = [1, 2, 3].map(|slot| cluster.s3(slot));
     let mount = cluster.mount_by_default();
-    let (directory, file) = (mount.path("bucket/a"), mount.path("bucket/a/file"));
+    let directory = mount.path("bucket/a");
+    let file = mount.path("bucket/a/file");
     let mut random = Random::announced();
     let mut etags = HashSet::new();
     fs::create_dir(mount.path("bucket")).expect("mkdir");
@@ -168,11 +169,13 @@ fn s3_conditional_writes_have_one_winner_while_leaders_are_killed() {
     let nodes = [1, 2, 3].map(|slot| cluster.s3(slot));
     nodes[0].put("/bucket", "").expect(&[200]);
     let mut random = Random::announced();
-    let (mut races, mut fastest) = (0, Duration::MAX);
+    let mut races = 0;
+    let mut fastest = Duration::MAX;
     let mut run = |key: &str, condition: (&str, &str)| {
         races += 1;
         cluster.wait_ready();
-        let (leader, began) = (cluster.leader(), Instant::now());
+        let leader = cluster.leader();
+        let began = Instant::now();
         let stored = race(&nodes, key, condition, || {
             // An odd period hits both kinds of condition. The delay places the kill among the writes on any
             // machine.
@@ -205,10 +208,12 @@ fn s3_conditional_writes_have_one_winner_while_leaders_are_killed() {
 fn quota_survives_a_concurrent_deletion() {
     let sandbox = Sandbox::light("s3-setting-race");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (s3, http) = (cluster.s3(1), cluster.http(1));
+    let s3 = cluster.s3(1);
+    let http = cluster.http(1);
     s3.put("/bucket", "").expect(&[200]);
     for round in 0..100 {
-        let (folder, quota) = (format!("/bucket/{round}/"), format!("/quota/bucket/{round}"));
+        let folder = format!("/bucket/{round}/");
+        let quota = format!("/quota/bucket/{round}");
         s3.put(&folder, "").expect(&[200]);
         let set = std::thread::scope(|scope| {
             scope.spawn(|| s3.delete(&folder).expect(&[204]));
@@ -227,7 +232,8 @@ fn quota_survives_a_concurrent_deletion() {
 fn prefixes_go_after_recursive_permission_changes() {
     let sandbox = Sandbox::light("s3-recursive-changes");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (s3, mount) = (cluster.s3(1), cluster.mount());
+    let s3 = cluster.s3(1);
+    let mount = cluster.mount();
     for (bucket, change, left) in [
         ("owner", "chmod 750 . && chown -R 1000:1000 .", &["new/"][..]),
         ("mode", "chmod -R g+ws,o= .", &["new/"]),

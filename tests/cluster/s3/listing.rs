@@ -15,7 +15,8 @@ fn list(nodes: &[S3], parameters: &str) -> Vec<String> {
         ("list-type=2&", "NextContinuationToken", "continuation-token"),
     ];
     let [first, second] = versions.map(|(version, element, parameter)| {
-        let (mut listed, mut position) = (Vec::new(), String::new());
+        let mut listed = Vec::new();
+        let mut position = String::new();
         for s3 in nodes.iter().cycle() {
             let page = s3
                 .get(&format!("/bucket?{version}{parameters}{position}"))
@@ -43,7 +44,8 @@ fn listings_show_a_mounts_files_in_order_on_every_node() {
     let sandbox = Sandbox::light("s3-listing");
     let cluster = Cluster::builder(&sandbox).s3().start();
     let nodes = [1, 2, 3].map(|slot| cluster.s3(slot));
-    let (s3, mount) = (&nodes[0], cluster.mount_by_default());
+    let s3 = &nodes[0];
+    let mount = cluster.mount_by_default();
     let path = |key: &str| mount.path(format!("bucket/{key}"));
     s3.get("/bucket").expect_error(404, "NoSuchBucket");
     fs::create_dir_all(path("empty")).expect("mkdir");
@@ -100,7 +102,8 @@ fn listings_show_a_mounts_files_in_order_on_every_node() {
 fn buckets_are_directories_and_are_deleted_only_without_objects() {
     let sandbox = Sandbox::light("s3-buckets");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (s3, mount) = (cluster.s3(1), cluster.mount_by_default());
+    let s3 = cluster.s3(1);
+    let mount = cluster.mount_by_default();
     fs::create_dir(mount.path("My_Files")).expect("mkdir");
     fs::write(mount.path("file"), "").expect("create");
     s3.put("/bucket", "").expect(&[200]);

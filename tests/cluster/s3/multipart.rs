@@ -187,7 +187,8 @@ fn uploads_are_listed_in_pages_until_they_are_aborted() {
         &uploads[0],
     ] {
         let page = s3.get(&format!("/bucket?uploads&delimiter=%2F&max-uploads=1{markers}"));
-        let (key, id) = (page.element("NextKeyMarker"), page.element("NextUploadIdMarker"));
+        let key = page.element("NextKeyMarker");
+        let id = page.element("NextUploadIdMarker");
         assert_eq!(format!("/bucket/{key}?uploadId={id}"), expected);
         assert_eq!(page.elements("UploadId").concat(), id);
         assert_eq!(page.element("IsTruncated"), (key != "z").to_string());
@@ -221,7 +222,8 @@ fn uploads_are_listed_in_pages_until_they_are_aborted() {
 fn an_upload_ends_without_waiting_for_a_mount_that_works_elsewhere() {
     let sandbox = Sandbox::light("s3-paused-mount");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (s3, mount) = (cluster.s3(1), cluster.mount_with(MountOptions::by_default()));
+    let s3 = cluster.s3(1);
+    let mount = cluster.mount_with(MountOptions::by_default());
     s3.put("/bucket", "").expect(&[200]);
     s3.put("/elsewhere", "").expect(&[200]);
     let [completed, aborted] = ["a", "b"].map(|key| create(&s3, key, &[]));
@@ -241,7 +243,8 @@ fn an_upload_ends_without_waiting_for_a_mount_that_works_elsewhere() {
 fn finished_upload_frees_its_quota() {
     let sandbox = Sandbox::light("s3-part-quota");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (s3, mount) = (cluster.s3(1), cluster.mount());
+    let s3 = cluster.s3(1);
+    let mount = cluster.mount();
     s3.put("/bucket", "").expect(&[200]);
     posix::set_xattr(&mount.path("bucket"), "user.quorumfs.quota", b"bytes=48KiB", 0).expect("a quota");
     let data = vec![7; 32 << 10];
@@ -256,7 +259,8 @@ fn finished_upload_frees_its_quota() {
     }
 
     // A setting of the directory of the uploads outlasts them.
-    let (upload, uploads) = (create(&s3, "a", &[]), mount.path("bucket/.s3-uploads"));
+    let upload = create(&s3, "a", &[]);
+    let uploads = mount.path("bucket/.s3-uploads");
     posix::set_xattr(&uploads, "user.quorumfs.quota", b"bytes=1MiB", 0).expect("a quota");
     s3.delete(&upload).expect(&[204]);
     s3.delete("/bucket").expect_error(409, "BucketNotEmpty");

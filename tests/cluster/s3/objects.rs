@@ -275,7 +275,8 @@ fn only_implicit_directories_come_and_go_with_their_keys() {
 
     std::thread::scope(|scope| {
         for writer in 0..3 {
-            let (s3, key) = (&s3, format!("/box/busy/below/{writer}"));
+            let s3 = &s3;
+            let key = format!("/box/busy/below/{writer}");
             scope.spawn(move || {
                 for _ in 0..15 {
                     s3.put(&key, BODY).expect(&[200]);

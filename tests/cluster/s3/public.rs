@@ -13,12 +13,14 @@ const BLOCK: &str = "<PublicAccessBlockConfiguration><BlockPublicPolicy>true</Bl
 fn public_bucket_serves_only_its_objects() {
     let sandbox = Sandbox::light("s3-public");
     let cluster = Cluster::builder(&sandbox).s3().guarded().for_faults().start();
-    let (http, other) = (cluster.http(1), cluster.s3(2));
+    let http = cluster.http(1);
+    let other = cluster.s3(2);
     let token = create_token(
         http,
         json!({"name": "app", "scope": "admin", "directory": "apps", "s3": true}),
     );
-    let (app, visitor) = (other.with_keys(keys_of(&token)), other.unsigned());
+    let app = other.with_keys(keys_of(&token));
+    let visitor = other.unsigned();
     let public_read = [("x-amz-acl", "public-read"), ("x-amz-tagging", "a=b")];
     app.put("/bucket", "").expect(&[200]);
     app.put("/bucket/old", "deleted").expect(&[200]);
@@ -98,7 +100,8 @@ fn public_bucket_serves_only_its_objects() {
     }
     app.put("/bucket?publicAccessBlock", BLOCK)
         .expect_error(403, "AccessDenied");
-    let (acl, policy) = (app.get("/bucket/a?acl"), app.get("/bucket?policy").text());
+    let acl = app.get("/bucket/a?acl");
+    let policy = app.get("/bucket?policy").text();
     assert_eq!(acl.elements("Permission"), ["FULL_CONTROL", "READ"]);
     app.put("/bucket/a?acl", acl.text()).expect(&[200]);
     app.put("/bucket?policy", policy.replace(r#"{"AWS":["*"]}"#, r#""*""#))
@@ -184,7 +187,8 @@ fn cors_rules_belong_to_one_bucket() {
         cluster.http(1),
         json!({"name": "app", "scope": "write", "directory": "apps", "s3": true}),
     );
-    let (app, browser) = (root.with_keys(keys_of(&token)), root.unsigned());
+    let app = root.with_keys(keys_of(&token));
+    let browser = root.unsigned();
     let origin = ("origin", "https://app.test");
     let preflight = |target: &str, method: &str| {
         browser

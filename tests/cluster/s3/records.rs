@@ -9,7 +9,8 @@ use crate::s3::multipart::{complete, create, part};
 fn records_are_hidden_from_mounts_and_restored_from_snapshots() {
     let sandbox = Sandbox::light("s3-records");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (mount, s3) = (cluster.mount(), cluster.s3(1));
+    let mount = cluster.mount();
+    let s3 = cluster.s3(1);
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
     let keys = [
         "/bucket/changed",
@@ -52,7 +53,8 @@ fn records_are_hidden_from_mounts_and_restored_from_snapshots() {
 fn records_return_from_a_backup_only_to_the_same_data() {
     let sandbox = Sandbox::light("s3-backup");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (mount, s3) = (cluster.mount(), cluster.s3(1));
+    let mount = cluster.mount();
+    let s3 = cluster.s3(1);
     let script = |script: &str| {
         let script = format!("backup='{}'; {script}", sandbox.path("backup").display());
         cluster.script_in(mount.directory(), &script)

@@ -50,14 +50,17 @@ fn a_strict_command_costs_one_call_one_entry_and_few_waits() {
     for round in 0..ROUNDS {
         let folder = mount.path(format!("round-{round}"));
         fs::create_dir(&folder).expect("mkdir");
-        let (calls_before, entries_before) = (calls(&cluster, None), entries());
-        let (before, start) = (spent_by_all(&cluster, &mount), Instant::now());
+        let calls_before = calls(&cluster, None);
+        let entries_before = entries();
+        let before = spent_by_all(&cluster, &mount);
+        let start = Instant::now();
         (0..COMMANDS).for_each(|number| fs::create_dir(folder.join(format!("{number}"))).expect("mkdir"));
         let cost = spent_by_all(&cluster, &mount) - before;
         let each = |count: u64| count as f64 / COMMANDS as f64;
         let made = each(calls(&cluster, None) - calls_before);
         let logged = each(entries() - entries_before);
-        let (waits, cpu_us) = (each(cost.waits), each(cost.cpu.as_micros() as u64));
+        let waits = each(cost.waits);
+        let cpu_us = each(cost.cpu.as_micros() as u64);
         eprintln!(
             "measured: one mkdir: {made:.2} calls, {logged:.2} entries, {waits:.1} waits, {cpu_us:.0} µs of processor time"
         );
@@ -82,7 +85,8 @@ fn a_new_file_in_a_shared_directory_takes_one_entry() {
     let mounts = [cluster.mount_by_default(), cluster.mount_by_default()];
     fs::create_dir(mounts[0].path("shared")).expect("mkdir");
     let entries = || cluster.entries_flushed(cluster.leader());
-    let (before, start) = (entries(), Instant::now());
+    let before = entries();
+    let start = Instant::now();
     for number in 0..FILES {
         let path = mounts[number as usize % 2].path(format!("shared/{number}"));
         fs::write(path, number.to_string()).expect("write");
@@ -118,7 +122,8 @@ fn listed_files_are_recalled_in_batches() {
     const USE_EXPIRY: Duration = Duration::from_secs(1);
     let sandbox = Sandbox::alone("costs-listed");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (writer, reader) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let writer = cluster.mount_by_default();
+    let reader = cluster.mount_by_default();
     let is_cheap = |round: usize| {
         let folder = format!("round-{round}");
         let write_all = |text: &str| {
@@ -163,7 +168,8 @@ fn tree_removal_takes_few_entries() {
     // A new mount has no leases yet.
     let mount = cluster.mount_by_default();
     let entries = || cluster.entries_flushed(cluster.leader());
-    let (before, start) = (entries(), Instant::now());
+    let before = entries();
+    let start = Instant::now();
     fs::remove_dir_all(mount.path("tree")).expect("remove");
     let logged = entries() - before;
     eprintln!("measured: the removal of {BRANCHES} branches: {logged} entries");

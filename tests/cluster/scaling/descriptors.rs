@@ -39,7 +39,8 @@ fn idle_connections_make_way() {
 fn exhaustion_is_no_disk_failure() {
     let sandbox = Sandbox::light("descriptors-exhausted");
     let cluster = Cluster::builder(&sandbox).nodes(1).for_faults().start();
-    let (mount, incarnation) = (cluster.mount(), cluster.incarnation(1));
+    let mount = cluster.mount();
+    let incarnation = cluster.incarnation(1);
     shell(&format!("prlimit --pid {} --nofile=8:", cluster.process_id(1)));
     let mut files = 0;
     wait_for("the node misses a descriptor", HANG, || {

@@ -43,7 +43,8 @@ fn p8_large_file_needs_bounded_memory() {
     let sandbox = Sandbox::heavy("p8-large-file");
     let mut random = Random::announced();
     let bytes = scaled(4 << 30);
-    let (by_mount, by_rest) = (random.number(), random.number());
+    let by_mount = random.number();
+    let by_rest = random.number();
     let cluster = Cluster::start(&sandbox);
     let mount = cluster.mount();
     let mut file = File::create(mount.path("by-mount")).expect("create");
@@ -80,7 +81,8 @@ fn p8_a_large_directory_lists_completely_while_it_changes() {
     const THREADS: u64 = 8;
     let sandbox = Sandbox::heavy("p8-large-directory");
     let cluster = Cluster::start(&sandbox);
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     let entries = scaled(100_000) / THREADS * THREADS;
     let folder = mount.path("large");
     fs::create_dir(&folder).expect("mkdir");
@@ -99,7 +101,8 @@ fn p8_a_large_directory_lists_completely_while_it_changes() {
     std::thread::scope(|scope| {
         // Entries come and go meanwhile, in this mount and in the other.
         for (number, mount) in [&mount, &other].into_iter().enumerate() {
-            let (folder, over) = (mount.path("large"), &over);
+            let folder = mount.path("large");
+            let over = &over;
             scope.spawn(move || {
                 for round in 0.. {
                     let name = |n: usize| folder.join(format!("comes-and-goes-{number}-{n}"));
@@ -298,7 +301,8 @@ fn p8_blocked_writers_need_bounded_memory() {
     let written = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for (number, file) in files.into_iter().enumerate() {
-            let (written, content) = (&written, &content);
+            let written = &written;
+            let content = &content;
             scope.spawn(move || {
                 if file.write_all_at(&content(number), 0).is_ok() {
                     written.fetch_add(1, Ordering::SeqCst);

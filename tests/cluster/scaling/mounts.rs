@@ -43,7 +43,8 @@ fn p9_cached_reads_send_no_requests() {
     const ROUNDS: u64 = 20;
     let sandbox = Sandbox::light("p9-reading");
     let cluster = Cluster::start(&sandbox);
-    let (one, other) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let one = cluster.mount_by_default();
+    let other = cluster.mount_by_default();
     fs::create_dir(one.path("read")).expect("mkdir");
     fs::create_dir(other.path("busy")).expect("mkdir");
     for file in 0..FILES {
@@ -119,7 +120,8 @@ fn p9_shared_directory_avoids_lease_waits() {
 fn p5_resumed_mount_sees_changes() {
     let sandbox = Sandbox::light("p5-stopped");
     let cluster = Cluster::start(&sandbox);
-    let (here, there) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let here = cluster.mount_by_default();
+    let there = cluster.mount_by_default();
     let mut least = Duration::MAX;
     for round in 0..3 {
         let [changed, removed, made] = ["changed", "removed", "made"].map(|name| format!("{name}-{round}"));

@@ -123,7 +123,8 @@ fn guessed_leases_block_nobody() {
     // Below the root nothing is guessed. Elsewhere, the guesses go back although the writer is busy for
     // longer than an idle lease lasts.
     for (parent, rounds) in [(".", 3), ("team", 30)] {
-        let (laptop, reader) = (cluster.mount_by_default(), cluster.mount_by_default());
+        let laptop = cluster.mount_by_default();
+        let reader = cluster.mount_by_default();
         shell_in(&cluster, &laptop)(&format!(
             "cd {parent}; for n in $(seq {rounds}); do echo >code/$n; echo >build/$n; sleep 0.1; done"
         ));
@@ -165,7 +166,8 @@ fn reopened_listing_starts_small() {
     );
     let [piece, whole] = [true, false].map(|is_piece| {
         let mount = cluster.mount_by_default();
-        let (before, directory) = (received(&mount), mount.path("large"));
+        let before = received(&mount);
+        let directory = mount.path("large");
         if is_piece {
             list_piece(&directory, 3);
         } else {

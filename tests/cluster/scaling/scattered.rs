@@ -16,7 +16,8 @@ fn remote_mount(sandbox: &Sandbox, cluster: &Cluster) -> Mount {
     for slot in cluster.slots() {
         chown(content_directory(cluster, slot), Some(1), None).expect("chown");
     }
-    let (program, mount) = (sandbox.path("remote-mount"), binary("quorumfs-mount"));
+    let program = sandbox.path("remote-mount");
+    let mount = binary("quorumfs-mount");
     let script =
         format!("#!/bin/sh\nexec setpriv --bounding-set=-dac_override,-dac_read_search {mount:?} \"$@\"");
     fs::write(&program, script).expect("write");
@@ -40,7 +41,8 @@ fn scattered_file_needs_few_requests() {
     let sandbox = Sandbox::light("scattered");
     // With five nodes, none has all chunks.
     let cluster = Cluster::builder(&sandbox).nodes(5).start();
-    let (writer, mut random) = (cluster.mount(), Random::announced());
+    let writer = cluster.mount();
+    let mut random = Random::announced();
     let mut content = random.bytes(6 * MIB);
     fs::write(writer.path("image"), &content).expect("write");
     assert!(fs::read(cluster.mount().path("image")).expect("read") == content);
@@ -58,7 +60,8 @@ fn scattered_file_needs_few_requests() {
         // The snapshots keep the overwritten data in its chunks.
         fs::create_dir(writer.path(format!(".snapshots/{round}"))).expect("create a snapshot");
         for _ in 0..MIB / PIECE {
-            let (at, piece) = (random.below((content.len() - PIECE) as u64), random.bytes(PIECE));
+            let at = random.below((content.len() - PIECE) as u64);
+            let piece = random.bytes(PIECE);
             image.write_all_at(&piece, at).expect("write");
             content[at as usize..][..PIECE].copy_from_slice(&piece);
         }
@@ -75,7 +78,8 @@ fn scattered_file_needs_few_requests() {
         let before = served(&cluster);
         assert!(fs::read(mount.path("image")).expect("read") == content);
         let after = served(&cluster);
-        let (requests, bytes) = (after[0] - before[0], after[1] - before[1]);
+        let requests = after[0] - before[0];
+        let bytes = after[1] - before[1];
         println!("{requests} requests, {bytes} bytes");
         assert!(requests <= 100 && bytes <= 3 * content.len() as u64);
     }
@@ -90,7 +94,9 @@ fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
         .nodes(1)
         .arguments(&["--sweep-interval-s", "1"])
         .start();
-    let (writer, mount, rest) = (cluster.mount(), cluster.mount(), cluster.http(1));
+    let writer = cluster.mount();
+    let mount = cluster.mount();
+    let rest = cluster.http(1);
     let run = |script: &str| shell(&cluster.script_in(writer.directory(), script));
     run("quorumfs snapshot schedule --off; mkdir vm");
     let mut content = Random::announced().bytes(CELLS * MIB);
@@ -136,7 +142,8 @@ fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
     for (number, (mut reader, mut bytes)) in readers.into_iter().enumerate() {
         reader.read_to_end(&mut bytes).expect("read");
         if number >= 4 {
-            let (archive, unpacked) = (sandbox.path("archive"), sandbox.path("unpacked"));
+            let archive = sandbox.path("archive");
+            let unpacked = sandbox.path("unpacked");
             fs::write(&archive, bytes).expect("write");
             shell(&format!("bsdtar -xOf {archive:?} '*image' >{unpacked:?}"));
             bytes = fs::read(unpacked).expect("read");

@@ -49,8 +49,10 @@ fn busy_folder_is_cheap_to_list() {
         &sandbox,
         &format!("mkdir busy; for n in $(seq {FILES}); do : >busy/old-$n; done"),
     );
-    let (camera, desk) = (cluster.mount_by_default(), cluster.mount_by_default());
-    let (added, is_done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let camera = cluster.mount_by_default();
+    let desk = cluster.mount_by_default();
+    let added = AtomicU64::new(0);
+    let is_done = AtomicBool::new(false);
     let folder = camera.path("busy");
     let list = || {
         assert_eq!(
@@ -89,7 +91,8 @@ fn many_readers_fetch_once() {
         ),
     );
     // The mount must use the network, so it may not open the files of the node.
-    let (data, program) = (sandbox.path("node-1"), sandbox.path("remote-mount"));
+    let data = sandbox.path("node-1");
+    let program = sandbox.path("remote-mount");
     let script = format!(
         "#!/bin/sh\nexec setpriv --bounding-set -dac_override,-dac_read_search {} \"$@\"\n",
         binary("quorumfs-mount").display()
@@ -151,7 +154,8 @@ fn windows_copy_is_cheap() {
 fn testing_for_locks_is_cheap() {
     let sandbox = Sandbox::light("shares-locks");
     let cluster = start_with(&sandbox, "head -c 2M /dev/urandom >archive");
-    let (server, other) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let server = cluster.mount_by_default();
+    let other = cluster.mount_by_default();
     fs::read(server.path("archive")).unwrap();
     let file = File::open(server.path("archive")).unwrap();
     let count = cost_of(&cluster, &server, || {

@@ -162,7 +162,8 @@ fn default_acl_is_cheap() {
 fn earlier_reader_does_not_slow_writer() {
     let sandbox = Sandbox::light("team-reader");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (writer, reader) = (cluster.mount_by_default(), cluster.mount_by_default());
+    let writer = cluster.mount_by_default();
+    let reader = cluster.mount_by_default();
     let run = shell_in(&cluster, &writer);
     run("mkdir team; for d in $(seq 40); do mkdir -p ../source/$d; for f in a b c d e; do echo text >../source/$d/$f; done; done
         setfattr -n user.a -v b ../source/*/*
@@ -195,7 +196,8 @@ fn p5_revoked_acl_entry_applies_on_other_mount() {
     let sandbox = Sandbox::light("team-revocation");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (first, second) = (cluster.mount_by_default(), cluster.mount_by_default());
-    let (owner, reader) = (shell_in(&cluster, &first), shell_in(&cluster, &second));
+    let owner = shell_in(&cluster, &first);
+    let reader = shell_in(&cluster, &second);
     // The entry for another user keeps the mask, so that the mode does not reveal the revocation.
     owner("umask 077; mkdir team; echo plan >team/plan; setfacl -R -m u:2002:rX team");
     for path in ["team/plan", "team"] {

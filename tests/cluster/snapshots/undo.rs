@@ -216,7 +216,8 @@ fn tar_unpacks_long_links_and_acls() {
 fn folder_token_restores_only_its_folder() {
     let sandbox = Sandbox::light("browser-undo");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
-    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let mount = cluster.mount();
+    let http = cluster.http(1);
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
     run("mkdir -p anna/trip/day; echo secret >other; echo sun >anna/trip/day/a.txt; echo 'Dear all' >anna/letter.txt
         chmod u+s anna/trip/day/a.txt; mkdir .snapshots/yesterday; rm -r anna/trip; echo oops >anna/letter.txt");
@@ -227,7 +228,8 @@ fn folder_token_restores_only_its_folder() {
             .expect("a token")
             .to_string()
     };
-    let (token, everywhere) = (token_for("anna"), token_for(""));
+    let token = token_for("anna");
+    let everywhere = token_for("");
     for (token, method, path, body) in [
         (&token, "GET", "/download/.snapshots/yesterday/other", ""),
         (&token, "GET", "/versions/other", ""),
@@ -392,7 +394,8 @@ fn a_backup_by_an_ordinary_user_gets_past_closed_directories() {
 fn token_cannot_read_history_of_moved_directory() {
     let sandbox = Sandbox::light("token-moved-in");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
-    let (mount, http) = (cluster.mount(), cluster.http(1));
+    let mount = cluster.mount();
+    let http = cluster.http(1);
     let script = "mkdir -p anna/report public; echo hidden >anna/report/secret; mkdir .snapshots/then
         rm anna/report/secret; mv anna/report public/; echo shared >public/report/text; mkdir .snapshots/later; rm public/report/text";
     shell(&cluster.script_in(mount.directory(), script));

@@ -34,7 +34,8 @@ fn snapshot_includes_deferred_changes() {
 fn mounted_snapshot_is_read_only() {
     let sandbox = Sandbox::light("snapshots-mounted");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (mount, members) = (cluster.mount(), cluster.members());
+    let mount = cluster.mount();
+    let members = cluster.members();
     let past = sandbox.make_directory("past").display().to_string();
     let script = format!(
         r#"mkdir -p a/b; echo old >a/b/file; ln a/b/file a/link; quorumfs snapshot create then
@@ -83,12 +84,11 @@ fn a_snapshot_waits_for_the_closed_files_of_a_paused_mount() {
 /// Returns a shell command that does the same in each of two equal trees, or fails in both.
 fn random_change(random: &mut Random) -> String {
     let mut path = || format!("d{}/f{}", random.below(3), random.below(4));
-    let (file, other) = (path(), path());
-    let (from, offset, length) = (
-        random.below(1 << 20),
-        random.below(200_000),
-        1 << random.below(18),
-    );
+    let file = path();
+    let other = path();
+    let from = random.below(1 << 20);
+    let offset = random.below(200_000);
+    let length = 1 << random.below(18);
     let bytes = format!("dd if=../random iflag=skip_bytes skip={from} bs={length} count=1");
     match random.below(12) {
         0 => format!("rm -r $(dirname {file})"),
@@ -119,7 +119,8 @@ fn snapshots_are_exact_through_leader_kills() {
     for round in 0..scaled(96) {
         std::thread::scope(|scope| {
             if round % 6 == 3 {
-                let (cluster, pause) = (&cluster, Duration::from_millis(random.below(300)));
+                let cluster = &cluster;
+                let pause = Duration::from_millis(random.below(300));
                 scope.spawn(move || {
                     std::thread::sleep(pause);
                     cluster.restart(cluster.leader());

@@ -114,10 +114,8 @@ fn quotas_hold_on_every_mount_and_are_told() {
 fn close_reports_new_quota() {
     let sandbox = Sandbox::light("quota-later");
     let cluster = Cluster::start(&sandbox);
-    let (mount, other) = (
-        cluster.mount_with(MountOptions::options("durability=fsync")),
-        cluster.mount(),
-    );
+    let mount = cluster.mount_with(MountOptions::options("durability=fsync"));
+    let other = cluster.mount();
     let home = mount.path("home");
     fs::create_dir(&home).expect("mkdir");
     let mut file = File::create(home.join("known")).expect("create");
@@ -162,7 +160,8 @@ fn reserved_space_is_writable_on_full_disks() {
             builder.data_directory(slot, disk)
         })
         .start();
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     let kept = mount.path("kept");
     shell(&format!("fallocate -l {MEBIBYTES}M '{}'", kept.display()));
     let allocated = shell(&format!("stat -c %b '{}'", other.path("kept").display()));
@@ -201,7 +200,8 @@ fn unlink_frees_reserved_space_immediately() {
         })
         .start();
     let mount = cluster.mount();
-    let (large, small) = (mount.path("large"), mount.path("small"));
+    let large = mount.path("large");
+    let small = mount.path("small");
     type GiveUp = fn(&Path, &Path);
     let ways: [(&str, GiveUp); 3] = [
         ("removed", |large, _| fs::remove_file(large).expect("remove")),

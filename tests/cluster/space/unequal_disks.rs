@@ -34,7 +34,9 @@ fn fill(cluster: &Cluster, status_at_two_thirds: &str) -> (u64, u64) {
         )
     };
     cluster.wait_status(cluster.leader(), "Healthy: 5 of 5");
-    let (offered, content, mut stored) = (df().1, Random::announced().bytes(2 << 20), 0);
+    let offered = df().1;
+    let content = Random::announced().bytes(2 << 20);
+    let mut stored = 0;
     let is_near = |one: u64, other: u64| one.abs_diff(other) <= offered / 10;
     loop {
         let written = write_synced(&mount.path(stored.to_string()), &content);

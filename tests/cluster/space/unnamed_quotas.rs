@@ -140,7 +140,9 @@ impl Upload {
 fn uploads_stop_near_their_quota() {
     let sandbox = Sandbox::light("upload-quota");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
-    let (http, s3, mount) = (cluster.http(1), cluster.s3(1), cluster.mount());
+    let http = cluster.http(1);
+    let s3 = cluster.s3(1);
+    let mount = cluster.mount();
     let bucket = mount.path("bucket");
     create_limited(&bucket, 12);
 
@@ -181,7 +183,8 @@ fn uploads_stop_near_their_quota() {
 fn rejected_upload_frees_its_quota() {
     let sandbox = Sandbox::light("rejected-upload");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let (http, mount) = (cluster.http(1), cluster.mount());
+    let http = cluster.http(1);
+    let mount = cluster.mount();
     create_limited(&mount.path("limited"), 12);
     // In some rounds, the rejected upload still has commits in flight.
     for _ in 0..20 {

@@ -19,7 +19,8 @@ use mount::options::spec::Spec;
 /// Checks one input.
 pub fn check(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
-    let (mut strict, mut sloppy) = (MountOptions::default(), MountOptions::default());
+    let mut strict = MountOptions::default();
+    let mut sloppy = MountOptions::default();
     let is_tolerated = sloppy.read(&text, Unknown::Tolerate).is_ok();
     if strict.read(&text, Unknown::Refuse).is_ok() {
         assert!(is_tolerated && strict == sloppy);

@@ -34,7 +34,8 @@ fn decode(body: &[u8], frame_bytes: usize) -> Option<(String, Vec<u8>)> {
     if let Some(signature) = form.signature().ok()? {
         assert!(signature.verify("secret", 0).is_err());
     }
-    let (mut upload, mut data) = (form.into_upload("b", 0).ok()?, Vec::new());
+    let mut upload = form.into_upload("b", 0).ok()?;
+    let mut data = Vec::new();
     for frame in [rest].into_iter().chain(frames) {
         data.extend(upload.decoder.decode(frame).ok()?);
     }
@@ -55,7 +56,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         String::from_iter(fields.iter().map(field))
             + "--x\r\nContent-Disposition: form-data; name=file; filename=\"a\\b\\\"\"\r\n\r\n\r\n-\r\n--\r\n--x--\r\n"
     };
-    let (key, policy) = (("key", "k/${filename}"), BASE64_STANDARD.encode(POLICY));
+    let key = ("key", "k/${filename}");
+    let policy = BASE64_STANDARD.encode(POLICY);
     let seeds = [
         form(&[
             key,

@@ -46,7 +46,8 @@ pub fn check(input: &[u8]) {
             )
         })
     };
-    let (before, stream) = (outside(), stream_of(input));
+    let before = outside();
+    let stream = stream_of(input);
     let _ = receive(
         &[stream_of(ABOUT), stream.clone()].concat()[..],
         &place("backup"),

@@ -140,9 +140,11 @@ impl Leases {
         as_of: u64,
         (settings, level): (ClusterSettings, u32),
     ) {
-        let (now, session) = (self.began.elapsed(), tenure.session);
+        let now = self.began.elapsed();
+        let session = tenure.session;
         // Hold both locks, so that no recall can intervene.
-        let (mut writes, mut table) = (self.writes.lock(), self.table.lock());
+        let mut writes = self.writes.lock();
+        let mut table = self.table.lock();
         if let Some(own) = writes.get_mut(&session)
             && table.grant_write(session, inode, (as_of, Some(as_of)), (&[], as_of), now)
         {

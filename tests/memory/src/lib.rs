@@ -389,7 +389,8 @@ impl MemoryCluster {
     /// Evicts a session, as when its mount is stopped for longer than the eviction time. It gets new leases
     /// afterwards.
     pub async fn evict(&self, session: u64) {
-        let (session, change) = (SessionId(session), LeaseRecordChange::Evict);
+        let session = SessionId(session);
+        let change = LeaseRecordChange::Evict;
         self.state.lock().apply(LogBody::WriteLeases { session, change });
         self.leases.evict(session).await;
     }
@@ -445,7 +446,8 @@ impl Connection {
     /// Sends the report that accompanies a response. All quotas count as tight, and full disks come as a
     /// surprise.
     fn report(&self) {
-        let (session, view) = (self.session(), self.cluster.state.lock().view());
+        let session = self.session();
+        let view = self.cluster.state.lock().view();
         let tenure = if view.is_living(session) {
             view.tenure(session).expect("readable")
         } else {
@@ -496,7 +498,8 @@ impl Cluster for Connection {
             self.pause().await;
             return Covered::by_nothing(value);
         };
-        let (as_of, shown) = (outcome.index, ShownInodes::by_outcome(outcome));
+        let as_of = outcome.index;
+        let shown = ShownInodes::by_outcome(outcome);
         let covers = leases.cover(self.session(), &shown, as_of).await;
         if covers {
             for inode in wanted.existing().chain(outcome.created_directories()) {

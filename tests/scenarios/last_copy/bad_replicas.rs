@@ -266,7 +266,9 @@ impl Receiver {
 }
 
 async fn accept_message(stream: TcpStream) -> std::io::Result<Value> {
-    let (mut stream, mut line, mut length) = (BufReader::new(stream), String::new(), 0);
+    let mut stream = BufReader::new(stream);
+    let mut line = String::new();
+    let mut length = 0;
     while stream.read_line(&mut line).await? > "\r\n".len() {
         if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
             length = value.trim().parse().expect("a length");

@@ -103,7 +103,8 @@ fn hung_leader_is_rebuilt() {
     wait_until("node 4 has the vote and the data of node 3", || {
         let path = format!("/upload/{}", names.next().expect("there are enough"));
         cluster.http(1).try_post(&path, vec![1; 40_000])?;
-        let (layout, recovery) = (ask(&cluster, 1, "/layout"), ask(&cluster, 4, "/recovery/status"));
+        let layout = ask(&cluster, 1, "/layout");
+        let recovery = ask(&cluster, 4, "/recovery/status");
         let votes = [2, 3].map(|index| layout["members"][index]["voter"] == true);
         let has_all = number(&recovery, "held_bytes") >= files.len() as u64 * FILE_BYTES;
         require(votes == [false, true] && has_all, format!("{layout} {recovery}"))

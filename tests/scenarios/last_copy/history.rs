@@ -256,10 +256,8 @@ fn garbage_is_freed_after_long_absence() {
     let cluster = Cluster::builder(&sandbox).arguments(&QUICK).build();
     add_homes(&cluster, &[256; 3]);
     bootstrap(&cluster, 3);
-    let (kept, deleted) = (
-        write_files(&cluster, "kept", 2),
-        write_files(&cluster, "deleted", 5),
-    );
+    let kept = write_files(&cluster, "kept", 2);
+    let deleted = write_files(&cluster, "deleted", 5);
     let last_index = number(&ask(&cluster, 3, "/status"), "applied_index");
     cluster.kill(3);
     for (name, ..) in &deleted {

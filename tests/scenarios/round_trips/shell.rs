@@ -138,7 +138,9 @@ impl Shell {
     pub async fn list(self, path: &str) -> Outcome<Vec<String>> {
         let directories = self.0.fs.directories();
         let handle = directories.open_directory(self.resolve(path).await?).await?;
-        let (mut paths, mut offset, mut detail) = (Vec::new(), 0, EntryDetail::Attributes);
+        let mut paths = Vec::new();
+        let mut offset = 0;
+        let mut detail = EntryDetail::Attributes;
         loop {
             let items = directories
                 .read_directory(handle, offset, detail, LISTING_BYTES)
@@ -154,7 +156,8 @@ impl Shell {
 
     /// Reads a file, which must contain `value`.
     pub async fn read(self, path: &str, value: u32) -> Outcome {
-        let (fs, inode) = (&self.0.fs, self.resolve(path).await?);
+        let fs = &self.0.fs;
+        let inode = self.resolve(path).await?;
         let handle = fs.open(inode, libc::O_RDONLY.into()).await?.handle;
         let length = fs
             .attributes(inode, Some(handle))
@@ -169,7 +172,9 @@ impl Shell {
     /// Creates or truncates a file, and writes `value` to it.
     pub async fn write(self, path: &str, value: u32) -> Outcome {
         let (parent, name) = path.rsplit_once('/').expect("paths begin with a slash");
-        let (fs, parent, flags) = (&self.0.fs, self.resolve(parent).await?, libc::O_WRONLY.into());
+        let fs = &self.0.fs;
+        let parent = self.resolve(parent).await?;
+        let flags = libc::O_WRONLY.into();
         let handle = match self.lookup(parent, name).await {
             Ok(inode) => {
                 let handle = fs.open(inode, flags).await?.handle;

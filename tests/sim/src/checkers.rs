@@ -22,7 +22,8 @@ pub async fn all_take_part(nodes: &Nodes) {
     wait_until("all members take part (P7)", async || {
         let all = nodes.get_all("/status").await?;
         for status in &all {
-            let (node, role) = (&status["node"], &status["role"]);
+            let node = &status["node"];
+            let role = &status["role"];
             ensure!(status["writable"] == true, "{node}: {}", status["reason"]);
             ensure!(role == "leader" || role == "follower", "{node} is {role}");
             ensure!(status["leader"] == all[0]["leader"], "{node} has another leader");
@@ -40,7 +41,8 @@ pub async fn all_take_part(nodes: &Nodes) {
 /// Every referenced chunk has the right number of replicas, and no unreferenced chunk remains.
 pub async fn chunks_are_in_place(nodes: &Nodes) {
     wait_until("the nodes hold what is named and nothing else (P7)", async || {
-        let (all, mut held) = (nodes.get_all("/recovery/status").await?, 0);
+        let all = nodes.get_all("/recovery/status").await?;
+        let mut held = 0;
         for status in &all {
             ensure!(
                 status["missing_chunks"] == 0 && status["named_chunks"] == all[0]["named_chunks"],
@@ -48,7 +50,8 @@ pub async fn chunks_are_in_place(nodes: &Nodes) {
             );
             held += number(status, "/held_chunks")?;
         }
-        let (named, copies) = (number(&all[0], "/named_chunks")?, number(&all[0], "/copies")?);
+        let named = number(&all[0], "/named_chunks")?;
+        let copies = number(&all[0], "/copies")?;
         ensure!(held == named * copies, "{held} copies of {named} chunks");
         Ok(())
     })
@@ -89,7 +92,8 @@ pub async fn nothing_is_left(nodes: &Nodes) {
     wait_until("nothing is left (P8)", async || {
         let all = nodes.get_all("/status").await?;
         for status in &all {
-            let (slot, chunks) = (&status["node"]["slot"], &status["chunks"]);
+            let slot = &status["node"]["slot"];
+            let chunks = &status["chunks"];
             ensure!(
                 chunks["held"] == 0 && chunks["named"] == 0,
                 "node-{slot} has chunks: {chunks}"

@@ -39,7 +39,8 @@ pub fn of(value: u32, length: usize) -> Bytes {
 pub fn values_in(path: &str, mut bytes: &[u8]) -> Vec<u32> {
     let mut values = Vec::new();
     while let [value, length, ..] = bytes.as_chunks().0 {
-        let (value, length) = (u32::from_le_bytes(*value), u32::from_le_bytes(*length) as usize);
+        let value = u32::from_le_bytes(*value);
+        let length = u32::from_le_bytes(*length) as usize;
         if !(HEADER_BYTES..=bytes.len()).contains(&length) || bytes[..length] != of(value, length) {
             break;
         }

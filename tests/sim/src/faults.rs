@@ -138,7 +138,8 @@ impl Faults<'_> {
     }
 
     async fn strike_at(&self, fault: Fault, node: &'static Node, victim: Machine) {
-        let (members, alone) = (self.members(), [victim]);
+        let members = self.members();
+        let alone = [victim];
         let all = [&members[..], &self.mounts.machines].concat();
         let is_with_victim = |machine: &Machine| *machine == victim || random_bool(0.4);
         match fault {
@@ -296,7 +297,8 @@ impl Faults<'_> {
 
     /// No other fault is active, so everything that returned before the first signal must survive.
     async fn shut_down(&self) {
-        let (began, mut nodes) = (next_sequence(), self.site.nodes.members());
+        let began = next_sequence();
+        let mut nodes = self.site.nodes.members();
         nodes.shuffle(&mut rand::rng());
         let gap_ms_max = one_of(&[0, 100, 2_000]);
         for node in &nodes {

@@ -55,7 +55,8 @@ impl<'a> Features<'a> {
     pub async fn prepare(site: &'a Site, drawn: &'a [Feature], mount: &Mount) -> Outcome<Features<'a>> {
         let values =
             |feature| Vec::from_iter((0..STEPS).filter(|_| drawn.contains(&feature)).map(|_| unique()));
-        let (damaged, secrets) = (values(Feature::Restore), values(Feature::Purge));
+        let damaged = values(Feature::Restore);
+        let secrets = values(Feature::Purge);
         mount.mkdir("/tenant").await?;
         if drawn.contains(&Feature::Quotas) {
             let limits = QuotaLimits {
@@ -195,7 +196,8 @@ impl<'a> Features<'a> {
 
     /// All the files of a run fit within the quota.
     async fn write_as_tenant(&self) {
-        let (mount, value) = (self.mount_as_tenant().await, unique());
+        let mount = self.mount_as_tenant().await;
+        let value = unique();
         match mount
             .create(&format!("/{value}"), value, random_range(8..60_000))
             .await

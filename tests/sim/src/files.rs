@@ -386,7 +386,8 @@ impl Mount {
 
     pub async fn list(&self, path: &str) -> Outcome<Vec<String>> {
         self.on("list", path, async |directory| {
-            let (mut names, mut after) = (Vec::new(), 0);
+            let mut names = Vec::new();
+            let mut after = 0;
             loop {
                 let page = self.fs.directories().list_directory(directory, after).await?;
                 after = page.entries.last().map_or(after, |last| last.cookie);

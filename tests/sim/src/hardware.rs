@@ -41,7 +41,8 @@ const FIRST_FILES: usize = 12;
 /// Executes the run if its plan contains all `words`. Otherwise the trace stays empty.
 pub async fn run(words: Vec<String>, no_deferring: bool) {
     let plan = Plan::draw();
-    let (mut usage, mut program_count) = (Usage::without_faults(no_deferring), one_of(&[0, 0, 1, 2]));
+    let mut usage = Usage::without_faults(no_deferring);
+    let mut program_count = one_of(&[0, 0, 1, 2]);
     if plan.forks_history() {
         // Compaction of the programs' files in one history would free data that the other history needs.
         usage

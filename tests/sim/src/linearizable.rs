@@ -61,7 +61,8 @@ mod tests {
     /// 1 is written from second 0 to 1; a write of 2 begins at second 2. Each call is its value, begin and
     /// end.
     fn allows(calls: &[(u32, u64, u64)]) -> bool {
-        let (mut history, at) = (History::default(), Duration::from_secs);
+        let mut history = History::default();
+        let at = Duration::from_secs;
         history.begin_write(1, at(0));
         history.returned(1, at(0), at(1)).unwrap();
         history.begin_write(2, at(2));

@@ -41,7 +41,8 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     };
     let jobs = arguments.jobs.or(std::thread::available_parallelism().ok());
     std::thread::scope(|scope| (0..jobs.map_or(1, NonZero::get)).for_each(|_| drop(scope.spawn(work))));
-    let (passed, failed) = (passed.into_inner(), failed.into_inner());
+    let passed = passed.into_inner();
+    let failed = failed.into_inner();
     let per_minute = (passed + failed) as f64 * 60.0 / start.elapsed().as_secs_f64();
     say(&format!(
         "seeds from {}: {passed} passed, {failed} failed; {per_minute:.0} a minute",

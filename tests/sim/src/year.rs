@@ -115,7 +115,8 @@ impl Year<'_> {
     }
 
     async fn live(mut self, days: i64) {
-        let (nodes, mut flood_day) = (self.nodes, random_range(5..40));
+        let nodes = self.nodes;
+        let mut flood_day = random_range(5..40);
         while self.day() < days {
             self.pass(one_of(&[15 * MINUTE_S, 2 * HOUR_S, 9 * HOUR_S, DAY_S, DAY_S]))
                 .await;
@@ -145,7 +146,8 @@ impl Year<'_> {
     /// Lets about `seconds` pass.
     async fn pass(&mut self, seconds: i64) {
         self.user.look().await;
-        let (oracle, from_s) = (&mut self.user.oracle, now_s());
+        let oracle = &mut self.user.oracle;
+        let from_s = now_s();
         let needed = oracle.needed_bytes(from_s);
         match needed > FITTING_BYTES {
             true => oracle.short_since_s.push(from_s),
@@ -160,7 +162,8 @@ impl Year<'_> {
         for machine in machines.chain(Machine::current()) {
             machine.suspend_for(Duration::from_secs((to_s - from_s) as u64));
         }
-        let (hour, minute) = (to_s % DAY_S / HOUR_S, to_s % HOUR_S / MINUTE_S);
+        let hour = to_s % DAY_S / HOUR_S;
+        let minute = to_s % HOUR_S / MINUTE_S;
         let free = self.nodes.all[0].machine.free_bytes();
         tell(format_args!(
             "day {} {hour:02}:{minute:02}: {} MiB needed, {} MiB free",
@@ -315,7 +318,8 @@ impl Year<'_> {
         }
         self.pass(MINUTE_S).await;
         for _ in 0..3 {
-            let (nodes, user) = (self.nodes, &mut self.user);
+            let nodes = self.nodes;
+            let user = &mut self.user;
             let filling = async {
                 while user
                     .write(&format!("/flood/{}", content::unique()), requests(64))

@@ -18,7 +18,8 @@ struct Repository(BTreeMap<String, String>);
 
 impl Repository {
     fn read(root: &Path) -> Repository {
-        let (mut files, mut pending) = (BTreeMap::new(), vec![String::new()]);
+        let mut files = BTreeMap::new();
+        let mut pending = vec![String::new()];
         while let Some(directory) = pending.pop() {
             for entry in fs::read_dir(root.join(&directory))
                 .expect("list a directory")
@@ -128,7 +129,8 @@ fn lines_outside_code_blocks(page: &str) -> impl Iterator<Item = &str> {
 
 fn prose_and_code_spans(page: &str) -> (String, Vec<String>) {
     let text = Vec::from_iter(lines_outside_code_blocks(page)).join("\n");
-    let (mut prose, mut code) = (String::new(), Vec::new());
+    let mut prose = String::new();
+    let mut code = Vec::new();
     for paragraph in text.split_inclusive("\n\n") {
         prose.extend(paragraph.split('`').step_by(2));
         code.extend(paragraph.split('`').skip(1).step_by(2).map(String::from));

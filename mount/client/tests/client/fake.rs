@@ -364,7 +364,8 @@ impl FileSystem for FakeNode {
     ) -> Result<Response<Self::CallsStream>, Status> {
         let mut calls = request.into_inner();
         let (answers, receiver) = mpsc::channel(1024);
-        let (world, index) = (self.world.clone(), self.index);
+        let world = self.world.clone();
+        let index = self.index;
         world.lock().calls_streams += 1;
         world.lock().back = Some(answers.downgrade());
         tokio::spawn(async move {
@@ -419,7 +420,8 @@ impl FileSystem for FakeNode {
                     reply: codec::encode(&reply),
                     ..wire::CallResponse::default()
                 };
-                let (answers, world) = (answers.clone(), world.clone());
+                let answers = answers.clone();
+                let world = world.clone();
                 tokio::spawn(async move {
                     if let Some(delay) = delay {
                         tokio::time::sleep(delay).await;
@@ -438,7 +440,8 @@ impl FileSystem for FakeNode {
     ) -> Result<Response<Self::PutChunksStream>, Status> {
         let mut puts = request.into_inner();
         let (answers, receiver) = mpsc::channel(1024);
-        let (world, index) = (self.world.clone(), self.index);
+        let world = self.world.clone();
+        let index = self.index;
         tokio::spawn(async move {
             while let Ok(Some(put)) = puts.message().await {
                 let id: ChunkId = put.chunk.unwrap().into();
@@ -478,7 +481,8 @@ impl FileSystem for FakeNode {
                     world.put_bytes_in_flight_max =
                         world.put_bytes_in_flight_max.max(world.put_bytes_in_flight);
                 }
-                let (answers, world) = (answers.clone(), world.clone());
+                let answers = answers.clone();
+                let world = world.clone();
                 tokio::spawn(async move {
                     if let Some(delay) = delay {
                         tokio::time::sleep(delay).await;
@@ -497,7 +501,8 @@ impl FileSystem for FakeNode {
     ) -> Result<Response<Self::GetChunksStream>, Status> {
         let mut gets = request.into_inner();
         let (answers, receiver) = mpsc::channel(1024);
-        let (world, index) = (self.world.clone(), self.index);
+        let world = self.world.clone();
+        let index = self.index;
         tokio::spawn(async move {
             while let Ok(Some(get)) = gets.message().await {
                 let id: ChunkId = get.chunk.unwrap().into();

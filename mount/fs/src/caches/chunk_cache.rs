@@ -342,7 +342,8 @@ impl ChunkCache {
         };
         let kept = |extent: &Extent| outdated.as_ref()?.extents(&[*extent]);
         let changed = Vec::from_iter(extents.iter().copied().filter(|extent| kept(extent).is_none()));
-        let (mut parts, mut missing) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut missing = Vec::new();
         for part in parts_of(&changed, may_read) {
             match self.cached(part.chunk, part.offset..part.offset + part.length) {
                 Some(bytes) => parts.push((part, bytes)),
@@ -428,7 +429,8 @@ mod tests {
 
     #[tokio::test]
     async fn blocks_are_cached_within_their_bounds() {
-        let (cache, fetches) = (ChunkCache::new(64 << 20), Mutex::new(Vec::new()));
+        let cache = ChunkCache::new(64 << 20);
+        let fetches = Mutex::new(Vec::new());
         let fetch = |offset, length| {
             fetches.lock().push((offset, length));
             async move { Ok(content(offset, length)) }
@@ -451,7 +453,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_new_extents_of_a_cell_are_fetched() {
-        let (cache, mut extents) = (ChunkCache::new(64 << 20), Vec::new());
+        let cache = ChunkCache::new(64 << 20);
+        let mut extents = Vec::new();
         for number in 0..3_u32 {
             extents.push(Extent {
                 file_offset: u64::from(number) * 100,

@@ -179,7 +179,8 @@ impl ExtentCache {
     /// `is_in_use`, those around the newest reply stay.
     pub fn evict(&mut self, count: usize, is_in_use: bool) -> usize {
         let before = self.count();
-        let (mut kept_from, mut kept_to) = (u64::MAX, u64::MAX);
+        let mut kept_from = u64::MAX;
+        let mut kept_to = u64::MAX;
         if is_in_use {
             let mut earlier = self
                 .extents

@@ -334,7 +334,8 @@ mod tests {
 
     #[test]
     fn pages_that_follow_each_other_make_a_complete_listing() {
-        let (mut names, entries) = (KnownNames::default(), listing(100));
+        let mut names = KnownNames::default();
+        let entries = listing(100);
         assert_eq!(names_after(&mut names, 0), None);
         names.add_page(0, &page(&entries[..40], false));
         assert_eq!(names_after(&mut names, 0), Some(page(&entries[..40], false)));
@@ -355,7 +356,8 @@ mod tests {
 
     #[test]
     fn a_changed_name_is_unknown_until_it_is_set() {
-        let (mut names, entries) = (KnownNames::default(), listing(10));
+        let mut names = KnownNames::default();
+        let entries = listing(10);
         names.add_page(0, &page(&entries, true));
         let bytes = names.bytes();
         names.set(&entries[4].name, NameState::Unknown);
@@ -373,7 +375,8 @@ mod tests {
 
     #[test]
     fn single_names_are_known_outside_the_listed_part() {
-        let (mut names, entries) = (KnownNames::default(), listing(20));
+        let mut names = KnownNames::default();
+        let entries = listing(20);
         names.set(&entries[2].name, present(2));
         names.set(&entries[12].name, NameState::Absent);
         names.add_page(entries[4].cookie, &page(&entries[5..10], false));
@@ -395,7 +398,8 @@ mod tests {
 
     #[test]
     fn entries_without_known_attributes_end_a_detailed_page() {
-        let (mut names, entries) = (KnownNames::default(), listing(3));
+        let mut names = KnownNames::default();
+        let entries = listing(3);
         names.add_page(0, &page(&entries, true));
         let detailed = names.page(0, usize::MAX, EntryDetail::Attributes, |_| None);
         assert_eq!(detailed, None);

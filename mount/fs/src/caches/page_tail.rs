@@ -271,7 +271,8 @@ mod tests {
 
     #[test]
     fn writes_of_this_mount_replace_the_zeros() {
-        let (mut tail, now) = (PageTail::default(), Instant::now());
+        let mut tail = PageTail::default();
+        let now = Instant::now();
         tail.record_short_read(10, EARLY);
         tail.record_write(10, 10, 30, sent(now, LATE));
         assert!(tail.try_report(30));
@@ -283,7 +284,8 @@ mod tests {
 
     #[test]
     fn write_keeps_zeros_read_later() {
-        let (mut tail, now) = (PageTail::default(), Instant::now());
+        let mut tail = PageTail::default();
+        let now = Instant::now();
         tail.record_short_read(10, LATE);
         tail.record_write(10, 10, 30, sent(now, EARLY));
         assert!(!tail.try_report(30));
@@ -292,7 +294,8 @@ mod tests {
 
     #[test]
     fn long_write_keeps_zeros_after_drop() {
-        let (mut tail, dropped) = (PageTail::default(), Instant::now());
+        let mut tail = PageTail::default();
+        let dropped = Instant::now();
         tail.record_short_read(10, EARLY);
         assert_eq!(tail.begin_drop(10), 10);
         tail.end_drop(dropped);
@@ -325,7 +328,8 @@ mod tests {
 
     #[test]
     fn readers_are_waited_for_once_and_for_a_bounded_time() {
-        let (mut tail, now) = (PageTail::default(), Instant::now());
+        let mut tail = PageTail::default();
+        let now = Instant::now();
         tail.record_reader(Reader(1), now);
         tail.record_reader(Reader(2), now);
         tail.record_reader(Reader(1), now + READER_TIME_MAX);

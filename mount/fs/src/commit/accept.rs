@@ -26,7 +26,8 @@ impl<C: Cluster> Committer<C> {
         privileges: Privileges,
         page_write: Option<PageWrite>,
     ) -> Result<(), FsError> {
-        let (open_inode, end) = (&file.open_inode, offset + data.len() as u64);
+        let open_inode = &file.open_inode;
+        let end = offset + data.len() as u64;
         // With O_DIRECT, other mounts see the data when the write returns.
         let may_buffer = !is_direct && self.has_buffer_space(open_inode).await?;
         self.mount.require_writable(file, WriteKind::Other).await?;
@@ -82,7 +83,8 @@ impl<C: Cluster> Committer<C> {
         offset: u64,
         data: Bytes,
     ) -> Result<(), FsError> {
-        let (open_inode, end) = (&file.open_inode, offset + data.len() as u64);
+        let open_inode = &file.open_inode;
+        let end = offset + data.len() as u64;
         let may_buffer = self.has_buffer_space(open_inode).await?;
         self.mount.require_writable(file, WriteKind::Other).await?;
         // The kernel writes pages back through the handle that was mapped last, whoever has modified them.

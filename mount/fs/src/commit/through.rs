@@ -75,7 +75,8 @@ impl<C: Cluster> Committer<C> {
         group: &[Arc<WaitingWrite<crate::handles::OpenFile<Put<C>>>>],
         requester: Requester<'_, C>,
     ) -> Result<(), FsError> {
-        let (open_inode, source) = (&group[0].file.open_inode, Source::Write(group[0].privileges));
+        let open_inode = &group[0].file.open_inode;
+        let source = Source::Write(group[0].privileges);
         let writes = group.iter().map(|write| (write.offset, write.data.clone()));
         let packs = &packs_of_all(writes, self.mount.prefers_inline(open_inode));
         let sent = self.mount.send(

@@ -337,7 +337,8 @@ impl<C: Cluster> Filesystem<C> {
         if !file.flags.write {
             return Err(FsError::NotPermitted);
         }
-        let (open_inode, end) = (&file.open_inode, range.end()?);
+        let open_inode = &file.open_inode;
+        let end = range.end()?;
         if !how.clears && !how.extends && self.defer_announcement(open_inode, range, privileges).await? {
             return Ok(());
         }
@@ -405,7 +406,8 @@ impl<C: Cluster> Filesystem<C> {
         (to, to_offset): (Handle, u64),
         privileges: Privileges,
     ) -> Result<u64, FsError> {
-        let (source, copy) = (self.locks.file_of_request(from)?, self.locks.file_of_request(to)?);
+        let source = self.locks.file_of_request(from)?;
+        let copy = self.locks.file_of_request(to)?;
         if !source.flags.read || !copy.flags.write {
             return Err(FsError::NotPermitted);
         }

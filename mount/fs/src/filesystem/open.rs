@@ -122,10 +122,8 @@ impl<C: Cluster> Filesystem<C> {
             let Some((attributes, (extents, known_to))) = attributes.zip(lookup.extents.take()) else {
                 return Ok((lookup, None));
             };
-            let (open_inode, version) = (
-                self.mount.open.acquire(attributes.inode),
-                attributes.content_version,
-            );
+            let open_inode = self.mount.open.acquire(attributes.inode);
+            let version = attributes.content_version;
             // The guard does not keep this session from releasing a file that it has unlinked itself.
             if self.mount.recent_lookups.is_revoked(open_inode.inode) {
                 // A new upload may be revoked too, because the cluster polled for it before it was linked. A
@@ -362,10 +360,8 @@ impl<C: Cluster> Filesystem<C> {
     /// ([`crate::state::failures`]).
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
-        let (open_inode, is_strict) = (
-            &file.open_inode,
-            self.mount.options.durability == Durability::Close,
-        );
+        let open_inode = &file.open_inode;
+        let is_strict = self.mount.options.durability == Durability::Close;
         if !file.flags.write {
             // Even a read-only open may have created the file.
             return if is_strict && self.write_back.follows_queue(open_inode.inode) {

@@ -357,7 +357,8 @@ impl<C: Cluster> Filesystem<C> {
         });
         let filesystem = Arc::clone(self);
         async move {
-            let (mount, open_inode) = (&filesystem.mount, &file?.open_inode);
+            let mount = &filesystem.mount;
+            let open_inode = &file?.open_inode;
             {
                 // A commit in flight needs its packs until the reply arrives.
                 let _lock = open_inode.commit_lock.lock().await;

@@ -245,8 +245,10 @@ impl<C: Cluster> DirtyData<C> {
     /// Starts the puts of these packs. Small packs are sent inside the command instead.
     fn start_puts(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
         for pack in packs.iter().filter(|pack| !pack.is_inline()) {
-            let (cluster, payload) = (Arc::clone(&self.cluster), pack.payload.clone());
-            let (place, drain_limit) = (pack.place(open_inode.inode), Arc::clone(&self.drain_limit));
+            let cluster = Arc::clone(&self.cluster);
+            let payload = pack.payload.clone();
+            let place = pack.place(open_inode.inode);
+            let drain_limit = Arc::clone(&self.drain_limit);
             let earlier = state.pending.puts().values().nth_back(FILE_PUTS_MAX - 1).cloned();
             let limit = if earlier.is_some() {
                 self.options.call_timeout

@@ -54,7 +54,8 @@ impl<Put> OpenFiles<Put> {
     /// Fails with [`FsError::Io`] if `file` is fenced, or is fenced now because this change would be based on
     /// outdated files.
     pub(crate) fn admit_change(&self, file: &OpenFile<Put>, kind: WriteKind) -> Result<(), FsError> {
-        let (history, process) = (*file.history.lock(), file.flags.process);
+        let history = *file.history.lock();
+        let process = file.flags.process;
         if history.is_fenced {
             return Err(FsError::Io);
         }
@@ -172,7 +173,8 @@ impl<Put> OpenFiles<Put> {
         if !self.has_fenced(inode) {
             return Ok(());
         }
-        let (process, tables) = (process(), self.tables.lock());
+        let process = process();
+        let tables = self.tables.lock();
         let own = tables.files.values().filter(|file| {
             file.open_inode.inode == inode && file.flags.write && file.flags.process == process
         });

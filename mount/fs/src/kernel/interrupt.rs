@@ -289,7 +289,8 @@ mod tests {
 
     #[tokio::test]
     async fn killed_process_ends_request_of_gone_thread() {
-        let (callers, killed) = (Callers::default(), Killed::new());
+        let callers = Callers::default();
+        let killed = Killed::new();
         let orphaned = Caller {
             process: killed.0.id(),
             ..caller(u32::MAX, InterruptedBy::FatalSignalsOrExit)
@@ -300,7 +301,8 @@ mod tests {
 
     #[tokio::test]
     async fn every_caller_is_checked_in_turn() {
-        let (callers, killed) = (&Callers::default(), Killed::new());
+        let callers = &Callers::default();
+        let killed = Killed::new();
         let closing = caller(killed.0.id(), InterruptedBy::FatalSignalsOrExit);
         let requests = (0..600).map(|request| async move {
             let work = pin!(std::future::pending::<()>());

@@ -86,7 +86,8 @@ fn group(files: &BTreeMap<InodeNumber, Reliance>) -> Vec<LockClaim> {
     }
     let mut claims = Vec::new();
     while let Some((_, mut pending)) = files_of.pop_first() {
-        let (mut claim, mut seen) = (LockClaim::default(), BTreeSet::new());
+        let mut claim = LockClaim::default();
+        let mut seen = BTreeSet::new();
         while let Some(inode) = pending.pop() {
             if !seen.insert(inode) {
                 continue;

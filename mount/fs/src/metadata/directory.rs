@@ -268,7 +268,8 @@ impl<C: Cluster> Directories<C> {
         detail: EntryDetail,
         bytes_max: u32,
     ) -> Result<Page, FsError> {
-        let (inode, fetch_bytes) = (directory.inode, directory.fetch_bytes.load(Relaxed));
+        let inode = directory.inode;
+        let fetch_bytes = directory.fetch_bytes.load(Relaxed);
         let (query, take) =
             Query::read_directory(inode, after, bytes_max.min(fetch_bytes), detail).into_parts();
         let reply = self.metadata.query_in_pages(query, fetch_bytes).await;

@@ -92,7 +92,8 @@ impl<C: Cluster> Snapshots<C> {
         let Some(snapshot) = directory.inode.snapshot() else {
             return Ok(());
         };
-        let (mut inode, mut parent) = (directory.inode, directory.parent);
+        let mut inode = directory.inode;
+        let mut parent = directory.parent;
         let mut is_above_root = false;
         // The directory of a token is its own parent. Before a restore, it had another number.
         while inode.in_present() != InodeNumber::ROOT && !(self.is_confined && parent == inode) {
@@ -180,7 +181,8 @@ impl<C: Cluster> Snapshots<C> {
         &self,
         operation: Operation,
     ) -> Result<(Option<Snapshot>, Vec<UnfinishedMount>), FsError> {
-        let (mut snapshot, mut unfinished) = (None, Vec::new());
+        let mut snapshot = None;
+        let mut unfinished = Vec::new();
         for result in self.metadata.mutate(operation).await?.results {
             match result {
                 OperationResult::Snapshot(changed) => snapshot = Some(*changed),

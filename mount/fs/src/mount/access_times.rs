@@ -117,7 +117,8 @@ mod tests {
             access_times: true,
             ..FsOptions::default()
         };
-        let (fs, other) = (mount_with(&cluster, 1, options), mount(&cluster, 2));
+        let fs = mount_with(&cluster, 1, options);
+        let other = mount(&cluster, 2);
         let (inode, handle) = create(&fs, "file").await;
         write(&fs, handle, 0, b"new").await;
         fs.fsync(handle).await.unwrap();

@@ -296,7 +296,8 @@ impl<C: Cluster> Leases<C> {
         undecided: Option<u64>,
     ) {
         let leased = &mut *self.lock();
-        let (view, queue) = (&mut leased.view, &leased.queue);
+        let view = &mut leased.view;
+        let queue = &leased.queue;
         if undecided != Some(leased.undecided) || !page.lease.is_some_and(|lease| view.switch_to(lease)) {
             return;
         }

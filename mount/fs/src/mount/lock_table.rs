@@ -313,7 +313,8 @@ mod tests {
     #[test]
     fn handles_lose_their_locks_with_the_session() {
         let table = LockTable::default();
-        let (inode, next) = (InodeNumber(5), SessionId(2));
+        let inode = InodeNumber(5);
+        let next = SessionId(2);
         table.taken(1, inode, SESSION);
         assert!(!table.has_lost(1, || SESSION));
         assert!(table.has_lost(1, || next));

@@ -302,7 +302,8 @@ impl Walk {
             1
         });
         self.path.clear();
-        let (mut at, mut is_extended) = (inode, false);
+        let mut at = inode;
+        let mut is_extended = false;
         if !kind.concerns_files() {
             self.path.push(inode);
             self.visits.entry(inode).or_default();

@@ -161,7 +161,8 @@ pub(crate) struct HandleFailures {
 impl HandleFailures {
     /// Fails if the file has a loss that no `fsync` of this handle has reported, and `is_due` selects it.
     fn report(&self, is_due: impl FnOnce(&mut Loss, &mut Seen) -> bool) -> Result<(), FsError> {
-        let (seen, table) = (&mut *self.seen.lock(), &mut *self.all.0.lock());
+        let seen = &mut *self.seen.lock();
+        let table = &mut *self.all.0.lock();
         if let Some(loss) = table.losses.get_mut(&self.inode)
             && loss.number > seen.by_sync
             && is_due(loss, seen)

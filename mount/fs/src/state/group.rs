@@ -59,7 +59,8 @@ impl<File> WaitingWrites<File> {
     /// Removes and returns the group of `own`, which begins with it. The buffer is committed up to the pack
     /// `committed`.
     pub fn take_group(&self, own: &Arc<WaitingWrite<File>>, committed: u64) -> Vec<Arc<WaitingWrite<File>>> {
-        let (waiting, mut group) = (&mut *self.0.lock(), vec![Arc::clone(own)]);
+        let waiting = &mut *self.0.lock();
+        let mut group = vec![Arc::clone(own)];
         let Some(at) = waiting.iter().position(|other| Arc::ptr_eq(other, own)) else {
             return group;
         };

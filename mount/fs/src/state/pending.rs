@@ -361,7 +361,8 @@ impl<Put> PendingWrites<Put> {
         } else {
             committed.size
         };
-        let (through, size) = (self.everything(), kept_size.max(self.buffer.end()));
+        let through = self.everything();
+        let size = kept_size.max(self.buffer.end());
         let mut queued = self.queued().unwrap_or(Queued {
             through,
             acknowledged: Through::Pack(0),

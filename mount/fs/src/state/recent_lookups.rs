@@ -160,7 +160,8 @@ impl RecentLookups {
 
     /// Whether `inode` can be opened although it has no name and is not open here.
     pub(crate) fn may_open(&self, inode: InodeNumber) -> bool {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         if state.opens_need_lookup {
             state.is_recent(inode, now)
         } else {
@@ -170,14 +171,16 @@ impl RecentLookups {
 
     /// Returns the `inodes` for which no lookup or open is expected after a failed creation.
     pub(crate) fn without_existing(&self, mut inodes: Vec<InodeNumber>) -> Vec<InodeNumber> {
-        let (state, now) = (self.state.lock(), Instant::now());
+        let state = self.state.lock();
+        let now = Instant::now();
         inodes.retain(|inode| !state.is_existing(*inode, now));
         inodes
     }
 
     /// Returns the `inodes` that were not looked up recently or were revoked since.
     pub(crate) fn not_recent(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         inodes
             .iter()
             .filter(|inode| !state.is_recent(**inode, now))
@@ -187,7 +190,8 @@ impl RecentLookups {
 
     /// Forbids further opens of `inodes`.
     pub(crate) fn revoke(&self, inodes: &[InodeNumber]) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         for inode in inodes {
             state.revoked.insert(*inode, now);
         }
@@ -204,7 +208,8 @@ impl RecentLookups {
 
     /// Records that opens of `files` must first ask the leader whether they still exist.
     pub(crate) fn doubt(&self, files: &[InodeNumber]) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         files.iter().for_each(|file| state.doubted.insert(*file, now));
     }
 
@@ -225,7 +230,8 @@ impl RecentLookups {
         name: &[u8],
         attributes: Attributes,
     ) {
-        let (mut state, at) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let at = Instant::now();
         // Removes expired entries; most threads never come back for theirs.
         state.existing.retain(|_, found| found.is_young(at));
         if caller != 0 && state.existing.len() < EXISTING_MAX {
@@ -246,7 +252,8 @@ impl RecentLookups {
         parent: InodeNumber,
         name: &[u8],
     ) -> Option<Attributes> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let found = state.existing.get_mut(&caller)?;
         let (own_parent, own_name) = found.name.as_ref()?;
         if *own_parent != parent || own_name != name || !found.is_young(now) {
@@ -276,7 +283,8 @@ mod tests {
     #[test]
     fn recent_lookup_can_be_opened() {
         let mut recent = RecentSet::new(KEPT_MS);
-        let (start, inode) = (recent.since, InodeNumber(7));
+        let start = recent.since;
+        let inode = InodeNumber(7);
         let after = |ms| start + Duration::from_millis(ms);
         recent.insert(inode, after(KEPT_MS - 1));
         assert!(recent.contains(inode, after(KEPT_MS)));

@@ -197,7 +197,8 @@ impl Tenures {
     pub(crate) fn note_wait(&self, thread: ThreadId, period: Arc<Period>, waited: Duration, now: Timestamp) {
         let began = Timestamp::from_unix_ns(now.unix_ns().saturating_sub_unsigned(waited.as_nanos() as u64));
         // A new session ends two periods, and the first wait is the long one.
-        let (waits, ended_at) = (&mut self.state.lock().waits, Instant::now());
+        let waits = &mut self.state.lock().waits;
+        let ended_at = Instant::now();
         let wait = waits.entry(thread).or_insert(Wait {
             period,
             during: began..now,

@@ -202,7 +202,8 @@ mod tests {
 
     #[test]
     fn an_inode_that_a_pending_call_may_affect_is_not_released() {
-        let (early, late) = (InodeNumber(5), InodeNumber(6));
+        let early = InodeNumber(5);
+        let late = InodeNumber(6);
         let unlinked = Unlinked::default();
         let unaffected = |inodes: &[InodeNumber]| unlinked.unaffected(inodes);
         assert_eq!(unaffected(&[early]), [early], "no call is pending");

@@ -93,7 +93,8 @@ async fn every_route_is_checked() {
             "truncate" | "unlink" | "rename" => libc::O_RDONLY,
             _ => libc::O_RDWR,
         };
-        let (file, handle) = (inode(&one, "log").await, open(&one, "log", flags, SERVICE).await);
+        let file = inode(&one, "log").await;
+        let handle = open(&one, "log", flags, SERVICE).await;
         one.fsync(handle).await.unwrap();
         cluster.evict(1).await;
         if !is_alone {
@@ -204,10 +205,8 @@ async fn killed_service_leaves_no_late_append() {
 #[tokio::test]
 async fn shared_files_go_on() {
     let (cluster, one, other) = with_files().await;
-    let (log, table) = (
-        open(&one, "log", APPEND, SERVICE).await,
-        open(&one, "table", libc::O_RDWR, SERVICE).await,
-    );
+    let log = open(&one, "log", APPEND, SERVICE).await;
+    let table = open(&one, "table", libc::O_RDWR, SERVICE).await;
     for round in 0..4 {
         if round == 2 {
             cluster.evict(1).await;
@@ -227,10 +226,8 @@ async fn shared_files_go_on() {
 async fn locks_cover_foreign_writes() {
     for is_held in [true, false] {
         let (cluster, one, other) = with_files().await;
-        let (log, table) = (
-            open(&one, "log", libc::O_RDWR, SERVICE).await,
-            open(&one, "table", libc::O_RDWR, SERVICE).await,
-        );
+        let log = open(&one, "log", libc::O_RDWR, SERVICE).await;
+        let table = open(&one, "table", libc::O_RDWR, SERVICE).await;
         let owner = LockOwner::Process(1);
         one.locks().lock(table, exclusive(owner), false).await.unwrap();
         if !is_held {
@@ -252,10 +249,8 @@ async fn locks_cover_foreign_writes() {
 #[tokio::test]
 async fn lost_lock_fences_other_files() {
     let (cluster, one, other) = with_files().await;
-    let (guard, table) = (
-        open(&one, "log", libc::O_RDONLY, 0).await,
-        open(&one, "table", libc::O_RDWR, SERVICE).await,
-    );
+    let guard = open(&one, "log", libc::O_RDONLY, 0).await;
+    let table = open(&one, "table", libc::O_RDWR, SERVICE).await;
     one.locks()
         .lock(guard, exclusive(LockOwner::Flock(guard)), false)
         .await
@@ -338,7 +333,8 @@ async fn old_mapping_cannot_use_new_handle() {
 #[tokio::test]
 async fn removal_may_wait_in_its_lookup() {
     let (cluster, one, other) = with_files().await;
-    let (step, began) = (one.begin_path_step(), Instant::now());
+    let step = one.begin_path_step();
+    let began = Instant::now();
     cluster.evict(1).await;
     // The start of the wait is derived from two clocks, which are not read at the same moment.
     let began = began - Duration::from_secs(1);

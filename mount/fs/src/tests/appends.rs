@@ -43,9 +43,11 @@ async fn in_two_parts(
 ) {
     for _ in 0..100 {
         let cluster = MemoryCluster::new();
-        let (fs, other) = (mount_with(&cluster, 1, options.clone()), mount(&cluster, 2));
+        let fs = mount_with(&cluster, 1, options.clone());
+        let other = mount(&cluster, 2);
         let (log, _) = create_with(&fs, "log", b"start").await;
-        let (own, theirs) = (append_to(&fs, log).await, append_to(&other, log).await);
+        let own = append_to(&fs, log).await;
+        let theirs = append_to(&other, log).await;
         let record = vec![b'a'; MIB as usize];
         let (first, second) = record.split_at(record.len() - SECOND_PART_BYTES as usize);
         // Together with the first part, this reaches the limit on dirty bytes.
@@ -102,7 +104,8 @@ async fn a_close_of_another_program_does_not_split_an_append() {
     };
     // As for a write(2), whose length the mount sees.
     in_two_parts(options, Some(SECOND_PART_BYTES), async |fs, log| {
-        let (closing, fs) = (append_to(fs, log).await, Arc::clone(fs));
+        let closing = append_to(fs, log).await;
+        let fs = Arc::clone(fs);
         tokio::spawn(async move { fs.flush(closing).await.unwrap() });
     })
     .await;
@@ -115,9 +118,11 @@ async fn second_part_waits_for_queued_closes() {
         ..without_commits_by_age()
     };
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount_with(&cluster, 1, options), mount(&cluster, 2));
+    let fs = mount_with(&cluster, 1, options);
+    let other = mount(&cluster, 2);
     let (log, _) = create_with(&fs, "log", b"start").await;
-    let (own, theirs) = (append_to(&fs, log).await, append_to(&other, log).await);
+    let own = append_to(&fs, log).await;
+    let theirs = append_to(&other, log).await;
     let record = vec![b'a'; MIB as usize];
     let (first, second) = record.split_at(record.len() - 100);
     let (_, data) = create_with(&fs, "data", b"old").await;
@@ -126,7 +131,8 @@ async fn second_part_waits_for_queued_closes() {
     let slow = cluster.put_gate.write().await;
     fs.flush(data).await.unwrap();
     let appending = tokio::spawn({
-        let (fs, second) = (Arc::clone(&fs), second.to_vec());
+        let fs = Arc::clone(&fs);
+        let second = second.to_vec();
         async move { write(&fs, own, 0, &second).await }
     });
     // Much longer than the wait for a second part, which has already arrived.

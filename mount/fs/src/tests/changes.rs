@@ -50,7 +50,8 @@ async fn idle_lease_exposes_only_its_files() {
     let fs = mount_with(&MemoryCluster::new(), 1, Durability::Fsync);
     let queue = Holder(Arc::downgrade(fs.write_back()), Durability::Fsync);
     let is_private = |inode| fs.leases().lock().queue.is_private(inode);
-    let (idle, busy) = (directory_of(&fs, "idle").await, directory_of(&fs, "busy").await);
+    let idle = directory_of(&fs, "idle").await;
+    let busy = directory_of(&fs, "busy").await;
     let (in_idle, _) = create(&fs, idle, "file").await;
     let (moved, _) = create(&fs, busy, "moved").await;
     assert_eq!(fs.lookup(idle, b"moved").await.err(), Some(FsError::NotFound));
@@ -349,7 +350,8 @@ async fn tree(fs: &Mount) -> BTreeMap<String, String> {
 }
 
 async fn is_like_strict(steps: Vec<(usize, Place, Change, bool)>) {
-    let (cluster, reference) = (MemoryCluster::new(), MemoryCluster::new());
+    let cluster = MemoryCluster::new();
+    let reference = MemoryCluster::new();
     let mounts = [Durability::Fsync, Durability::Close, Durability::Fsync];
     let mounts: Vec<Mount> = (1..)
         .zip(mounts)

@@ -15,7 +15,8 @@ async fn large_copy_does_not_starve_others() {
     let ((_, copy), (_, small)) = (create(&fs, "copy").await, create(&fs, "small").await);
     let closed_gate = cluster.put_gate.write().await;
     let writer = tokio::spawn({
-        let (fs, cell) = (Arc::clone(&fs), vec![1; MIB as usize]);
+        let fs = Arc::clone(&fs);
+        let cell = vec![1; MIB as usize];
         async move {
             for at in 0..70 {
                 write(&fs, copy, at * MIB, &cell).await;

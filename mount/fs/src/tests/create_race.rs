@@ -26,10 +26,8 @@ async fn failed_creation() -> (
     InodeNumber,
 ) {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (
-        mount_with(&cluster, 1, without_commits_by_age()),
-        mount(&cluster, 2),
-    );
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    let other = mount(&cluster, 2);
     let (inode, handle) = create(&other, "file").await;
     close(&other, handle).await;
     let refused = fs.create_for(THREAD, ROOT, b"file", NEW, read_write()).await;

@@ -102,7 +102,8 @@ async fn sync_of_128_kib_needs_no_put() {
 
 #[tokio::test]
 async fn random_read_fetches_only_its_page() {
-    let (cluster, content) = (MemoryCluster::new(), pattern(4 << 20, 1));
+    let cluster = MemoryCluster::new();
+    let content = pattern(4 << 20, 1);
     let (inode, _) = create_with(&mount(&cluster, 1), "image", &content).await;
     let reader = mount(&cluster, 2);
     let handle = open_direct(&reader, inode).await;

@@ -162,7 +162,8 @@ async fn an_extracted_file_takes_one_command() {
 #[tokio::test]
 async fn p5_another_mount_sees_a_file_when_it_is_created() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let directory = directory_of(&one, "d").await;
     for number in 0..50 {
         let name = format!("f{number}");
@@ -246,7 +247,8 @@ async fn a_synced_directory_has_all_names() {
 async fn with_durability_fsync_closes_are_committed_in_order() {
     const FILES: u64 = 300;
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount_with(&cluster, 1, Durability::Fsync), mount(&cluster, 2));
+    let fs = mount_with(&cluster, 1, Durability::Fsync);
+    let other = mount(&cluster, 2);
     let directory = directory_of(&fs, "d").await;
     let writing = async {
         for number in 0..FILES {

@@ -22,7 +22,8 @@ const ROOT: InodeNumber = InodeNumber::ROOT;
 #[tokio::test]
 async fn attributes_of_a_listing_are_as_new_as_the_request() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let mut handles = Vec::new();
     for at in 0..400 {
         handles.push(create(&fs, &format!("{at:03}")).await.1);
@@ -74,7 +75,8 @@ async fn attributes_of_a_listing_are_as_new_as_the_request() {
 #[tokio::test]
 async fn an_existing_file_is_not_opened_by_a_create() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let (_, handle) = create(&other, "file").await;
     write(&other, handle, 0, b"precious").await;
     close(&other, handle).await;
@@ -95,7 +97,8 @@ async fn an_existing_file_is_not_opened_by_a_create() {
 #[tokio::test]
 async fn pages_are_kept_after_confirmed_drop() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let (inode, handle) = create(&fs, "file").await;
     write(&fs, handle, 0, b"one").await;
     close(&fs, handle).await;
@@ -126,7 +129,8 @@ async fn pages_are_kept_after_confirmed_drop() {
 #[tokio::test]
 async fn each_write_says_whether_it_appends() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let (inode, handle) = create(&fs, "log").await;
     write(&fs, handle, 0, b"0123").await;
     close(&fs, handle).await;
@@ -280,10 +284,8 @@ impl PageCache for RecordedCalls {
 #[tokio::test]
 async fn p3_larger_size_waits_for_readers() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (
-        mount_with(&cluster, 1, without_commits_by_age()),
-        mount_with(&cluster, 2, without_commits_by_age()),
-    );
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    let other = mount_with(&cluster, 2, without_commits_by_age());
     let calls = std::sync::Arc::new(RecordedCalls::default());
     fs.pages().set_page_cache(calls.clone());
     let (inode, handle) = create(&other, "log").await;

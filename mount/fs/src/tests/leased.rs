@@ -184,7 +184,8 @@ fn create(parent: InodeNumber, text: &str, kind: NewKind) -> Command {
 #[tokio::test]
 async fn a_listing_answers_its_files_and_absent_names() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (with_leases(cluster.connect(1)), with_leases(cluster.connect(2)));
+    let one = with_leases(cluster.connect(1));
+    let other = with_leases(cluster.connect(2));
     for text in ["a", "b", "c"] {
         one.metadata()
             .mutate_all(create(ROOT, text, NewKind::File), &[])
@@ -268,8 +269,10 @@ async fn changes_are_visible_to_other_sessions() {
         };
         for step in 0..400 {
             let who = &leased[random(2) as usize];
-            let (parent, text) = (directories[random(2) as usize], random(NAMES).to_string());
-            let (to_parent, to_text) = (directories[random(2) as usize], random(NAMES).to_string());
+            let parent = directories[random(2) as usize];
+            let text = random(NAMES).to_string();
+            let to_parent = directories[random(2) as usize];
+            let to_text = random(NAMES).to_string();
             let change = match random(6) {
                 0 | 1 => Some(create(parent, &text, NewKind::File)),
                 2 => Some(Command::single(Operation::Unlink {

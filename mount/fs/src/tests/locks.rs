@@ -124,7 +124,8 @@ async fn locks_of_an_open_file_end_with_its_handle() {
         .await
         .unwrap();
     let waiting = {
-        let (other, wanted) = (other.clone(), exclusive(LockOwner::Flock(second)));
+        let other = other.clone();
+        let wanted = exclusive(LockOwner::Flock(second));
         tokio::spawn(async move { other.locks().lock(second, wanted, true).await })
     };
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -228,7 +229,8 @@ async fn a_mount_whose_session_has_ended_grants_no_lock_by_itself() {
     for kind in [LockOwner::Process, LockOwner::Flock] {
         let cluster = MemoryCluster::new();
         let [(one, first), (other, second)] = open_on_two(&cluster).await;
-        let (mine, theirs) = (exclusive(kind(first)), exclusive(kind(second)));
+        let mine = exclusive(kind(first));
+        let theirs = exclusive(kind(second));
         one.locks().lock(first, mine, false).await.unwrap();
         one.locks().unlock(first, mine.owner, mine.range).await.unwrap();
         cluster.end_session(1);

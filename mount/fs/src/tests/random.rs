@@ -302,7 +302,8 @@ impl World {
                 self.mounts[mount].unlink(ROOT, &name_bytes(name)).await.unwrap();
                 self.names.remove(&name);
                 self.open(mount, name, libc::O_CREAT | libc::O_EXCL).await;
-                let (fs, open) = (&self.mounts[mount], self.open.last().unwrap());
+                let fs = &self.mounts[mount];
+                let open = self.open.last().unwrap();
                 let inode = fs.known_attributes(open.handle).unwrap().inode;
                 let resized = fs.set_attributes(inode, Some(open.handle), sized(size)).await;
                 assert_eq!(resized.unwrap().size, size);
@@ -389,7 +390,8 @@ impl World {
                     return;
                 };
                 assert!(copied > 0 && copied <= expected.len() as u64);
-                let (at, end) = (to_offset as usize, (to_offset + copied) as usize);
+                let at = to_offset as usize;
+                let end = (to_offset + copied) as usize;
                 let bytes = &mut self.files[copy.file];
                 if bytes.len() < end {
                     bytes.resize(end, 0);
@@ -457,7 +459,8 @@ impl World {
             .rename(ROOT, &name_bytes(from), ROOT, &name_bytes(to), mode)
             .await
             .map(|_| ());
-        let (source, target) = (self.names.get(&from).copied(), self.names.get(&to).copied());
+        let source = self.names.get(&from).copied();
+        let target = self.names.get(&to).copied();
         match (source, target, mode) {
             (None, ..) | (_, None, RenameMode::Exchange) => assert_eq!(renamed, Err(FsError::NotFound)),
             (Some(_), Some(_), RenameMode::NoReplace) => assert_eq!(renamed, Err(FsError::Exists)),

@@ -24,7 +24,8 @@ fn list(entries: &[(u8, u8, u32)]) -> Vec<u8> {
 #[tokio::test]
 async fn copy_includes_earlier_writes_and_moves_no_bytes() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let data = pattern(3 << 20, 1);
     let (_, source) = create(&fs, "source").await;
     for (at, part) in data.chunks(MIB as usize).enumerate() {
@@ -99,7 +100,8 @@ async fn the_default_list_of_a_directory_replaces_the_umask() {
     assert_eq!(top.mode, 0o755);
     // user::rwx, user:1000:rw-, group::r-x, mask::rwx, other::---
     let list = list(&[(1, 7, !0), (2, 6, 1000), (4, 5, !0), (0x10, 7, !0), (0x20, 0, !0)]);
-    let (access, default) = (AclKind::Access.name(), AclKind::Default.name());
+    let access = AclKind::Access.name();
+    let default = AclKind::Default.name();
     fs.set_xattr(top.inode, default.as_bytes(), list.clone().into(), XattrMode::Set)
         .await
         .unwrap();
@@ -131,7 +133,8 @@ async fn mode_equivalent_acl_needs_no_extra_command() {
     let before = commands();
     // user::rw-, group::r--, other::---
     let list = list(&[(1, 6, !0), (4, 4, !0), (0x20, 0, !0)]);
-    let (access, default) = (AclKind::Access.name(), AclKind::Default.name());
+    let access = AclKind::Access.name();
+    let default = AclKind::Default.name();
     fs.remove_xattr(inode, default.as_bytes()).await.unwrap();
     fs.remove_xattr(inode, access.as_bytes()).await.unwrap();
     assert_eq!(commands(), before);

@@ -155,7 +155,8 @@ async fn p5_others_see_the_truncation() {
 async fn p1_close_waits_after_a_trigger() {
     for trigger in ["sync", "close", "append", "lock"] {
         let (cluster, one, _) = two_mounts();
-        let (file, later) = (leased_file(&one).await, another_file(&one, "later").await);
+        let file = leased_file(&one).await;
+        let later = another_file(&one, "later").await;
         let handle = open_empty(&one, file).await;
         match trigger {
             "sync" => one.fsync(handle).await.unwrap(),
@@ -245,7 +246,8 @@ async fn p1_late_rewrites_take_effect() {
 #[tokio::test]
 async fn p1_rejected_rewrite_destroys_nothing() {
     let (cluster, one, other) = two_mounts();
-    let (file, source) = (leased_file(&one).await, another_file(&one, "source").await);
+    let file = leased_file(&one).await;
+    let source = another_file(&one, "source").await;
     assert!(rewrite(&one, file, b"superseded").await);
     let handle = open_empty(&one, file).await;
     support::write(&one, handle, 1, b"x").await;
@@ -344,10 +346,8 @@ async fn attributes_follow_rejected_data() {
         assert_eq!(one.sync_all(false).await, Err(FsError::Io));
         assert_eq!(one.sync_all(false).await, Ok(()));
         for (file, name) in files.into_iter().zip(["edited", "next"]) {
-            let (kept, copy) = (
-                other.attributes(file, None).await.unwrap(),
-                saved(&other, name).await,
-            );
+            let kept = other.attributes(file, None).await.unwrap();
+            let copy = saved(&other, name).await;
             assert!(kept.mode == 0o644 && kept.mtime != mtime, "{name}: {kept:?}");
             assert_eq!((copy.mode, copy.mtime, copy.size), (0o666, mtime, 8), "{name}");
         }

@@ -90,7 +90,9 @@ async fn a_gathered_cell_hides_no_later_write_or_hole() {
 #[tokio::test]
 async fn a_slow_read_follows_data_that_moves_again_and_again() {
     let cluster = MemoryCluster::new();
-    let (mover, reader, content) = (mount(&cluster, 1), mount(&cluster, 2), pattern(BLOCK, 1));
+    let mover = mount(&cluster, 1);
+    let reader = mount(&cluster, 2);
+    let content = pattern(BLOCK, 1);
     let (inode, moved) = create_with(&mover, "file", &content).await;
     let handle = reader.open(inode, read_write()).await.unwrap().handle;
     let mut gate = cluster.get_gate.write().await;

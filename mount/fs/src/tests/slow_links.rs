@@ -57,7 +57,8 @@ async fn with_progress<T>(cluster: &MemoryCluster, limits: u32, call: impl Futur
 #[tokio::test]
 async fn an_unrelated_upload_does_not_extend_the_timeout() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount_with_timeout(&cluster, 1), mount_with_timeout(&cluster, 2));
+    let fs = mount_with_timeout(&cluster, 1);
+    let other = mount_with_timeout(&cluster, 2);
     let (_, upload) = create_with(&fs, "upload", b"old").await;
     let (_, blocked) = create_with(&fs, "blocked", &pattern(100_000, 1)).await;
     contents(&other, "blocked").await;

@@ -21,10 +21,8 @@ pub(super) async fn try_write(
     offset: u64,
     data: &[u8],
 ) -> Result<(), FsError> {
-    let (position, data) = (
-        write_position(mount, handle, offset),
-        Bytes::copy_from_slice(data),
-    );
+    let position = write_position(mount, handle, offset);
+    let data = Bytes::copy_from_slice(data);
     mount
         .write(handle, position, data, Privileges::Keep, Transfer::default())
         .await

@@ -74,7 +74,8 @@ async fn inherited_acls_take_few_requests() {
     let directory = team_directory(&one).await;
     one.directories().list_directory(directory, 0).await.unwrap();
     let requests = || cluster.commands.lock().len() + cluster.queries.load(Relaxed) as usize;
-    let (before, mut files) = (requests(), Vec::new());
+    let before = requests();
+    let mut files = Vec::new();
     for number in 0..50 {
         files.push(save(&one, directory, &number.to_string()).await);
         chmod(&one, files[number], 0o660).await;
@@ -195,7 +196,8 @@ async fn late_chmod_compares_acls_and_withholds_data() {
 #[tokio::test]
 async fn unprotected_directory_gets_no_late_files() {
     let (cluster, one, other) = two_mounts();
-    let (directory, private) = (team_directory(&one).await, directory_of(&one, "private").await);
+    let directory = team_directory(&one).await;
+    let private = directory_of(&one, "private").await;
     save(&one, private, "moved").await;
     one.fsync_directory(private).await.unwrap();
     chmod(&one, directory, 0o700).await;

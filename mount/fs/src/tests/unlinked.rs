@@ -58,7 +58,8 @@ async fn an_unlinked_file_lives_as_long_as_it_is_open_anywhere() {
         lookup_grace_ms: 0,
         ..FsOptions::default()
     };
-    let (fs, other) = (mount_with(&cluster, 1, without_grace), mount(&cluster, 2));
+    let fs = mount_with(&cluster, 1, without_grace);
+    let other = mount(&cluster, 2);
     let (inode, handle) = create(&fs, "doomed").await;
     write(&fs, handle, 0, b"still here").await;
     other.unlink(ROOT, b"doomed").await.unwrap();

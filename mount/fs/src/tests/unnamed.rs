@@ -94,10 +94,8 @@ async fn more_directories_than_a_command_can_make_are_made() {
 #[tokio::test]
 async fn a_name_refers_to_a_whole_file_or_to_nothing() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (
-        mount_with(&cluster, 1, without_commits_by_age()),
-        mount(&cluster, 2),
-    );
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    let other = mount(&cluster, 2);
     let data = pattern(20 * MIB as usize + 5, 1);
     let handle = fs.create_unnamed(NEW, &[]).await.unwrap();
     for (n, part) in data.chunks(MIB as usize).enumerate() {
@@ -183,7 +181,8 @@ async fn a_discarded_file_is_not_committed_and_is_removed() {
 #[tokio::test]
 async fn a_version_is_read_whole_or_not_at_all() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let (inode, writer) = create(&other, "file").await;
     let old = pattern(3 * MIB as usize, 1);
     write(&other, writer, 0, &old).await;
@@ -207,7 +206,8 @@ async fn a_version_is_read_whole_or_not_at_all() {
 #[tokio::test]
 async fn an_object_is_opened_with_one_query_and_outlives_its_name() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let record = ObjectRecord {
         md5: Some([1; 16]),
         ..ObjectRecord::default()

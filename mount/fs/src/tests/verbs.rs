@@ -250,7 +250,8 @@ async fn rename_commits_writes_of_an_open_handle() {
 #[tokio::test]
 async fn a_reader_looks_extents_up_again_when_a_chunk_is_gone() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let (inode, handle) = create(&fs, "shared").await;
     write(&fs, handle, 0, &pattern(200_000, 1)).await;
     close(&fs, handle).await;
@@ -264,7 +265,8 @@ async fn a_reader_looks_extents_up_again_when_a_chunk_is_gone() {
 #[tokio::test]
 async fn pages_are_kept_over_own_changes_and_dropped_over_others() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let (inode, handle) = create(&fs, "file").await;
     write(&fs, handle, 0, b"one").await;
     close(&fs, handle).await;
@@ -288,7 +290,8 @@ async fn pages_are_kept_over_own_changes_and_dropped_over_others() {
 #[tokio::test]
 async fn a_sequential_reader_fetches_each_chunk_once_and_ahead() {
     let cluster = MemoryCluster::new();
-    let (fs, reader) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let reader = mount(&cluster, 2);
     let (inode, handle) = create(&fs, "film").await;
     let data = pattern(24 * MIB as usize, 9);
     for (at, part) in data.chunks(MIB as usize).enumerate() {
@@ -310,10 +313,8 @@ async fn a_sequential_reader_fetches_each_chunk_once_and_ahead() {
 #[tokio::test]
 async fn a_chunk_of_many_extents_is_not_fetched_for_each() {
     let cluster = MemoryCluster::new();
-    let (fs, reader) = (
-        mount_with(&cluster, 1, without_commits_by_age()),
-        mount(&cluster, 2),
-    );
+    let fs = mount_with(&cluster, 1, without_commits_by_age());
+    let reader = mount(&cluster, 2);
     let (_, handle) = create(&fs, "database").await;
     let mut data = vec![0; 249 * 8192 + 4096];
     for at in 0..250usize {
@@ -332,7 +333,8 @@ async fn a_chunk_of_many_extents_is_not_fetched_for_each() {
 #[tokio::test]
 async fn appends_of_two_mounts_never_overwrite_each_other() {
     let cluster = MemoryCluster::new();
-    let (fs, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let fs = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let (inode, handle) = create(&fs, "log").await;
     write(&fs, handle, 0, b"head\n").await;
     let append = OpenFlags::from(libc::O_WRONLY | libc::O_APPEND);
@@ -532,7 +534,8 @@ async fn a_reader_never_sees_less_than_was_written_before() {
     let published: Arc<Vec<AtomicU64>> = Arc::new((0..BLOCKS).map(|_| AtomicU64::new(0)).collect());
     write(&fs, handle, 0, &vec![0; (BLOCKS * BLOCK) as usize]).await;
     let writer = tokio::spawn({
-        let (fs, published) = (Arc::clone(&fs), Arc::clone(&published));
+        let fs = Arc::clone(&fs);
+        let published = Arc::clone(&published);
         async move {
             for generation in 1..3000u64 {
                 let block = generation * 31 % BLOCKS;
@@ -546,7 +549,8 @@ async fn a_reader_never_sees_less_than_was_written_before() {
         }
     });
     let readers = (0..2u64).map(|seed| {
-        let (fs, published) = (Arc::clone(&fs), Arc::clone(&published));
+        let fs = Arc::clone(&fs);
+        let published = Arc::clone(&published);
         tokio::spawn(async move {
             let mut at = seed;
             while published

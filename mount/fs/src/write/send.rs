@@ -265,7 +265,8 @@ impl<C: Cluster> Mount<C> {
         add: AddOperations<'_>,
         requester: Requester<'_, C>,
     ) -> Result<Outcome, FsError> {
-        let (mut retries, mut overdraws) = (ChunkRetries::default(), false);
+        let mut retries = ChunkRetries::default();
+        let mut overdraws = false;
         // A release waits for the queue, so the queue must not wait for a release.
         let mut releases = match parts.first() {
             Some(part) if before.through == 0 => self.releases_for(part.open_inode),

@@ -163,7 +163,8 @@ impl<C: Cluster> Mount<C> {
 
     /// Fences processes and rejects data, given the `changed` files.
     fn decide(&self, changed: &BTreeSet<InodeNumber>) {
-        let (writers, open_inodes) = (self.absent_writers(), self.open.open_inodes_with_closed());
+        let writers = self.absent_writers();
+        let open_inodes = self.open.open_inodes_with_closed();
         for file in &writers {
             let mut history = file.history.lock();
             (history.was_absent, history.is_unchecked) = (true, true);

@@ -97,7 +97,8 @@ impl<C: Cluster> WriteBack<C> {
         if !may_return || scope.is_some_and(|scope| !is_surely_permitted(scope, operation)) {
             return None;
         }
-        let (lease, now) = (self.mount.leases.lease_number()?, self.mount.cluster.now());
+        let lease = self.mount.leases.lease_number()?;
+        let now = self.mount.cluster.now();
         let mut leased = self.mount.leases.lock();
         let Leased {
             view,
@@ -478,7 +479,8 @@ impl<C: Cluster> WriteBack<C> {
         state: &mut InodeState<Put<C>>,
         is_due: impl FnOnce(&WriteBackQueue<OpenInode<C>>, u64) -> bool,
     ) {
-        let (queue, bytes) = (&mut leased.queue, state.pending().unentered_bytes());
+        let queue = &mut leased.queue;
+        let bytes = state.pending().unentered_bytes();
         queue.based_on(&leased.view);
         queue.take_appending(open_inode.inode);
         if is_due(queue, bytes) {

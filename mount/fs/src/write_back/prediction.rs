@@ -277,7 +277,8 @@ impl Prediction<'_> {
 
     /// Returns what was known of an inode `before` the operation, which removes or moves it.
     fn state_of(&mut self, before: &Attributes) -> Seen {
-        let (inode, seen) = (before.inode, Seen::of(before));
+        let inode = before.inode;
+        let seen = Seen::of(before);
         // A pending direct change by this mount would look like a conflict.
         if self.known.changing.announced.contains(&inode) {
             return Seen { ctime: None, ..seen };
@@ -445,7 +446,8 @@ impl Rows for Prediction<'_> {
     }
 
     fn add_inode(&mut self, new: &NewInode, directory: InodeNumber) -> Result<InodeNumber, Unknown> {
-        let (inode, now) = (self.known.number.take().ok_or(Unknown)?, self.known.now);
+        let inode = self.known.number.take().ok_or(Unknown)?;
+        let now = self.known.now;
         let after = new.attributes(inode, Some(self.attributes(directory)?), now);
         let extras = match &new.kind {
             NewKind::Symlink(target) => Some(Extras {

@@ -157,10 +157,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
     ) -> Result<Option<String>, FsError> {
         let (packs, seen) = file.map_or((Vec::new(), None), |file| {
             let state = file.state.lock();
-            let (mut packs, mut seen) = (
-                state.pending().buffer().packs_through(u64::MAX),
-                state.queued_attributes(),
-            );
+            let mut packs = state.pending().buffer().packs_through(u64::MAX);
+            let mut seen = state.queued_attributes();
             // The writer that has emptied the file again can no longer fill it, so the content before that is
             // saved.
             if let Some(last) = packs
@@ -350,7 +348,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
     /// Returns the counterpart of `directory` in the recovery directory, creating missing directories on its
     /// path.
     async fn mirror(&self, directory: InodeNumber, recovery: &mut Recovery) -> Result<Stored, FsError> {
-        let (mut missing, mut at) = (Vec::new(), directory);
+        let mut missing = Vec::new();
+        let mut at = directory;
         let mut mirror = loop {
             if let Some(mirror) = recovery.mirrors.get(&at) {
                 break mirror.clone();
@@ -439,7 +438,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
         inode: &NewInode,
         deferred: Option<(&Operation, &[Operation])>,
     ) -> Result<Stored, FsError> {
-        let (mut free, mut taken) = (name.clone(), 0);
+        let mut free = name.clone();
+        let mut taken = 0;
         loop {
             let create = Operation::Create {
                 parent: Target::Inode(*parent),

@@ -534,7 +534,8 @@ impl<C: Cluster> WriteBack<C> {
     /// Whether the inode has the permissions or the extended attribute that `change` sets. If the change
     /// `was_sent`, later ones may have taken effect with it.
     async fn has_attributes_of(&self, change: &Change, was_sent: bool) -> Result<bool, FsError> {
-        let (cluster, inode) = (&self.mount.cluster, change.subject);
+        let cluster = &self.mount.cluster;
+        let inode = change.subject;
         let Some(now) = unless_rejected(cluster.ask(Query::attributes(inode)).await)? else {
             return Ok(false);
         };

@@ -105,7 +105,8 @@ mod tests {
     #[test]
     fn a_rejection_is_reported_for_a_minute_and_at_least_once() {
         let [synced, unsynced, unrelated] = [1, 2, 3].map(InodeNumber);
-        let (mut reports, now) = (Reports::default(), Instant::now());
+        let mut reports = Reports::default();
+        let now = Instant::now();
         reports.add([synced, unsynced], now);
         assert_eq!(reports.sync(unrelated, now), Ok(()));
         assert_eq!([0, 1].map(|_| reports.sync(synced, now)), [Err(FsError::Io); 2]);
@@ -120,7 +121,9 @@ mod tests {
 
     #[test]
     fn announced_unmount_hides_nothing() {
-        let (mut reports, now, file) = (Reports::default(), Instant::now(), InodeNumber(1));
+        let mut reports = Reports::default();
+        let now = Instant::now();
+        let file = InodeNumber(1);
         reports.add([file], now);
         let results = [false, true].map(|may_unmount| reports.unmount(may_unmount));
         assert_eq!(results, [Err(FsError::Io); 2]);
@@ -129,7 +132,8 @@ mod tests {
 
     #[test]
     fn only_half_of_a_large_rejection_is_forgotten_at_the_limit() {
-        let (mut reports, now) = (Reports::default(), Instant::now());
+        let mut reports = Reports::default();
+        let now = Instant::now();
         let inodes = (1..=INODES_MAX as u64).map(InodeNumber);
         reports.add(inodes.clone(), now);
         reports.add([], now);

@@ -96,7 +96,8 @@ fn busiest<Item>(
 ) -> impl Iterator<Item = Item> {
     let mut all = Vec::from_iter(all);
     all.sort_by(|one, other| {
-        let (one, other) = (work(one), work(other));
+        let one = work(one);
+        let other = work(other);
         let by_weight = other.weight().total_cmp(&one.weight());
         by_weight.then(other.waiting_us.cmp(&one.waiting_us))
     });

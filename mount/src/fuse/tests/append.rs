@@ -118,7 +118,8 @@ fn appends_stay_atomic_with_full_buffers() {
         let stopped = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for mount in &mounts {
-                let (stopped, bytes) = (&stopped, pattern(MIB - 1));
+                let stopped = &stopped;
+                let bytes = pattern(MIB - 1);
                 scope.spawn(move || {
                     while !stopped.load(Ordering::Relaxed) {
                         let data = File::create(mount.path("data")).unwrap();
@@ -149,7 +150,8 @@ fn large_appends_are_atomic_per_mib() {
 #[test]
 fn held_append_is_visible_and_kept() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let bytes = pattern(MIB - 1);
     let log = File::options()
         .create(true)
@@ -242,7 +244,9 @@ fn accepted_append_waits_for_space() {
 /// size a write overtakes.
 fn read_without_query(file: &File) -> String {
     let (reader, writer) = io::pipe().unwrap();
-    let (from, to, mut offset) = (file.as_raw_fd(), writer.as_raw_fd(), 0);
+    let from = file.as_raw_fd();
+    let to = writer.as_raw_fd();
+    let mut offset = 0;
     let length = unsafe { libc::splice(from, &raw mut offset, to, std::ptr::null_mut(), 4096, 0) };
     io::read_to_string(reader.take(length.try_into().unwrap())).unwrap()
 }

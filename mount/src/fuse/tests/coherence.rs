@@ -7,7 +7,8 @@ use super::*;
 /// Returns how many requests of this kind `mount` has handled, and how many of them with an error.
 fn requests(mount: &TestMount, verb: &str) -> (u64, u64) {
     let mut value = vec![0u8; 64 << 10];
-    let (path, room) = (c_path(&mount.path("")), value.len());
+    let path = c_path(&mount.path(""));
+    let room = value.len();
     let name = c"user.quorumfs.statistics";
     let length = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), room) };
     value.truncate(usize::try_from(length).unwrap());
@@ -26,7 +27,8 @@ fn whole(file: &File) -> Vec<u8> {
 #[test]
 fn pages_are_dropped_when_another_mount_changed_the_size() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     fs::write(other.path("log"), "0123456789").unwrap();
     let open = File::open(one.path("log")).unwrap();
     assert_eq!(whole(&open), b"0123456789");
@@ -72,7 +74,8 @@ fn own_writes_do_not_cost_the_kernel_its_pages() {
 fn appending_can_be_set_and_cleared_while_a_file_is_open() {
     use std::os::fd::AsRawFd;
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let open = |append: bool| {
         let mut options = File::options();
         options.read(true).write(true).append(append).create(true);
@@ -81,7 +84,8 @@ fn appending_can_be_set_and_cleared_while_a_file_is_open() {
     let set = |file: &File, flags: i32| {
         check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, flags) }).unwrap()
     };
-    let (mut append, mut plain) = (open(true), open(false));
+    let mut append = open(true);
+    let mut plain = open(false);
     append.write_all(b"0123").unwrap();
     set(&append, 0);
     append.write_all_at(b"x", 1).unwrap();
@@ -140,7 +144,8 @@ fn a_file_that_is_open_for_appending_can_be_mapped() {
 #[test]
 fn a_file_that_another_mount_makes_meanwhile_is_opened() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let rounds: u64 = 200;
     // Both mounts create each file at about the same time. The loser opens the winner's file.
     let together = std::sync::Barrier::new(2);
@@ -174,7 +179,9 @@ fn attributes_are_refreshed_after_change() {
     let cluster = MemoryCluster::new();
     let mount = mount(&cluster, 1);
     let asked = || requests(&mount, "getattr").0 + requests(&mount, "lookup").0;
-    let (file, linked, folder) = (mount.path("file"), mount.path("linked"), mount.path("folder"));
+    let file = mount.path("file");
+    let linked = mount.path("linked");
+    let folder = mount.path("folder");
     let changes: [&dyn Fn(); 4] = [
         &|| drop(File::create(&file).unwrap()),
         &|| fs::hard_link(&file, &linked).unwrap(),

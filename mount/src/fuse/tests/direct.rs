@@ -20,7 +20,9 @@ fn open_with(path: &Path, flags: i32) -> File {
 /// Defines `submit`, which starts one write of `data` with io_submit(2), and `wait`, which returns its
 /// result.
 fn python_with_aio(script: &str) -> Command {
-    let (setup, submit, wait) = (libc::SYS_io_setup, libc::SYS_io_submit, libc::SYS_io_getevents);
+    let setup = libc::SYS_io_setup;
+    let submit = libc::SYS_io_submit;
+    let wait = libc::SYS_io_getevents;
     let prelude = format!(
         "import ctypes as c, os, struct, sys, time
 call, context = c.CDLL(None).syscall, c.c_ulong()
@@ -45,11 +47,9 @@ fn cached_and_mapped_readers_see_direct_writes() {
     let mount = MemoryCluster::new().mount();
     let path = mount.path("image");
     fs::write(&path, [0; 8192]).unwrap();
-    let (direct, cached, is_done) = (
-        open_with(&path, libc::O_DIRECT),
-        open_with(&path, 0),
-        AtomicBool::new(false),
-    );
+    let direct = open_with(&path, libc::O_DIRECT);
+    let cached = open_with(&path, 0);
+    let is_done = AtomicBool::new(false);
     let protection = libc::PROT_READ | libc::PROT_WRITE;
     let mapped = unsafe {
         libc::mmap(
@@ -95,7 +95,8 @@ fn cached_and_mapped_readers_see_direct_writes() {
 #[test]
 fn direct_write_is_durable_and_drops_privileges() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let script = format!(
         "cd {}; head -c 8192 /dev/zero >file; chmod 4777 file
         put() {{ echo $1 | $2 dd of=file oflag=direct,dsync conv=notrunc status=none; stat -c %a file; head -1 {}; }}
@@ -170,7 +171,8 @@ fn run_with_aio(script: &str, paths: &[&Path]) {
 #[test]
 fn failed_append_keeps_data_of_other_mount() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let script = "
 os.setxattr(os.path.dirname(sys.argv[1]), 'user.quorumfs.quota', b'bytes=4MiB')
 file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_DIRECT)
@@ -194,7 +196,8 @@ assert open(sys.argv[2], 'rb').read() == b'aaaaa'";
 #[test]
 fn late_direct_flag_keeps_writes_synchronous() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     fs::write(one.path("table"), [0; 4096]).unwrap();
     let script = "
 import fcntl

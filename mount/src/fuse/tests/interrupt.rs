@@ -166,11 +166,10 @@ fn handled_signals_do_not_disturb_a_program() {
 
 /// Makes every call once; the library retries none of them.
 fn work(mount: &TestMount, round: usize) -> io::Result<()> {
-    let (directory, file) = (
-        c_path(&mount.path(format!("d{round}"))),
-        mount.path(format!("f{round}")),
-    );
-    let (path, moved) = (c_path(&file), c_path(&mount.path(format!("m{round}"))));
+    let directory = c_path(&mount.path(format!("d{round}")));
+    let file = mount.path(format!("f{round}"));
+    let path = c_path(&file);
+    let moved = c_path(&mount.path(format!("m{round}")));
     let bytes = pattern(200_000);
     let mut stat: libc::stat = unsafe { std::mem::zeroed() };
     unsafe {

@@ -23,9 +23,11 @@ const USER: &str = "setpriv --reuid=1234 --regid=1234 --clear-groups";
 #[test]
 fn cp_of_a_large_file_shares_its_content() {
     let cluster = MemoryCluster::new();
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     let bytes = 16 << 20;
-    let (original, copy) = (mount.path("original"), mount.path("copy"));
+    let original = mount.path("original");
+    let copy = mount.path("copy");
     shell(&format!(
         "head -c {bytes} /dev/urandom >'{0}'; echo end >>'{0}'",
         original.display()
@@ -64,7 +66,8 @@ fn cp_of_a_large_file_shares_its_content() {
 fn fallocate_makes_holes_and_room() {
     let outside = tempfile::tempdir().expect("make a folder");
     let cluster = MemoryCluster::new();
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     let (file, local) = (mount.path("file"), outside.path().join("file"));
     for path in [&file, &local] {
         shell(&format!(
@@ -111,7 +114,8 @@ fn reading_a_file_moves_its_atime_once() {
     let atime = |path: &Path| fs::metadata(path).expect("stat").accessed().expect("a time");
     let file = mount.path("file");
     fs::write(&file, "content").expect("write");
-    let (there, written) = (other.path("file"), atime(&file));
+    let there = other.path("file");
+    let written = atime(&file);
     assert_eq!(fs::read(&there).expect("read"), b"content");
     assert_eq!(atime(&file), written);
     posix::open_uncached(&file);
@@ -135,8 +139,10 @@ fn access_control_lists_are_enforced_inherited_and_copied() {
     }
     let outside = tempfile::tempdir().expect("make a folder");
     let cluster = MemoryCluster::new();
-    let (mount, other) = (cluster.mount(), cluster.mount());
-    let (here, there) = (mount.directory().display(), other.directory().display());
+    let mount = cluster.mount();
+    let other = cluster.mount();
+    let here = mount.directory().display();
+    let there = other.directory().display();
     shell(&format!(
         "cd '{here}'; umask 077; chmod 755 .; mkdir team; chmod 750 team; echo secret >team/old
          setfacl -m u:1234:rwx,d:u:1234:rw,d:g::r,d:o::- team"
@@ -218,7 +224,8 @@ fn removed_inode_lives_until_last_use() {
             mount.directory().display()
         ))
     };
-    let (before, told_before) = (cluster.inode_count(), inodes_used());
+    let before = cluster.inode_count();
+    let told_before = inodes_used();
     fs::write(mount.path("path"), "content").expect("write");
     let path = OpenOptions::new()
         .read(true)
@@ -226,7 +233,8 @@ fn removed_inode_lives_until_last_use() {
         .open(mount.path("path"))
         .expect("open");
     fs::remove_file(mount.path("path")).expect("unlink");
-    let (removed, reclaimed) = (outside.path().join("removed"), outside.path().join("reclaimed"));
+    let removed = outside.path().join("removed");
+    let reclaimed = outside.path().join("reclaimed");
     let script = format!(
         r#"cd '{}'
         mkfifo fifo; exec 3<>fifo; rm fifo

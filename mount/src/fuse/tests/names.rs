@@ -81,7 +81,8 @@ fn open_replaced_name_3000_times() {
 
 fn open_replaced_name(rounds: usize) {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     other
         .runtime
         .block_on(put(&other.filesystem, b"file", b"version"));
@@ -121,7 +122,8 @@ fn create_vanishing_name_3000_times() {
 
 fn create_vanishing_name(rounds: usize) {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     meanwhile(
         &cluster,
         &other.filesystem,
@@ -159,7 +161,8 @@ fn create_vanishing_name(rounds: usize) {
 #[test]
 fn found_name_vanishes_after_removal() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     for round in 0..500 {
         let name = format!("{round}");
         let concurrent = std::sync::Barrier::new(2);
@@ -241,7 +244,8 @@ fn use_moved_directories_in_a_busy_kernel(here: &TestMount, there: &TestMount) {
 #[test]
 fn p5_a_directory_that_another_mount_moved_can_be_used() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let at = |name: &str| one.path(name);
     let look = |path: &Path| {
         fs::metadata(path.join("below")).unwrap();
@@ -278,10 +282,8 @@ fn p5_a_directory_that_another_mount_moved_can_be_used() {
         });
         fs::rename(at(&format!("{r}/q/sub")), at(&format!("{r}/p/sub"))).unwrap();
         let open = open.into_inner().unwrap();
-        let (held, named) = (
-            open.metadata().unwrap(),
-            fs::metadata(at(&format!("{r}/p/sub"))).unwrap(),
-        );
+        let held = open.metadata().unwrap();
+        let named = fs::metadata(at(&format!("{r}/p/sub"))).unwrap();
         assert_eq!((held.ino(), held.dev()), (named.ino(), named.dev()));
         let there = fs::metadata(other.path(format!("{r}/p/sub"))).unwrap();
         assert_eq!(there.ino(), named.ino(), "one directory has one number");
@@ -294,7 +296,8 @@ fn p5_a_directory_that_another_mount_moved_can_be_used() {
 #[test]
 fn p5_working_directory_keeps_path_after_remote_move() {
     let cluster = MemoryCluster::new();
-    let (here, there) = (cluster.mount(), cluster.mount());
+    let here = cluster.mount();
+    let there = cluster.mount();
     fs::create_dir(there.path("elsewhere")).expect("mkdir");
     for (old, new) in [("renamed", "new"), ("moved", "elsewhere/moved")] {
         fs::create_dir(here.path(old)).expect("mkdir");
@@ -325,12 +328,11 @@ fn p5_working_directory_keeps_path_after_remote_move() {
 #[test]
 fn a_directory_and_its_parent_can_change_places() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     for round in 0..5 {
-        let (one, other) = (
-            |name: &str| one.path(format!("{round}/{name}")),
-            |name: &str| other.path(format!("{round}/{name}")),
-        );
+        let one = |name: &str| one.path(format!("{round}/{name}"));
+        let other = |name: &str| other.path(format!("{round}/{name}"));
         fs::create_dir_all(other("a/b")).unwrap();
         fs::metadata(one("a/b")).unwrap();
         fs::rename(other("a/b"), other("b")).unwrap();
@@ -348,11 +350,9 @@ fn moved_directory_keeps_its_identity() {
     let mount = mount(&MemoryCluster::new(), 1);
     fs::create_dir_all(mount.path("p/sub/below")).unwrap();
     fs::create_dir(mount.path("q")).unwrap();
-    let (inside, from, to) = (
-        c_path(&mount.path("p/sub/below")),
-        c_path(&mount.path("p/sub")),
-        c_path(&mount.path("q/sub")),
-    );
+    let inside = c_path(&mount.path("p/sub/below"));
+    let from = c_path(&mount.path("p/sub"));
+    let to = c_path(&mount.path("q/sub"));
     let expected = c_path(&mount.path("q/sub/below"));
     let failed_call = in_child(|| unsafe {
         let mut path = [0u8; 4096];
@@ -380,10 +380,8 @@ fn removed_working_directory_supports_stat() {
         lookup_grace_ms: 0,
         ..FsOptions::default()
     };
-    let (one, other) = (
-        mount(&cluster, 1),
-        mount_as(&cluster, 2, MsFlags::empty(), forgetful),
-    );
+    let one = mount(&cluster, 1);
+    let other = mount_as(&cluster, 2, MsFlags::empty(), forgetful);
     // The directory is moved once, or away, back and away again. The kernel then knows it by several inode
     // numbers.
     for (round, places) in [&["q"][..], &["q", "p", "q"]].into_iter().enumerate() {

@@ -54,7 +54,8 @@ fn a_temporary_file_is_invisible_until_it_is_linked() {
 #[test]
 fn birth_time_is_stable() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (cluster.mount_holding_back(), cluster.mount());
+    let one = cluster.mount_holding_back();
+    let other = cluster.mount();
     for name in ["first", "second", "third"] {
         let file = File::create(one.path(name)).unwrap();
         let new = file.metadata().unwrap();
@@ -96,7 +97,8 @@ fn syncfs_and_the_sync_attribute_commit_open_files() {
     );
     shell(&format!("losetup --detach {disk}"));
     mounted.unwrap();
-    let (filesystem, runtime) = (mount.filesystem.clone(), mount.runtime.handle().clone());
+    let filesystem = mount.filesystem.clone();
+    let runtime = mount.runtime.handle().clone();
     let adapter = FuseAdapter::new(filesystem, Duration::ZERO, Arc::default(), runtime);
     let ended = KernelSession::open(device.into(), Access::Everyone)
         .unwrap()

@@ -68,7 +68,8 @@ fn renames_replace_refuse_and_exchange() {
 #[test]
 fn replacing_by_rename_never_shows_an_empty_file() {
     let cluster = MemoryCluster::new();
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     fs::write(mount.path("file"), "version 0").expect("write");
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| {

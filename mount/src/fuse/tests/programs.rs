@@ -17,7 +17,8 @@ fn an_overlay_filesystem_can_write_here() {
     let outside = tempfile::tempdir().expect("make a folder");
     let cluster = MemoryCluster::new();
     let mount = cluster.mount();
-    let (lower, merged) = (outside.path().join("lower"), outside.path().join("merged"));
+    let lower = outside.path().join("lower");
+    let merged = outside.path().join("merged");
     shell(&format!(
         "mkdir '{0}'; cd '{0}'; mkdir -p ../merged d/e; echo one >d/one; echo two >two; echo three >d/e/three",
         lower.display()
@@ -43,7 +44,8 @@ fn an_overlay_filesystem_can_write_here() {
 #[test]
 fn git_collects_garbage_on_one_mount_while_the_other_commits() {
     let cluster = MemoryCluster::new();
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     // By default, git waits only 100 ms for the lock on a ref.
     let git = "git -c user.name=a -c user.email=a@b -c gc.auto=0 \
                -c core.filesRefLockTimeout=60000 -c core.packedRefsTimeout=60000 -C";
@@ -82,7 +84,8 @@ fn git_collects_garbage_on_one_mount_while_the_other_commits() {
 fn mail_delivered_on_one_mount_is_fetched_once_on_the_other() {
     const MESSAGES: usize = 200;
     let cluster = MemoryCluster::new();
-    let (mount, other) = (cluster.mount(), cluster.mount());
+    let mount = cluster.mount();
+    let other = cluster.mount();
     let mail = mount.path("mail");
     shell(&format!("mkdir -p '{0}/tmp' '{0}/new' '{0}/cur'", mail.display()));
     let deliver = |number: usize| {
@@ -94,7 +97,8 @@ fn mail_delivered_on_one_mount_is_fetched_once_on_the_other() {
     };
     std::thread::scope(|scope| {
         scope.spawn(|| (0..MESSAGES).for_each(deliver));
-        let (new, current) = (other.path("mail/new"), other.path("mail/cur"));
+        let new = other.path("mail/new");
+        let current = other.path("mail/cur");
         let mut fetched = 0;
         wait_for("all messages", Duration::from_secs(60), || {
             for entry in fs::read_dir(&new).expect("list").flatten() {

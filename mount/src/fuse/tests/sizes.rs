@@ -80,7 +80,8 @@ fn follow_each_way(reader: &TestMount, writer: &TestMount) -> (u32, u32) {
 #[test]
 fn p3_a_file_that_another_mount_makes_longer_shows_no_zeros() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let (reads, with_zeros) = follow_each_way(&one, &other);
     assert_eq!(with_zeros, 0, "of {reads} reads");
     one.unmount();
@@ -98,7 +99,8 @@ fn p3_own_growth_shows_no_zeros() {
 #[test]
 fn the_kernel_knows_the_new_end_once_it_was_reported() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (mount(&cluster, 1), mount(&cluster, 2));
+    let one = mount(&cluster, 1);
+    let other = mount(&cluster, 2);
     let mut writer = File::options()
         .create(true)
         .append(true)

@@ -26,7 +26,8 @@ fn shell_in(folder: &Path, script: &str) -> String {
 fn every_directory_shows_itself_as_it_was_and_refuses_changes() {
     let outside = tempfile::tempdir().expect("make a folder");
     let cluster = MemoryCluster::new();
-    let (mount, other) = (cluster.mount(), cluster.mount_holding_back());
+    let mount = cluster.mount();
+    let other = cluster.mount_holding_back();
     let original = outside.path().join("original");
     tree::make(
         &original,

@@ -84,7 +84,8 @@ fn wal_database_has_one_host() {
 #[test]
 fn host_lock_lasts_until_last_user() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (cluster.mount(), cluster.mount());
+    let one = cluster.mount();
+    let other = cluster.mount();
     let lock = |file: &File, kind| lock_range(file, libc::F_OFD_SETLK, kind, 128, 1);
     for file in &[&one, &other].map(|mount| open_to_lock(&mount.path("ordinary"))) {
         lock(file, libc::F_RDLCK).unwrap();

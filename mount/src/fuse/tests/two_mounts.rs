@@ -21,7 +21,8 @@ use super::Mounting as _;
 #[test]
 fn p5_deferred_changes_are_visible_to_other_mounts() {
     let cluster = MemoryCluster::new();
-    let (here, there) = (cluster.mount_holding_back(), cluster.mount_holding_back());
+    let here = cluster.mount_holding_back();
+    let there = cluster.mount_holding_back();
     change_and_look([here.directory(), there.directory()]);
     here.unmount();
     there.unmount();
@@ -30,7 +31,8 @@ fn p5_deferred_changes_are_visible_to_other_mounts() {
 #[test]
 fn p5_flushed_data_reaches_remote_open_file() {
     let cluster = MemoryCluster::new();
-    let (here, there) = (cluster.mount(), cluster.mount());
+    let here = cluster.mount();
+    let there = cluster.mount();
     let mut writer = OpenOptions::new()
         .create(true)
         .append(true)
@@ -61,7 +63,8 @@ fn p5_flushed_data_reaches_remote_open_file() {
 #[test]
 fn p5_open_file_shows_remote_writes() {
     let cluster = MemoryCluster::new();
-    let (here, there) = (cluster.mount(), cluster.mount());
+    let here = cluster.mount();
+    let there = cluster.mount();
     let mut expected = b"line 0\n".to_vec();
     fs::write(there.path("log"), &expected).expect("write");
     let reader = File::open(here.path("log")).expect("open");
@@ -217,7 +220,8 @@ fn p5_appends_of_two_mounts_are_all_kept_whole() {
 #[test]
 fn p5_a_new_file_is_seen_before_it_is_closed() {
     let cluster = MemoryCluster::new();
-    let (one, other) = (cluster.mount(), cluster.mount());
+    let one = cluster.mount();
+    let other = cluster.mount();
     fs::create_dir(one.path("d")).expect("mkdir");
     let mut least = Duration::MAX;
     for round in 0..50 {
@@ -254,7 +258,8 @@ fn p5_a_new_file_is_seen_before_it_is_closed() {
 #[test]
 fn p5_kernel_caches_follow_remote_changes() {
     let cluster = MemoryCluster::new();
-    let (here, there) = (cluster.mount(), cluster.mount());
+    let here = cluster.mount();
+    let there = cluster.mount();
     let is_absent = |path: PathBuf| fs::symlink_metadata(path).is_err();
 
     // A name that the kernel got by a rename.
@@ -301,7 +306,8 @@ fn p5_kernel_caches_follow_remote_changes() {
 #[test]
 fn p5_uncached_writes_are_visible_immediately() {
     let cluster = MemoryCluster::new();
-    let (here, there) = (cluster.mount(), cluster.mount());
+    let here = cluster.mount();
+    let there = cluster.mount();
     let mut options = OpenOptions::new();
     options.read(true).write(true).custom_flags(libc::O_DIRECT);
     let writer = options
@@ -336,7 +342,8 @@ fn p5_uncached_writes_are_visible_immediately() {
 #[test]
 fn kernel_local_state_does_not_reach_other_mounts() {
     let cluster = MemoryCluster::new();
-    let (here, there) = (cluster.mount(), cluster.mount());
+    let here = cluster.mount();
+    let there = cluster.mount();
     fs::copy("/bin/sleep", here.path("program")).expect("copy");
     let mut program = process::spawn({
         let mut program = Command::new(here.path("program"));

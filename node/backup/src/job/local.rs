@@ -139,10 +139,8 @@ impl Store {
 
     /// Replaces the job's file. The caller holds its lock.
     pub fn save(&self, job: &LocalJob) -> anyhow::Result<()> {
-        let (file, bytes) = (
-            self.directory.join(&job.access.name).join(FILE),
-            serde_json::to_vec_pretty(job)?,
-        );
+        let file = self.directory.join(&job.access.name).join(FILE);
+        let bytes = serde_json::to_vec_pretty(job)?;
         // The timer calls this all day, and must let a disk sleep.
         if fs::read(&file).is_ok_and(|stored| stored == bytes) {
             return Ok(());

@@ -85,7 +85,8 @@ impl Marker {
 
 /// Returns the first of the job's destinations whose disk is there.
 pub fn find(job: &LocalJob) -> anyhow::Result<(PathBuf, Marker)> {
-    let (name, mut problems) = (&job.access.name, Vec::new());
+    let name = &job.access.name;
+    let mut problems = Vec::new();
     ensure!(
         !job.destinations.is_empty(),
         "the job '{name}' has no directory, because another program makes its backups"

@@ -60,7 +60,9 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
     if json {
         say!("{response}");
     } else if let Some(report) = report {
-        let (index, same, different) = (report.index, slots(&report.same), slots(&report.different));
+        let index = report.index;
+        let same = slots(&report.same);
+        let different = slots(&report.different);
         say!("Nodes with the same metadata at log entry {index}: {same}.");
         if has_problem {
             say!("Nodes with different metadata: {different}.");

@@ -71,7 +71,8 @@ struct Examination(Vec<Finding>);
 
 impl Examination {
     fn note(&mut self, verdict: CheckResult, subject: &str, text: impl Into<String>) {
-        let (subject, text) = (subject.to_string(), text.into());
+        let subject = subject.to_string();
+        let text = text.into();
         self.0.push(Finding {
             verdict,
             subject,
@@ -83,7 +84,8 @@ impl Examination {
 /// Checks the machine before the node with the settings in `file` starts. Prints the notices, and fails with
 /// the problems.
 pub fn before_start(file: &Path) -> anyhow::Result<()> {
-    let (mut found, mut problems) = (Examination::default(), String::new());
+    let mut found = Examination::default();
+    let mut problems = String::new();
     examine(&mut found, file, &Settings::read(file)?.unwrap_or_default());
     clock(&mut found);
     for finding in found.0 {
@@ -323,7 +325,8 @@ fn examine(found: &mut Examination, file: &Path, settings: &Settings) -> Vec<Por
             && listen.ip().is_loopback()
             && resolved(address).is_ok_and(|here| here.contains(listen))
         {
-            let (key, port) = (what.to_lowercase(), listen.port());
+            let key = what.to_lowercase();
+            let port = listen.port();
             let text = format!(
                 "other machines cannot reach {address}, which is {listen} here; set listen-{key} = \"0.0.0.0:{port}\""
             );

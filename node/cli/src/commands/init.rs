@@ -131,7 +131,8 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
 
 /// Returns the host that is this machine, and the others.
 fn sort_hosts(wanted: &InitArgs) -> anyhow::Result<(Option<String>, Vec<Guest>)> {
-    let (mut own, mut guests) = (None, Vec::<Guest>::new());
+    let mut own = None;
+    let mut guests = Vec::<Guest>::new();
     for host in wanted.hosts.iter().chain(&wanted.witness) {
         let witness = wanted.witness.contains(host);
         if own.is_none() && hosts::is_own(host)? {
@@ -211,11 +212,10 @@ fn create_ca(directory: &Path) -> anyhow::Result<()> {
 
 /// Lets every node issue certificates, if the CA was created for this cluster.
 fn hand_over_ca() -> anyhow::Result<()> {
-    let (ca, node) = (Path::new(CA_DIRECTORY), local_node::client()?);
-    let (marker, retry) = (
-        ca.join(HAND_OVER_FILE),
-        Retry::every(POLL_INTERVAL).within(LEVEL_TIMEOUT),
-    );
+    let ca = Path::new(CA_DIRECTORY);
+    let node = local_node::client()?;
+    let marker = ca.join(HAND_OVER_FILE);
+    let retry = Retry::every(POLL_INTERVAL).within(LEVEL_TIMEOUT);
     if marker.exists() && !invite::cluster_has_key(&node)? {
         let request = AdoptRequest {
             reserved_slots: Vec::new(),
@@ -276,13 +276,16 @@ fn reinstall(
     guests: &[Guest],
     wanted: &InitArgs,
 ) -> anyhow::Result<()> {
-    let (ca, start_over) = (Path::new(CA_DIRECTORY), how_to_start_over(local));
+    let ca = Path::new(CA_DIRECTORY);
+    let start_over = how_to_start_over(local);
     ensure!(
         ca.exists(),
         "this machine already belongs to a cluster; restore {DEFAULT_FILE}, or repeat `quorumfs join` with its invitation. {start_over}"
     );
-    let (identity, slots) = (local.data.identity()?, tls::reserved_slots(ca)?);
-    let (mut own, mut port) = (named, wanted.grpc_port);
+    let identity = local.data.identity()?;
+    let slots = tls::reserved_slots(ca)?;
+    let mut own = named;
+    let mut port = wanted.grpc_port;
     let mut options = NodeOptions {
         zone: wanted.options.zone.clone(),
         ..wanted.options

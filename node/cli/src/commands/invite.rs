@@ -498,7 +498,8 @@ fn reserve(slots: &mut BTreeMap<String, u16>, taken: &BTreeSet<u16>, host: &str)
 /// Returns the TLS files of the node on `host`, and issues them if necessary. They stay beside the CA, for
 /// renewals.
 pub fn credentials(ca: &Path, host: &str) -> anyhow::Result<Credentials> {
-    let (certificate, key) = (ca.join(format!("{host}.pem")), ca.join(format!("{host}-key.pem")));
+    let certificate = ca.join(format!("{host}.pem"));
+    let key = ca.join(format!("{host}-key.pem"));
     // An interruption or a full disk may have left empty files.
     if system::read(&certificate)?.is_empty() {
         ensure!(

@@ -135,7 +135,8 @@ fn join_as_node(invitation: Pasted, options: &NodeOptions) -> anyhow::Result<u16
                 host: Some(ref host), ..
             },
         ) => {
-            let (local, record) = (find(host)?, Record::of(short));
+            let local = find(host)?;
+            let record = Record::of(short);
             let mut string = match record.node()? {
                 Some(string) => string,
                 None if local.data.identity()?.cluster.is_some() => bail!(
@@ -166,7 +167,9 @@ fn become_node(
     invitation: &mut NodeString,
     options: &NodeOptions,
 ) -> anyhow::Result<()> {
-    let (slot, identity, remedy) = (invitation.slot, local.data.identity()?, how_to_clear(&local));
+    let slot = invitation.slot;
+    let identity = local.data.identity()?;
+    let remedy = how_to_clear(&local);
     let is_used = invitation.credentials.key.is_empty();
     // A member may have replaced its key and its CA since it joined.
     let installed = local_node::installed_credentials()?;

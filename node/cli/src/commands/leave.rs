@@ -303,7 +303,8 @@ fn require_no_files(node: &Node) -> anyhow::Result<()> {
 fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
     let node = local_node::client()?;
     let patience = || Retry::every(POLL_INTERVAL).within(SILENCE_TIMEOUT);
-    let (mut retry, mut is_confirmed) = (patience(), wanted.yes);
+    let mut retry = patience();
+    let mut is_confirmed = wanted.yes;
     loop {
         let error = match member_status(&node) {
             Ok(MemberStatus::Removed) => return Ok(false),
@@ -369,7 +370,8 @@ fn member_status(node: &Node) -> anyhow::Result<MemberStatus> {
     if own.health.is_some_and(|health| health.removed) {
         return Ok(MemberStatus::Removed);
     }
-    let (slot, incarnation) = (own.node.slot, own.node.incarnation);
+    let slot = own.node.slot;
+    let incarnation = own.node.incarnation;
     if matches!(&own.members[..], [only] if only.incarnation == incarnation) {
         return local_node::confirm_quorum(node).map(|()| MemberStatus::Alone);
     }

@@ -66,7 +66,8 @@ fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Re
 }
 
 fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
-    let (mut files, mut skipped) = (Vec::new(), 0);
+    let mut files = Vec::new();
+    let mut skipped = 0;
     let mut directories = vec![(top.to_path_buf(), to.trim_end_matches('/').to_string())];
     while let Some((directory, to)) = directories.pop() {
         let found_before = files.len() + directories.len();

@@ -102,8 +102,10 @@ fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
 
 /// Restores a path and prints a summary. With `dry_run`, only prints what would change.
 pub fn run(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result<()> {
-    let (path, dry_run) = (&options.path, options.dry_run);
-    let (at, to) = (options.at.as_deref(), options.to.as_deref());
+    let path = &options.path;
+    let dry_run = options.dry_run;
+    let at = options.at.as_deref();
+    let to = options.to.as_deref();
     let is_absolute = path.starts_with('/');
     let (path, seen) = match without_snapshot(path) {
         Some((present, (name, depth))) if at.is_none() && !is_real(node, path, depth + 1)? => {

@@ -312,7 +312,9 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
     if now != before || changes.off {
         node.put("/snapshot-schedule", &now)?;
     }
-    let (minutes, hours, days) = (now.minutes, now.hours, now.days);
+    let minutes = now.minutes;
+    let hours = now.hours;
+    let days = now.days;
     if json {
         say!("{}", json!(now));
     } else if [minutes, hours, days] == [0; 3] {
@@ -353,8 +355,10 @@ fn send(node: &Node, options: &SendArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn stream(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
-    let (to, removal) = (options.to.as_deref(), removal(options.remove_first));
-    let (mut since, mut reuses) = (options.since.clone(), options.reuse);
+    let to = options.to.as_deref();
+    let removal = removal(options.remove_first);
+    let mut since = options.since.clone();
+    let mut reuses = options.reuse;
     match to {
         Some(dir) => {
             if let Some(earlier) =

@@ -323,12 +323,11 @@ pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
 
 /// Prints the state of each mount of a client.
 pub fn show_mounts(json: bool) -> ExitCode {
-    let (mut reports, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    let mut reports = Vec::new();
+    let mut code = ExitCode::SUCCESS;
     for mount in JoinedMount::all() {
-        let (directory, state) = (
-            printable(&mount.directory.to_string_lossy()),
-            mount.check().map_err(|error| format!("{error:#}")),
-        );
+        let directory = printable(&mount.directory.to_string_lossy());
+        let state = mount.check().map_err(|error| format!("{error:#}"));
         if state.is_err() {
             code = FAILED.into();
         }

@@ -95,7 +95,8 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         agree(wanted, &plan, is_new, successor)?;
     }
 
-    let (mut failures, mut may_remove) = (Vec::new(), true);
+    let mut failures = Vec::new();
+    let mut may_remove = true;
     if is_new {
         let request = TheftRequest {
             name: plan.name.clone(),

@@ -211,7 +211,8 @@ impl<'a> Signer<'a> {
         settings: &Settings,
     ) -> anyhow::Result<(Signer<'a>, Option<AuthorityView>)> {
         let listed = |file: &Path| certificates_in(&read(file).unwrap_or_default());
-        let (own, trusted) = (listed(&dir.join(CA_CERT)), settings.tls_ca.as_deref().map(listed));
+        let own = listed(&dir.join(CA_CERT));
+        let trusted = settings.tls_ca.as_deref().map(listed);
         let is_trusted = trusted
             .as_ref()
             .is_none_or(|trusted| own.iter().any(|own| trusted.contains(own)));
@@ -222,10 +223,8 @@ impl<'a> Signer<'a> {
                 node,
             ))
         };
-        let (has_cluster, has_key) = (
-            trusted.is_some() || !connection.node.is_empty(),
-            dir.join(CA_KEY).exists(),
-        );
+        let has_cluster = trusted.is_some() || !connection.node.is_empty();
+        let has_key = dir.join(CA_KEY).exists();
         if has_cluster && (!has_key || (!is_trusted && may_substitute)) {
             let (state, node) = cluster(None).with_context(|| {
                 format!(
@@ -314,7 +313,8 @@ fn issue(connection: &Connection, options: &TlsArgs, dir: &Path, mut subject: Su
         options.dir.is_none() && dir == Path::new(CA_DIRECTORY),
         &settings,
     )?;
-    let (name, is_node) = (subject.name.clone(), subject.role == "node");
+    let name = subject.name.clone();
+    let is_node = subject.role == "node";
     let file = dir.join(format!("{name}.pem"));
     let revoked = state.as_ref().and_then(|state| revoked_subject(&file, state));
     let is_of_cluster = is_node && (dir == Path::new(CA_DIRECTORY) || matches!(signer, Signer::Cluster(_)));
@@ -448,10 +448,8 @@ fn init(dir: &Path) -> anyhow::Result<()> {
 
 /// Issues a certificate with a new key.
 fn create(dir: &Path, subject: Subject, days: u32, signer: &Signer<'_>) -> anyhow::Result<()> {
-    let (own, own_key) = (
-        format!("{}.pem", subject.name),
-        format!("{}-key.pem", subject.name),
-    );
+    let own = format!("{}.pem", subject.name);
+    let own_key = format!("{}-key.pem", subject.name);
     let file = dir.join(&own);
     ensure!(
         !file.exists(),

@@ -18,7 +18,8 @@ pub struct VerifyArgs {
 
 /// Verifies the file at `path` and prints each node's results.
 pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
-    let (mut from, mut worst) = (0, FileState::Healthy);
+    let mut from = 0;
+    let mut worst = FileState::Healthy;
     let mut totals: Vec<NodeResult> = Vec::new();
     let bar = progress::of_bytes(None);
     // A large file takes several requests.

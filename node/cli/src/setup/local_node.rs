@@ -124,7 +124,9 @@ pub fn client_with(addresses: &[String], credentials: &Credentials) -> anyhow::R
 /// Returns the node's TLS files, if all exist.
 pub fn installed_credentials() -> anyhow::Result<Option<Credentials>> {
     let [ca, certificate, key] = TLS_FILES.map(|(_, name)| system::read(Path::new(TLS_DIRECTORY).join(name)));
-    let (ca, certificate, key) = (ca?, certificate?, key?);
+    let ca = ca?;
+    let certificate = certificate?;
+    let key = key?;
     let is_complete = [&ca, &certificate, &key].iter().all(|text| !text.is_empty());
     Ok(is_complete.then_some(Credentials { ca, certificate, key }))
 }
@@ -253,7 +255,8 @@ impl LocalNode {
                 "{DEFAULT_FILE} has another value for `{key}`; remove that setting"
             );
         }
-        let (user, data) = (&self.service.user, &self.data.0);
+        let user = &self.service.user;
+        let data = &self.data.0;
         std::fs::create_dir_all(data)
             .and_then(|()| Ok(nix::unistd::chown(data, Some(user.uid), Some(user.gid))?))
             .with_context(|| format!("cannot create {} for the user quorumfs", data.display()))?;
@@ -321,7 +324,9 @@ impl LocalNode {
 
 /// Waits until the local node is in touch with a quorum, for as long as it makes progress.
 pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
-    let (mut applied, mut since, mut has_explained) = (None, Instant::now(), false);
+    let mut applied = None;
+    let mut since = Instant::now();
+    let mut has_explained = false;
     poll(POLL_INTERVAL, || {
         // The node may have renewed its certificate, which this client presents too.
         let node = client()?;

@@ -368,7 +368,8 @@ mod tests {
         })
         .await;
         let mut servers = NtpServers::new(vec![address.to_string()]);
-        let (mut found, mut reason) = (Vec::new(), String::new());
+        let mut found = Vec::new();
+        let mut reason = String::new();
         for round in 1..=rounds {
             if let Err(why) = servers.ask().await {
                 reason = why;
@@ -392,7 +393,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_most_certain_of_the_last_samples_counts() {
-        let (ahead, asked) = (Duration::from_secs(5), std::sync::atomic::AtomicU32::new(0));
+        let ahead = Duration::from_secs(5);
+        let asked = std::sync::atomic::AtomicU32::new(0);
         let address = server(move |question| {
             // All responses but the first come late.
             if asked.fetch_add(1, std::sync::atomic::Ordering::Relaxed) > 0 {

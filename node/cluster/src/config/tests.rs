@@ -94,7 +94,8 @@ fn the_leader_priority_has_a_default_and_a_range() {
 fn zone_and_weight_are_checked_and_compared_with_the_table() {
     let with = |more: &[&str]| resolve(&[&GOOD[..], more].concat()).map(|config| config.profile);
     let given = with(&["--zone", "cellar", "--weight", "2GB"]).unwrap();
-    let (usual, record) = (with(&[]).unwrap(), given.first_record(7));
+    let usual = with(&[]).unwrap();
+    let record = given.first_record(7);
     assert_eq!(given.difference_from(2, &record), None);
     assert_eq!(usual.difference_from(2, &record), None);
     let difference = given.difference_from(2, &usual.first_record(7)).unwrap();

@@ -97,7 +97,9 @@ impl HealthMonitor {
     /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most
     /// 4 s.
     pub async fn refresh(&self) {
-        let (began, due, logged) = (Instant::now(), self.index_due(), self.last_logged());
+        let began = Instant::now();
+        let due = self.index_due();
+        let logged = self.last_logged();
         let members = self.context.consensus.members();
         let requests = members
             .iter()
@@ -176,7 +178,8 @@ impl HealthMonitor {
     /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_no_leader`] returns
     /// the result.
     pub async fn confirm_leader(&self) {
-        let (began, term) = (Instant::now(), self.context.consensus.term());
+        let began = Instant::now();
+        let term = self.context.consensus.term();
         let failure = match self.context.consensus.why_not_participating() {
             Some(reason) => Some(Outage::NoLeader(reason)),
             None => match self.request_confirmation().await {

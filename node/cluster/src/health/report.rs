@@ -48,7 +48,8 @@ impl HealthMonitor {
     }
 
     fn peer_reports(&self, now: Instant) -> Vec<PeerReport> {
-        let (wall, others) = (SystemTime::now(), self.context.others());
+        let wall = SystemTime::now();
+        let others = self.context.others();
         let clocks = self.clocks_of_others(now);
         let probed = self.probed(|health| Some(health.clone()));
         let peers = self.gossip.lock();

@@ -171,7 +171,8 @@ impl Auditor {
             return Ok(Step::Idle);
         };
         self.is_comparing.store(true, Ordering::Relaxed);
-        let (index, began) = (view.index(), Instant::now());
+        let index = view.index();
+        let began = Instant::now();
         let hashed = quorumfs_runtime::blocking(move || digest(&view)).await?;
         let digest = hashed
             .inspect_err(|fault| self.context.consensus.unreadable(fault))

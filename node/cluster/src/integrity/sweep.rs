@@ -431,7 +431,8 @@ impl Sweeper {
             page.into_iter().map(judge).collect::<Result<Vec<_>, Failure>>()
         });
         let dead = gate::dead(judged.await?);
-        let (worked, count) = (began.elapsed(), dead.chunks().len() as u64);
+        let worked = began.elapsed();
+        let count = dead.chunks().len() as u64;
         self.discard(dead).await;
         let pacer = self.context.content.home_pacer();
         pacer.rest(worked, Pace::Share(PASS_TIME_PARTS)).await;

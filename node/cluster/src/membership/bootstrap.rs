@@ -144,7 +144,8 @@ async fn poll_members(
     let Relocations {
         context, own, config, ..
     } = &*relocations;
-    let (cluster, members) = (context.consensus.cluster(), context.consensus.members());
+    let cluster = context.consensus.cluster();
+    let members = context.consensus.members();
     if last.calm_intervals > 0 && relocations.is_settled() && members == last.members {
         last.calm_intervals -= 1;
         return Ok(Step::Idle);

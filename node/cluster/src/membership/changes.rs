@@ -216,7 +216,8 @@ impl MembershipChanges {
         new: &Member,
         if_silent: IfSilent,
     ) -> Result<(), ChangeError> {
-        let (slot, address) = (known.id.slot, &known.addresses.grpc);
+        let slot = known.id.slot;
+        let address = &known.addresses.grpc;
         let found = self.identify(address).await.map(|(found, _)| found.id);
         if found == Ok(known.id) {
             return Err(ChangeError::Refused(format!(

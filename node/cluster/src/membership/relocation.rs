@@ -87,7 +87,8 @@ impl Relocations {
     /// Describes how this node's settings differ from the cluster's membership, and how to fix them. The
     /// difference is harmless as long as one configured address is correct.
     pub fn outdated_settings(&self) -> Option<String> {
-        let (configured, voters) = (&self.config.members, self.context.consensus.voters());
+        let configured = &self.config.members;
+        let voters = self.context.consensus.voters();
         let mut recorded = self.context.consensus.members();
         let has_voter = |slot| voters.iter().any(|voter| voter.slot == slot);
         recorded.retain(|member| voters.contains(&member.id) || !has_voter(member.id.slot));

@@ -222,7 +222,8 @@ impl SpaceMonitor {
     /// Every reporting holder and witness must have the space, not just a quorum, so that the queues still
     /// fit if a node fails.
     pub fn has_space_for_write_back(&self, reserved_bytes: u64) -> bool {
-        let (reports, queue_bytes) = (&self.view().present, self.sessions() * QUEUE_BYTES_MAX);
+        let reports = &self.view().present;
+        let queue_bytes = self.sessions() * QUEUE_BYTES_MAX;
         let reserved_bytes = self.reserved_bytes().saturating_add(reserved_bytes);
         reports.holders_keep_free(queue_bytes, reserved_bytes, self.accepted_bytes())
             && reports.witnesses_keep_free(queue_bytes, self.accepted_bytes())
@@ -232,10 +233,8 @@ impl SpaceMonitor {
     /// Whether every node that receives chunks has enough space to store them before the leader has admitted
     /// them.
     pub fn is_plentiful(&self) -> bool {
-        let (reports, bytes) = (
-            &self.view().present,
-            self.sessions() * (QUEUE_BYTES_MAX + UNADMITTED_BYTES_MAX),
-        );
+        let reports = &self.view().present;
+        let bytes = self.sessions() * (QUEUE_BYTES_MAX + UNADMITTED_BYTES_MAX);
         reports.holders_keep_free(bytes, self.reserved_bytes(), self.accepted_bytes())
             && (!reports.forecast.needs_witness || reports.witnesses_keep_free(bytes, self.accepted_bytes()))
     }
@@ -372,7 +371,8 @@ impl SpaceMonitor {
                 return;
             }
         };
-        let (before, available_bytes) = (self.own(), space.space_bytes);
+        let before = self.own();
+        let available_bytes = space.space_bytes;
         let needed = |had_space| if had_space { FULL_BYTES } else { RESUME_BYTES };
         let has_content_space = available_bytes >= needed(before.has_content_space);
         let disks = self.context.content.list();
@@ -554,7 +554,8 @@ impl SpaceMonitor {
     /// Returns the space of the cluster. A capacity is the free space plus the space that the cluster uses,
     /// so it excludes unrelated files on the same disks.
     pub fn figures(&self) -> ClusterSpace {
-        let (forecast, reserved_bytes) = (self.view().present.forecast, self.reserved_bytes());
+        let forecast = self.view().present.forecast;
+        let reserved_bytes = self.reserved_bytes();
         let available_bytes = forecast.available_bytes(reserved_bytes);
         let used_bytes = self.judge(SpaceView::stored_bytes) + reserved_bytes.min(forecast.data_bytes);
         ClusterSpace {

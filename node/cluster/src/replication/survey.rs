@@ -99,7 +99,8 @@ impl Surveyor {
         // The first check spares the writers a stricter rule and a pause while the second has no chance.
         let table = self.table()?;
         self.check_groups(&table, &slots).await?;
-        let (voters, term) = (Arc::new(voters.clone()), self.context.consensus.term());
+        let voters = Arc::new(voters.clone());
+        let term = self.context.consensus.term();
         self.context.placement.require_also(&voters);
         let checked = tokio::time::timeout(STRICT_TIMEOUT, self.check_after_commands(&slots)).await;
         let survey = checked.map_err(|_| "the members did not confirm their data in time")??;
@@ -161,7 +162,8 @@ impl Surveyor {
             .copied()
             .filter(|slot| counts(table, *slot))
             .collect();
-        let (mut asked, mut survey) = (self.ask_all(table.epoch, slots), Survey::default());
+        let mut asked = self.ask_all(table.epoch, slots);
+        let mut survey = Survey::default();
         while let Some((slot, answer)) = asked.next().await {
             survey.answers.insert(slot, answer);
             let mut groups = (0..).zip(&table.groups);

@@ -128,7 +128,8 @@ fn snapshot_messages_keep_their_bytes() {
         last_log_id: Some(log_id(5, 300)),
         last_membership: StoredMembership::new(None, membership()),
     };
-    let (vote, empty_snapshot_id) = (vote(7, 2), &[0]);
+    let vote = vote(7, 2);
+    let empty_snapshot_id = &[0];
     check(
         SnapshotHeader { vote, meta },
         &[VOTE, SOME, LOG_ID, NONE, MEMBERSHIP, empty_snapshot_id],

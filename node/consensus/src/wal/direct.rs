@@ -114,7 +114,8 @@ impl DirectWriter {
             0
         };
         self.blocks.resize(count.max(ahead), ZEROS);
-        let (mut left, mut from) = (bytes, within);
+        let mut left = bytes;
+        let mut from = within;
         for block in &mut self.blocks[..count] {
             let (now, later) = left.split_at(left.len().min(BLOCK_BYTES - from));
             block.0[from..from + now.len()].copy_from_slice(now);

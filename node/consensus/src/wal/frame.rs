@@ -131,7 +131,9 @@ pub fn other_version(front: &[u8]) -> Option<u8> {
 
 /// Returns the kind of a record that is intact but unknown to this version.
 fn unknown_kind(bytes: &[u8], file_sequence: u64, at: u64) -> Option<u8> {
-    let (length, crc, kind) = (word(bytes, 0)?, word(bytes, 4)?, *bytes.get(8)?);
+    let length = word(bytes, 0)?;
+    let crc = word(bytes, 4)?;
+    let kind = *bytes.get(8)?;
     let is_whole = crc == record_crc(file_sequence, at, length, &bytes[8..]);
     (is_whole && Kind::from_byte(kind).is_none()).then_some(kind)
 }

@@ -205,7 +205,8 @@ impl LogMemory {
             }
             Appended::Found(log_id, place) => (log_id, None, place.into()),
         };
-        let (index, next) = (log_id.index, self.range().end);
+        let index = log_id.index;
+        let next = self.range().end;
         if self.slots.is_empty() {
             self.first = index;
             self.cached_from = index;
@@ -397,7 +398,9 @@ mod tests {
                 at: index,
                 bytes: ENCODED_BYTES,
             };
-            let (entry, ticket, bytes) = (Arc::new(small_entry(index)), index, ENCODED_BYTES);
+            let entry = Arc::new(small_entry(index));
+            let ticket = index;
+            let bytes = ENCODED_BYTES;
             memory
                 .append(Appended::Unwritten { entry, ticket, bytes })
                 .unwrap();
@@ -442,7 +445,8 @@ mod tests {
             .collect();
         let taken = in_use() - before - ENTRIES * 8;
         let encoded = quorumfs_proto::codec::encode(&small_entry(ENTRIES - 1)).len() as u32;
-        let (taken, counted) = (taken / ENTRIES, resident_bytes(&entries[0], encoded));
+        let taken = taken / ENTRIES;
+        let counted = resident_bytes(&entries[0], encoded);
         assert!(taken <= counted, "{taken} bytes are counted as {counted}");
     }
 }

@@ -432,7 +432,9 @@ async fn readers_are_not_disturbed_by_discards_and_rewriting() {
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let readers: Vec<_> = (0..2)
         .map(|seed| {
-            let (store, chunks, stop) = (Arc::clone(&store), Arc::clone(&chunks), Arc::clone(&stop));
+            let store = Arc::clone(&store);
+            let chunks = Arc::clone(&chunks);
+            let stop = Arc::clone(&stop);
             std::thread::spawn(move || {
                 let mut at = seed;
                 let mut reads = 0;

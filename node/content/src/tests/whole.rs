@@ -47,7 +47,8 @@ async fn replacement_wins_in_any_segment() {
     for small_first in [false, true] {
         let folder = directory_on_disk();
         let (store, _) = open(folder.path());
-        let (small, whole) = (chunk(1, 100), chunk(2, WHOLE));
+        let small = chunk(1, 100);
+        let whole = chunk(2, WHOLE);
         let mut chunks = [&whole, &small];
         chunks.rotate_left(usize::from(small_first));
         for chunk in chunks {

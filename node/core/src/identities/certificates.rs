@@ -23,10 +23,8 @@ pub fn describe(
     provenance: Provenance,
     now: Timestamp,
 ) -> Option<CertificateRecord> {
-    let (facts, subject) = (
-        tls.facts_of(&certificate.into())?,
-        Subject::of_der(certificate).ok()?,
-    );
+    let facts = tls.facts_of(&certificate.into())?;
+    let subject = Subject::of_der(certificate).ok()?;
     let is_privileged = ["node", "admin"].contains(&subject.role.as_str());
     Some(CertificateRecord {
         key: facts.key,

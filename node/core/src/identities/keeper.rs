@@ -127,7 +127,8 @@ pub async fn renew(context: &Context, tls: Arc<Certificates>) -> anyhow::Result<
 }
 
 async fn work_with_leader((calls, tls): Parts, departed: &mut BTreeSet<NodeId>) -> StepResult {
-    let (context, earlier) = (&*calls.context, std::mem::take(departed));
+    let context = &*calls.context;
+    let earlier = std::mem::take(departed);
     if context.feature_level() >= level::IDENTITIES && context.consensus.why_not_participating().is_none() {
         if rules::is_shut_out(&context.view().identities(), context.consensus.id()) {
             // This node may lead until the others have elected another, and must not choose their new
@@ -193,16 +194,15 @@ async fn report(context: &Context, tls: &Arc<Certificates>) -> anyhow::Result<()
         && context.catch_up().await.is_ok()
         && let Some(rotation) = due()
     {
-        let (tls, step) = (tls.clone(), (rotation.stage, rotation.next.fingerprint));
+        let tls = tls.clone();
+        let step = (rotation.stage, rotation.next.fingerprint);
         let result = blocking(move || own_files::follow(&tls, rotation.stage, &rotation.next)).await?;
         followed = Some((step, result.map_err(|error| format!("{error:#}"))));
     }
     let own = tls.own().context("cannot parse this node's certificate")?;
     let is_recording = context.feature_level() >= level::THEFT;
-    let (presented, now) = (
-        if is_recording { tls.presented() } else { Vec::new() },
-        context.stamps.now(),
-    );
+    let presented = if is_recording { tls.presented() } else { Vec::new() };
+    let now = context.stamps.now();
     let describe = |shown: &[u8]| certificates::describe(tls, shown, Provenance::default(), now);
     let clients = Vec::from_iter(presented.iter().filter_map(|shown| describe(shown)));
     update_if_due(context, &|identities, credentials| {
@@ -232,8 +232,10 @@ async fn tidy(calls: &LeaderCalls, earlier: &BTreeSet<NodeId>) -> anyhow::Result
             &context.placement.quorum().awaited(),
         )
     };
-    let (known, now) = (store::read(context, &context.view()), context.stamps.now());
-    let (found, mut confirmed) = (departed(&known), BTreeSet::new());
+    let known = store::read(context, &context.view());
+    let now = context.stamps.now();
+    let found = departed(&known);
+    let mut confirmed = BTreeSet::new();
     for node in &found & earlier {
         confirmed.extend(context.consensus.confirms_removal(node).await.then_some(node));
     }

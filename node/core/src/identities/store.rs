@@ -114,7 +114,8 @@ enum Decision {
 
 fn decide(context: &Context, change: &Change<'_>) -> Result<Decision, IdentityError> {
     let view = context.view();
-    let (mut next, mut credentials) = (read(context, &view), Credentials::clone(&view.credentials()));
+    let mut next = read(context, &view);
+    let mut credentials = Credentials::clone(&view.credentials());
     change(&mut next, &mut credentials)?;
     let is_recorded = view.feature_level() >= level::THEFT && credentials != *view.credentials();
     if next == *view.identities() && !is_recorded {

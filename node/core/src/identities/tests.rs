@@ -115,10 +115,8 @@ fn only_unused_keys_of_former_members_are_revoked() {
 
 #[test]
 fn rotation_waits_for_every_member() {
-    let (identities, members) = (
-        &mut Identities::default(),
-        BTreeSet::from([node(1, 1), node(2, 1)]),
-    );
+    let identities = &mut Identities::default();
+    let members = BTreeSet::from([node(1, 1), node(2, 1)]);
     let next = authority(1);
     rules::begin_rotation(identities, &next, Some(at(1))).expect("begin");
     assert!(rules::cancel_rotation(&mut identities.clone()).is_ok());
@@ -139,7 +137,8 @@ fn rotation_waits_for_every_member() {
 
 #[test]
 fn renewal_keeps_provenance() {
-    let (identities, credentials) = (&Identities::default(), &mut Credentials::default());
+    let identities = &Identities::default();
+    let credentials = &mut Credentials::default();
     let guest = vec![Credential::Token(TokenId(1), "guest".into())];
     for (day, creators) in [
         (1, guest.clone()),
@@ -163,7 +162,8 @@ fn renewal_keeps_provenance() {
 
 #[test]
 fn stolen_ca_counts_only_for_known_keys() {
-    let (identities, credentials) = (&mut Identities::default(), &mut Credentials::default());
+    let identities = &mut Identities::default();
+    let credentials = &mut Credentials::default();
     identities.authority = Some(authority(1));
     rules::note_key(identities, node(1, 1), [1; 32]);
     credentials.certificates = vec![certificate(5, 1, Vec::new()), certificate(6, 3, Vec::new())];

@@ -185,7 +185,8 @@ impl Fetch {
         if file.kind == FileKind::File && file.size > SMALL_BYTES_MAX {
             return Ok(Prepared::Large(want, file));
         }
-        let (mut reply, mut frames) = (Vec::new(), Box::pin(self.reply(want, file)));
+        let mut reply = Vec::new();
+        let mut frames = Box::pin(self.reply(want, file));
         while let Some(bytes) = frames.try_next().await? {
             reply.extend_from_slice(&bytes);
         }
@@ -280,7 +281,8 @@ impl Fetch {
             }
             let access = &self.source.access;
             let opened = access.open(file.inode).await?.context("it was purged")?;
-            let (mut left, mut current) = (ranges.clone().into_iter(), 0..0);
+            let mut left = ranges.clone().into_iter();
+            let mut current = 0..0;
             for await bytes in Content::new(access, opened, file, Arc::clone(&self.memory)).stream_ranges(ranges) {
                 let bytes = bytes?;
                 if current.is_empty() {
@@ -318,7 +320,8 @@ impl Fetch {
             for await piece in self.read(file, ranges) {
                 let (mut offset, mut bytes) = piece?;
                 while !bytes.is_empty() {
-                    let (number, range) = (offset / block_bytes, range_of(offset / block_bytes));
+                    let number = offset / block_bytes;
+                    let range = range_of(offset / block_bytes);
                     let part = bytes.split_to(bytes.len().min((range.end - offset) as usize));
                     block.extend_from_slice(&part);
                     offset += part.len() as u64;

@@ -47,7 +47,9 @@ impl Layout {
         file: &Attributes,
         earlier: Option<&Attributes>,
     ) -> anyhow::Result<Layout> {
-        let (mut layout, mut new, mut old) = (Layout::default(), Extents::of(file), earlier.map(Extents::of));
+        let mut layout = Layout::default();
+        let mut new = Extents::of(file);
+        let mut old = earlier.map(Extents::of);
         let mut at = 0;
         while let Some(extent) = new.first_from(access, at).await? {
             let before = match &mut old {
@@ -146,7 +148,8 @@ mod tests {
 
     #[test]
     fn scattered_data_is_covered_by_a_bounded_number_of_ranges() {
-        let (mut layout, count) = (Layout::default(), SENT_RANGES_MAX as u64 + 10);
+        let mut layout = Layout::default();
+        let count = SENT_RANGES_MAX as u64 + 10;
         let offset = |number: u64| number * 5 * BLOCK_BYTES + (number / 2) * (1 << 20) + 7;
         for number in 0..count {
             let chunk = ChunkId {

@@ -53,11 +53,10 @@ pub(crate) async fn list_for_backup(caller: Caller, uri: Uri) -> Result<Response
 }
 
 async fn overview(source: &Source) -> Result<Overview, ApiError> {
-    let (access, home) = (&source.access, Arc::clone(&source.access.caller.home));
-    let (read_facts, top) = (
-        Arc::clone(&access.caller.service.node.backup_facts),
-        source.top.inode.in_present(),
-    );
+    let access = &source.access;
+    let home = Arc::clone(&source.access.caller.home);
+    let read_facts = Arc::clone(&access.caller.service.node.backup_facts);
+    let top = source.top.inode.in_present();
     let facts = quorumfs_runtime::blocking(move || read_facts(top)).await;
     let facts = facts.ok().flatten();
     let facts = facts.ok_or_else(|| ApiError::unavailable("this node cannot read its metadata"))?;

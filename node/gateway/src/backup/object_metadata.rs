@@ -205,7 +205,8 @@ async fn etag_digest(access: &Access, file: &Attributes, parts: &[Part]) -> Resu
     {
         return Err(differs());
     }
-    let (mut digests, mut start) = (Vec::<u8>::new(), 0);
+    let mut digests = Vec::<u8>::new();
+    let mut start = 0;
     for part in parts {
         digests.extend(md5_of(start..start + part.size).await?);
         start += part.size;

@@ -64,7 +64,8 @@ impl Origins {
         if earlier.kind == FileKind::Directory && self.directories.len() < ENTRIES_MAX {
             self.directories.push((path.to_vec(), earlier.inode));
         } else if is_worthwhile(earlier, self.files.len()) {
-            let (path, attributes) = (path.to_vec(), earlier.clone());
+            let path = path.to_vec();
+            let attributes = earlier.clone();
             self.files
                 .insert(earlier.inode.in_present(), WalkEntry { path, attributes });
         }

@@ -172,7 +172,8 @@ impl Body {
         let (Body::Same(base) | Body::Content(_, Some(base))) = self else {
             return Vec::new();
         };
-        let (size, mtime_s) = (base.attributes.size, base.attributes.mtime.seconds);
+        let size = base.attributes.size;
+        let mtime_s = base.attributes.mtime.seconds;
         let reference = format!("{size} {mtime_s} {}", BASE64_STANDARD.encode(&base.path));
         let mut records = vec![("QUORUMFS.base".to_string(), reference)];
         if let Body::Content(layout, _) = self {
@@ -195,7 +196,8 @@ impl Sender {
         try_stream! {
             let format = if self.origins.is_some() { 2 } else { 1 };
             let excluded = Vec::from_iter(self.omitted.sent.excluded_below(InodeNumber::ROOT).take(EXCLUDED_MAX).map(|path| display(&path)));
-            let (sent, base) = (SnapshotView::from(&snapshot), since.as_ref().map(SnapshotView::from));
+            let sent = SnapshotView::from(&snapshot);
+            let base = since.as_ref().map(SnapshotView::from);
             let read_facts = Arc::clone(&self.access.caller.service.node.backup_facts);
             let filesystem = quorumfs_runtime::blocking(move || read_facts(InodeNumber::ROOT)?.filesystem_id).await?;
             let about = json!({"format": format, "filesystem": filesystem, "snapshot": sent, "since": base, "excluded": excluded});
@@ -252,7 +254,8 @@ impl Sender {
             // Always send a directory that its owner cannot search: a non-root receiver must change its mode
             // to reach the entries below it.
             let is_closed = wanted.mode & 0o100 == 0;
-            let (mut removed, mut is_sent) = (Vec::new(), is_closed || !is_unchanged(&wanted, before.as_ref()));
+            let mut removed = Vec::new();
+            let mut is_sent = is_closed || !is_unchanged(&wanted, before.as_ref());
             if is_sent {
                 yield self.header(&path, &wanted, &Body::Own).await?;
             }
@@ -316,7 +319,8 @@ impl Sender {
     /// Returns the earlier version of the file in `pair`, if it was at the same path and now has no other
     /// hard links. Otherwise, records the receiver's entry at `path` as the possible source of a rename.
     fn base_in_place(&mut self, path: &[u8], pair: &Pair) -> Option<WalkEntry> {
-        let (origins, earlier) = (self.origins.as_mut()?, pair.other.as_ref()?);
+        let origins = self.origins.as_mut()?;
+        let earlier = pair.other.as_ref()?;
         let stays = |wanted: &Attributes| {
             wanted.inode.in_present() == earlier.inode.in_present() && wanted.links == 1
         };
@@ -446,7 +450,8 @@ fn decimal(time: Timestamp) -> String {
 
 /// Returns a complete control member, such as `snapshot.json` or a removal list.
 fn note(path: &str, content: &[u8]) -> anyhow::Result<Bytes> {
-    let (mut archive, mut header) = (Builder::new(Vec::new()), Header::new_gnu());
+    let mut archive = Builder::new(Vec::new());
+    let mut header = Header::new_gnu();
     header.set_size(content.len() as u64);
     header.set_mode(0o644);
     archive.append_data(&mut header, path, content)?;

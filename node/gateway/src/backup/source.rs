@@ -30,7 +30,8 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) async fn of(caller: Caller, uri: &Uri) -> Result<Source, ApiError> {
-        let (name, home) = (named_in(uri)?, Arc::clone(&caller.home));
+        let name = named_in(uri)?;
+        let home = Arc::clone(&caller.home);
         let access = caller.access_to_snapshots().await?;
         let snapshot = access.snapshot(&name).await?;
         // An excluded directory looks empty, and a backup of it must not count as a success.

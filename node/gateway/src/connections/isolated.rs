@@ -56,7 +56,8 @@ pub async fn serve_isolated(
         serve(listener, tls, router, limits, stop).await;
         return Ok(());
     }
-    let (listener, threads) = (listener.into_std()?, node.metrics().num_workers());
+    let listener = listener.into_std()?;
+    let threads = node.metrics().num_workers();
     let router = router.layer(from_fn(move |request: Request, next: Next| {
         let node = node.clone();
         async move {

@@ -170,7 +170,8 @@ mod tests {
         let slots = slots(3, 3);
         let old = slots.admit(B).unwrap();
         std::thread::sleep(PAUSE);
-        let (first, _second) = (slots.admit(A).unwrap(), slots.admit(A).unwrap());
+        let first = slots.admit(A).unwrap();
+        let _second = slots.admit(A).unwrap();
         let _new = slots.admit(B).unwrap();
         assert!(first.activity.evicted.is_cancelled() && !old.activity.evicted.is_cancelled());
     }

@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn only_a_limiting_window_grows() {
-        let (far, window) = (Duration::from_millis(40), WINDOW_BYTES_MIN as usize);
+        let far = Duration::from_millis(40);
+        let window = WINDOW_BYTES_MIN as usize;
         assert!(window_for(10 * window, 10 * far, far) > 2 * WINDOW_BYTES_MIN);
         // A cluster that stores 10 Mbit/s, and a local client at 1 Gbit/s.
         assert!(window_for(1_250_000, Duration::from_secs(1), far) < WINDOW_BYTES_MIN);

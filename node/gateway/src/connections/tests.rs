@@ -218,7 +218,8 @@ async fn an_idle_connection_is_evicted_for_a_new_one() {
         assert!(server.small().await.ends_with("hello"));
     }
     let answer = quorumfs_runtime::blocking(move || {
-        let (mut busy, mut text) = (busy, String::new());
+        let mut busy = busy;
+        let mut text = String::new();
         busy.read_to_string(&mut text).unwrap();
         text
     });

@@ -356,7 +356,8 @@ impl Running {
             }
             let named = match &copy {
                 Unnamed::File(file, new) => {
-                    let (handle, new) = (file.handle, *new);
+                    let handle = file.handle;
+                    let new = *new;
                     let destination = Destination {
                         directory: into.parent,
                         missing: Vec::new(),
@@ -448,7 +449,8 @@ impl Running {
     /// Copies a directory, recursively if `depth` is infinity.
     async fn copy_tree(&self, source: &Attributes, depth: Depth) -> Result<Detached<Client>, ApiError> {
         let access = &self.call.access;
-        let (place, new) = (self.parent, self.new_inode(NewKind::Directory, source));
+        let place = self.parent;
+        let new = self.new_inode(NewKind::Directory, source);
         let tree = access
             .change(move |filesystem| async move { filesystem.create_detached(place, new).await })
             .await?;
@@ -468,7 +470,9 @@ impl Running {
         to: InodeNumber,
         left: &mut Vec<Directory>,
     ) -> Result<(), CallError> {
-        let (mut operations, mut made, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut operations = Vec::new();
+        let mut made = Vec::new();
+        let mut bytes = 0;
         for entry in entries {
             let Some(source) = entry.attributes else { continue };
             let create = |inode| Operation::Create {
@@ -509,9 +513,11 @@ impl Copier for Running {
     const DIRECTORIES_MAX: usize = 1;
 
     async fn fill(&self, directory: Directory) -> Result<Vec<Directory>, ApiError> {
-        let (access, from) = (self.access(), directory.wanted.inode);
+        let access = self.access();
+        let from = directory.wanted.inode;
         let lost = || removed_meanwhile("a subdirectory of the source");
-        let (mut entries, mut left) = (Entries::of(from), Vec::new());
+        let mut entries = Entries::of(from);
+        let mut left = Vec::new();
         while let Some(page) = if_present(entries.next_page(access).await)?.ok_or_else(lost)? {
             let mut page = page.into_iter();
             while page.len() > 0 {

@@ -68,7 +68,8 @@ impl KnownLocks {
     pub(super) fn describe(&self, path: &[Name]) -> String {
         let mut out = String::new();
         for LockedPath { path: root, lock } in self.on(path) {
-            let (token, root) = (text_of(lock.token), url_of(root, FileKind::File));
+            let token = text_of(lock.token);
+            let root = url_of(root, FileKind::File);
             out += &active_lock(
                 lock,
                 &token,

@@ -197,7 +197,8 @@ mod tests {
 
     #[test]
     fn a_name_is_the_same_in_both_normal_forms() {
-        let (composed, decomposed) = (name("caf\u{e9}"), name("cafe\u{301}"));
+        let composed = name("caf\u{e9}");
+        let decomposed = name("cafe\u{301}");
         assert!(is_same_name(&composed, &decomposed) && is_same_name(&decomposed, &composed));
         assert!(!is_same_name(&composed, &name("cafe")));
         assert_eq!(forms(&name("plain")).len(), 1);

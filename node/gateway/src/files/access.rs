@@ -362,7 +362,8 @@ impl Access {
         } else {
             FILE_MODE
         };
-        let (inode, umask) = (parent.inode, self.umask_in(parent).await?);
+        let inode = parent.inode;
+        let umask = self.umask_in(parent).await?;
         let Owner { uid, gid } = self.owner_in(parent);
         let new = NewInode { kind, mode, uid, gid };
         self.change(|filesystem| async move {

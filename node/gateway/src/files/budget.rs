@@ -263,7 +263,9 @@ impl Ledger {
         if bytes <= holding.bytes {
             return Ok(());
         }
-        let (client, purpose, more) = (holding.client(), holding.purpose, bytes - holding.bytes);
+        let client = holding.client();
+        let purpose = holding.purpose;
+        let more = bytes - holding.bytes;
         let own = client.map(|client| self.clients.entry(client).or_default());
         // The client's share comes first, so that a client at its limit preempts only its own requests.
         if let Some(own) = &own {

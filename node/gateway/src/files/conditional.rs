@@ -187,7 +187,8 @@ impl Entry {
 
     /// Returns the operation that removes the entry, unless it is a directory with entries.
     pub(crate) fn unlinking(&self) -> Operation {
-        let (parent, name) = (Target::Inode(self.parent), self.name());
+        let parent = Target::Inode(self.parent);
+        let name = self.name();
         match &self.found {
             Some(found) if found.kind == FileKind::Directory => Operation::RemoveDirectory { parent, name },
             _ => Operation::Unlink {

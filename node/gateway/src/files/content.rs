@@ -76,7 +76,8 @@ impl Content {
     /// Like [`Content::stream`], for several ranges.
     pub(crate) fn stream_ranges(self, ranges: Vec<Range<u64>>) -> impl Stream<Item = anyhow::Result<Bytes>> {
         try_stream! {
-            let (mut pace, mut buffer) = (Pace::Fast, None);
+            let mut pace = Pace::Fast;
+            let mut buffer = None;
             for Range { mut start, end } in ranges {
                 while start < end {
                     if pace == Pace::Slow {
@@ -135,7 +136,8 @@ impl Content {
     }
 
     async fn read(&self, range: Range<u64>, ahead: ReadaheadLimits) -> Result<Option<Bytes>, CallError> {
-        let (handle, version) = (self.file.handle, self.version);
+        let handle = self.file.handle;
+        let version = self.version;
         let length = (range.end - range.start) as u32;
         let progress = self.access.filesystem.cluster().read_progress();
         let read = self.access.call_while(progress, |filesystem| async move {

@@ -125,7 +125,8 @@ pub(crate) trait Copier {
 
     /// Fills `top` and all directories below it.
     async fn fill_tree(&self, top: Directory) -> Result<(), Self::Error> {
-        let (mut left, mut running) = (vec![top], FuturesUnordered::new());
+        let mut left = vec![top];
+        let mut running = FuturesUnordered::new();
         loop {
             while running.len() < Self::DIRECTORIES_MAX
                 && let Some(directory) = left.pop()
@@ -147,7 +148,8 @@ pub(crate) trait Copier {
         source: &Attributes,
         create: impl FnOnce(NewInode) -> Operation,
     ) -> Result<usize, CallError> {
-        let (index, kind) = (operations.len(), kind_like(self.access(), source).await?);
+        let index = operations.len();
+        let kind = kind_like(self.access(), source).await?;
         let copy = Target::Created(index as u16);
         operations.push(create(self.new_inode(kind, source)));
         if source.kind == FileKind::File {
@@ -167,7 +169,8 @@ pub(crate) trait Copier {
         let Some(&OperationResult::Entry { inode, .. }) = outcome.results.get(index) else {
             return Err(CallError::Rejected(FsError::Io));
         };
-        let (copy, mut shared) = (Target::Inode(inode), processed(outcome.results.get(index + 1)));
+        let copy = Target::Inode(inode);
+        let mut shared = processed(outcome.results.get(index + 1));
         // A command shares a bounded number of extents.
         while source.kind == FileKind::File && shared < source.size {
             let mut rest = vec![share(source.inode, shared..source.size, copy, shared)];

@@ -91,7 +91,8 @@ impl Omitted {
             return Ok(());
         };
         // Only the directories on the way to a purged entry are compared.
-        let (mut on_the_way, mut parents) = (BTreeSet::new(), BTreeSet::new());
+        let mut on_the_way = BTreeSet::new();
+        let mut parents = BTreeSet::new();
         for directory in self.purged.keys() {
             let mut at = directory.in_snapshot(snapshot);
             while on_the_way.insert(at)

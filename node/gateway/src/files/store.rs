@@ -174,7 +174,8 @@ impl Upload {
         let mut piece = body.next_piece(budget).await?;
         let data = if body.has_more().await? {
             let file = self.create_within_quota(target).await?;
-            let (mut offset, chunk_bytes) = (0, u64::from(CHUNK_BYTES_MAX));
+            let mut offset = 0;
+            let chunk_bytes = u64::from(CHUNK_BYTES_MAX);
             // The response must not depend on whether a buffer was available.
             let is_short = (piece.bytes.len() as u64) < chunk_bytes;
             let mut sha256 = is_short.then(|| digest::Context::new(&digest::SHA256));
@@ -250,7 +251,8 @@ impl Upload {
 
     /// Creates the file that receives the body, limited by the quotas of its destination.
     async fn create_within_quota(&self, target: &Target) -> Result<OpenFile, ApiError> {
-        let (new, mut directory) = (target.new_file, target.destination.directory);
+        let new = target.new_file;
+        let mut directory = target.destination.directory;
         for _ in 0..ATTEMPTS_MAX {
             let created = self.access.change(|filesystem| async move {
                 let handle = filesystem.create_unnamed_in(directory, new).await?;
@@ -321,7 +323,9 @@ impl Upload {
             mode: FILE_MODE & !umask,
             umask: 0,
         };
-        let (is_new, mut attributes, mut replaced_bytes) = (existing.is_none(), Vec::new(), 0);
+        let is_new = existing.is_none();
+        let mut attributes = Vec::new();
+        let mut replaced_bytes = 0;
         if let Some(found) = &existing {
             if self.wants_absent {
                 return Err(exists(&self.path));
@@ -378,7 +382,8 @@ impl Upload {
         staged: &Staged,
         target: &Target,
     ) -> Result<Option<Stored>, ApiError> {
-        let (new, destination) = (target.new_file, target.destination.clone());
+        let new = target.new_file;
+        let destination = target.destination.clone();
         let linked = match &staged.data {
             Data::Buffered(piece) => {
                 let content = piece.bytes.clone();

@@ -114,7 +114,8 @@ mod tests {
         for length in [1, 99, 100, 101, 511, 512, 4_000] {
             let path = vec![0xe9; length];
             let target = Vec::from_iter(b"/./x//".iter().copied().cycle().take(length));
-            let (mut out, mut header) = (Vec::new(), Header::new_gnu());
+            let mut out = Vec::new();
+            let mut header = Header::new_gnu();
             header.set_entry_type(EntryType::Symlink);
             header.set_size(0);
             push_head(&mut out, header, &path, Some(&target));

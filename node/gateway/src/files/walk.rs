@@ -484,7 +484,8 @@ mod tests {
         let mut expected = BTreeSet::new();
         tree.all(InodeNumber::ROOT, b"", Depth::Tree, &mut expected);
         for shared in [0, 100, 2000] {
-            let (budget, root) = (MemoryBudget::default(), (InodeNumber::ROOT, Vec::new()));
+            let budget = MemoryBudget::default();
+            let root = (InodeNumber::ROOT, Vec::new());
             let walk = Walk::new(
                 &tree,
                 &|_, _| true,
@@ -496,7 +497,8 @@ mod tests {
             );
             let _others = budget.fill(shared * ENTRY_BYTES);
             let extra = budget.empty(Purpose::WalkEntries, None);
-            let (mut walk, mut listed) = (walk.within(OWN_ITEMS_MIN, extra), Vec::new());
+            let mut walk = walk.within(OWN_ITEMS_MIN, extra);
+            let mut listed = Vec::new();
             while let Step::Entry(entry) = run(walk.next()).unwrap() {
                 let held: usize = walk.levels.iter().map(|level| level.pending.len()).sum();
                 assert!(held <= OWN_ITEMS_MIN + budget.used_bytes(Purpose::WalkEntries) / ENTRY_BYTES);

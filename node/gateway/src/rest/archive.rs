@@ -89,7 +89,8 @@ enum Format {
     )
 )]
 pub(crate) async fn archive(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
-    let (names, options) = (names_of(&uri)?, options_in(uri.query().unwrap_or_default())?);
+    let names = names_of(&uri)?;
+    let options = options_in(uri.query().unwrap_or_default())?;
     archive_of(caller, names, options, &|_, _| true).await
 }
 
@@ -217,7 +218,8 @@ pub(crate) async fn archive_of(
 }
 
 fn options_in(query: &str) -> Result<Options, ApiError> {
-    let (mut chosen, mut format) = (BTreeMap::new(), Format::default());
+    let mut chosen = BTreeMap::new();
+    let mut format = Format::default();
     for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
         match parameter.split_once('=') {
             Some(("only", path)) => {

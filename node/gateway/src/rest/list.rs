@@ -263,7 +263,8 @@ async fn sorted_page(
 ) -> Result<(Vec<WalkEntry>, usize), ApiError> {
     let end = parameters.offset + parameters.limit;
     let mut kept: Vec<Named> = Vec::new();
-    let (mut total, mut entries) = (0, Entries::of(inode));
+    let mut total = 0;
+    let mut entries = Entries::of(inode);
     while let Some(page) = if_exists(entries.next_page(access).await)?.flatten() {
         for entry in page {
             // The leader omits attributes only for clients that take leases, and the gateway takes none.
@@ -379,7 +380,8 @@ impl ListParameters {
             limit: LIMIT_DEFAULT,
             ..ListParameters::default()
         };
-        let (mut given, mut glob) = (Vec::new(), None);
+        let mut given = Vec::new();
+        let mut glob = None;
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
             let value = query_value(value)?;

@@ -29,7 +29,8 @@ const REGION: &str = "us-east-1";
 const PAGE_BUCKETS_MAX: usize = 10_000;
 
 pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
-    let (access, parameters) = (&request.access, &request.parameters);
+    let access = &request.access;
+    let parameters = &request.parameters;
     let prefix = parameters.get("prefix");
     let after = decode_token(parameters.text("continuation-token"))?;
     let buckets_max = parameters.number("max-buckets")?.unwrap_or(PAGE_BUCKETS_MAX);
@@ -38,7 +39,8 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
             Code::InvalidArgument.because(format!("max-buckets must be between 1 and {PAGE_BUCKETS_MAX}"))
         );
     }
-    let (mut buckets, mut is_truncated) = (BTreeMap::new(), false);
+    let mut buckets = BTreeMap::new();
+    let mut is_truncated = false;
     if let Some(home) = access.find_directory(&access.caller.home).await? {
         let mut children = Entries::of(home.inode);
         while let Some(entry) = children.next(access).await? {
@@ -111,7 +113,8 @@ pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> 
     let ownership = ownership
         .map(|name| Ownership::named(name.as_bytes()))
         .transpose()?;
-    let (access, path) = (&request.access, &request.bucket_path);
+    let access = &request.access;
+    let path = &request.bucket_path;
     // The token's directory is created too if it is missing, as by a REST upload. The token's holder has no
     // other way to do that.
     for _ in 0..ATTEMPTS_MAX + access.caller.home.len() {

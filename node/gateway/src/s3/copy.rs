@@ -117,7 +117,8 @@ fn changed() -> S3Error {
 }
 
 pub(super) async fn copy(request: S3Request) -> Result<Xml, S3Error> {
-    let (access, at) = (&request.access, request.object()?);
+    let access = &request.access;
+    let at = request.object()?;
     let condition = WriteCondition::of(&request.headers)?;
     let algorithm = request
         .header("x-amz-checksum-algorithm")

@@ -135,7 +135,9 @@ async fn try_to_prune(access: &Access, path: &[Name], bucket_depth: usize) {
 }
 
 async fn remove(access: &Access, at: &Object, condition: &WriteCondition) -> Result<(), S3Error> {
-    let (path, bucket_depth, is_folder) = (at.path.names(), at.bucket_path.len(), at.key.is_folder());
+    let path = at.path.names();
+    let bucket_depth = at.bucket_path.len();
+    let is_folder = at.key.is_folder();
     for _ in 0..ATTEMPTS_MAX {
         let resolved = Resolved::of(access, path, bucket_depth).await?;
         let found = resolved.object(is_folder);

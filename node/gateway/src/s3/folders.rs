@@ -209,7 +209,8 @@ pub(super) fn still_removable(directory: &Object) -> Vec<Operation> {
     if directory.is_implicit {
         vec![Operation::Require(Condition::Implicit { directory: inode })]
     } else if directory.record.is_some() {
-        let (inode, change) = (Target::Inode(inode), ObjectChange::Clear);
+        let inode = Target::Inode(inode);
+        let change = ObjectChange::Clear;
         vec![Operation::SetObject { inode, change }, plain]
     } else {
         vec![plain]

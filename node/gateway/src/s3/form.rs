@@ -76,11 +76,10 @@ fn file_of(body: Body, mut decoder: FileDecoder) -> impl Stream<Item = Result<By
 
 pub(super) async fn post(mut request: S3Request, success: Option<Success>) -> Result<Response, S3Error> {
     let object = write::store(&mut request).await?;
-    let (key, etag) = (request.object()?.key, quoted_etag(&object));
-    let (headers, mut location) = (
-        write::stored(&object).into_parts().0.headers,
-        request.location(&key),
-    );
+    let key = request.object()?.key;
+    let etag = quoted_etag(&object);
+    let headers = write::stored(&object).into_parts().0.headers;
+    let mut location = request.location(&key);
     let response = match success {
         None | Some(Success::NoContent) => StatusCode::NO_CONTENT.into_response(),
         Some(Success::Empty) => StatusCode::OK.into_response(),

@@ -44,7 +44,8 @@ async fn attempt(request: &S3Request, at: &request::Object) -> Result<Option<Res
         extents: request.operation != Operation::HeadObject,
     };
     let Found { object, parts, file } = lookup::find(&request.access, at, detail).await?;
-    let (attributes, record) = (&object.attributes, object.record.as_ref());
+    let attributes = &object.attributes;
+    let record = object.record.as_ref();
     let mut selected = match conditions::evaluate(&request.headers, "", &object) {
         PreconditionResult::Serve(selected) => selected,
         PreconditionResult::PreconditionFailed => return Err(conditions::failed(&object)),

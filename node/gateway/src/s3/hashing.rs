@@ -67,7 +67,8 @@ pub(crate) async fn digests_of(
     range: Range<u64>,
     expected: &Expected,
 ) -> Result<Digests, ApiError> {
-    let (mut chunks, mut hashing) = (Box::pin(content.stream(range)), Hashing::new(expected));
+    let mut chunks = Box::pin(content.stream(range));
+    let mut hashing = Hashing::new(expected);
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| ApiError::unavailable(error.to_string()))?;
         hashing.inspect(&chunk).await?;

@@ -24,7 +24,8 @@ const INDEXING_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) async fn list(request: S3Request, version: ListVersion) -> Result<Response, S3Error> {
     let listing = Listing::parse(version, &request.parameters)?;
-    let (access, query) = (&request.access, listing.query(&request.bucket_path));
+    let access = &request.access;
+    let query = listing.query(&request.bucket_path);
     let entries = match snapshots_in_prefix(access, &query).await? {
         Some((key, directory)) => read_snapshots(access, query, &key, directory).await?,
         None => read_keys(access, query).await?.ok_or_else(no_such_bucket)?,

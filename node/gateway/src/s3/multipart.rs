@@ -65,7 +65,8 @@ pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
     let condition = WriteCondition::of(&request.headers)?;
     condition.store(&mut record);
     ObjectWrite::prepare(&request, object.path, condition, Parents::Created).await?;
-    let (bucket, id) = (request.find_bucket().await?, new_id());
+    let bucket = request.find_bucket().await?;
+    let id = new_id();
     let mut operations = Upload::creation(&request.access, &bucket, &id, object.key.as_str(), record).await?;
     operations.push(unlocked(upload_path(&request, &id), PathUse::Adds));
     fs_result(request.access.apply(operations).await)?.map_err(|error| match error {
@@ -162,7 +163,8 @@ pub(super) async fn list_parts(request: S3Request) -> Result<Response, S3Error> 
         .reserve(Purpose::Work, PAGE_BYTES + records_bytes(max))
         .await?;
     let upload = Upload::find(&request).await?;
-    let (mut numbers, mut entries) = (BTreeSet::new(), Entries::of(upload.directory.inode));
+    let mut numbers = BTreeSet::new();
+    let mut entries = Entries::of(upload.directory.inode);
     while let Some(entry) = if_exists(entries.next(&request.access).await)?.flatten() {
         numbers.extend(part_number(&entry.name.to_string()).ok());
     }
@@ -214,7 +216,8 @@ pub(super) async fn list_uploads(request: S3Request) -> Result<Response, S3Error
         .await?;
     let bucket = request.find_bucket().await?;
     // The map is ordered by key and ID. A common prefix has an empty ID.
-    let (mut page, mut is_truncated) = (BTreeMap::new(), false);
+    let mut page = BTreeMap::new();
+    let mut is_truncated = false;
     Upload::for_each(&request.access, bucket.inode, |upload| {
         let Some(rest) = upload.key.strip_prefix(prefix) else {
             return;
@@ -316,7 +319,9 @@ async fn try_complete(request: &S3Request, completion: &Completion) -> Result<Op
     let condition = condition.or_stored(&mut upload.record);
     let numbers = completion.numbers();
     let found = upload.parts(access, &numbers).await?;
-    let (mut stored, mut pieces, mut size) = (Vec::new(), VecDeque::new(), 0);
+    let mut stored = Vec::new();
+    let mut pieces = VecDeque::new();
+    let mut size = 0;
     for (&number, part) in numbers.iter().zip(&found) {
         let Some(Object {
             attributes,
@@ -397,12 +402,15 @@ async fn share_parts(
     file: InodeNumber,
 ) -> Result<bool, ApiError> {
     while !left.is_empty() {
-        let (mut batch, mut operations, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut operations = Vec::new();
+        let mut bytes = 0;
         while bytes < COMMAND_BYTES_MAX
             && operations.len() < OPERATIONS_MAX
             && let Some(piece) = left.pop_front()
         {
-            let (part, at) = (piece.attributes, piece.start + piece.shared);
+            let part = piece.attributes;
+            let at = piece.start + piece.shared;
             operations.push(unchanged(
                 directory,
                 part_name(piece.number),

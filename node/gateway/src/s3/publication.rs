@@ -61,7 +61,8 @@ async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<Sta
     )
 )]
 pub(crate) async fn publish(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
-    let (path, access) = (FilePath::from_url(path_of(&uri))?, caller.access().await?);
+    let path = FilePath::from_url(path_of(&uri))?;
+    let access = caller.access().await?;
     if !path
         .names()
         .iter()

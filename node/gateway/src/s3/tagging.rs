@@ -34,14 +34,16 @@ pub(super) async fn delete(request: S3Request) -> Result<Response, S3Error> {
 }
 
 async fn replace(request: &S3Request, tags: &Tags) -> Result<(), S3Error> {
-    let (access, at) = (&request.access, request.object()?);
+    let access = &request.access;
+    let at = request.object()?;
     for _ in 0..ATTEMPTS_MAX {
         let resolved = Resolved::of(access, at.path.names(), at.bucket_path.len()).await?;
         let found = resolved.object(at.key.is_folder()).ok_or_else(no_such_key)?;
         if Tags::of(found.record.as_ref()) == *tags {
             return Ok(());
         }
-        let (inode, mut record) = (found.attributes.inode, found.record.clone().unwrap_or_default());
+        let inode = found.attributes.inode;
+        let mut record = found.record.clone().unwrap_or_default();
         tags.store(&mut record);
         let mut parts = Vec::new();
         if record.part_count > 0 {

@@ -147,7 +147,8 @@ async fn resolve(
     bucket_depth: usize,
     condition: &WriteCondition,
 ) -> Result<Target, S3Error> {
-    let (access, path) = (&upload.access, upload.path.names());
+    let access = &upload.access;
+    let path = upload.path.names();
     let mut resolved = Resolved::of(access, path, bucket_depth).await?;
     if resolved
         .lookup

@@ -156,7 +156,8 @@ impl Access {
                 .to_zoned_datetime(zone)
                 .strftime("%Y-%m-%dT%H%M%S")
         );
-        let (mut name, mut number) = (first.clone(), 1);
+        let mut name = first.clone();
+        let mut number = 1;
         loop {
             match self.create_snapshot(snapshot_name(name.as_bytes())?, kind).await {
                 Err(error) if error.code == ErrorCode::Exists => number += 1,

@@ -136,7 +136,8 @@ pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<DetailedSnapsh
     )
 )]
 pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
-    let (name, access) = (named_in(&uri)?, caller.access_to_snapshots().await?);
+    let name = named_in(&uri)?;
+    let access = caller.access_to_snapshots().await?;
     let action = SnapshotAction::Delete(name.clone());
     match access.change_snapshots(action).await? {
         Err(FsError::NotFound) => Err(no_snapshot(&name)),
@@ -301,7 +302,8 @@ pub(crate) async fn lock(
     body: ReceivedBody,
 ) -> Result<Json<DetailedSnapshot>, ApiError> {
     let new: NewSnapshotLock = json_body(body, r#"{"days": 30}"#)?;
-    let (name, access) = (named_in(&uri)?, caller.access_to("snapshot locks").await?);
+    let name = named_in(&uri)?;
+    let access = caller.access_to("snapshot locks").await?;
     // The state machine measures the lock from the leader's time, which may differ from this node's.
     let until = end_of(&new, access.query(Query::snapshot_details()).await?.now)?;
     let action = SnapshotAction::Lock {

@@ -48,13 +48,15 @@ async fn change_exclusion(
     uri: Uri,
     action: fn(InodeNumber) -> OmitAction,
 ) -> Result<StatusCode, ApiError> {
-    let (names, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);
+    let names = names_of(&uri)?;
+    let access = caller.access_to(FEATURE).await?;
     let path = FilePath::from_names(names.clone()).ok_or_else(|| {
         ErrorCode::InvalidPath
             .because("the root directory cannot be excluded")
             .hint("`quorumfs snapshot schedule --off` disables automatic snapshots")
     })?;
-    let (found, path) = (find_entry(&access, &path).await?, display_names(&names));
+    let found = find_entry(&access, &path).await?;
+    let path = display_names(&names);
     if found.inode.is_past() {
         return Err(ErrorCode::InvalidPath
             .because(format!("'/{path}' is in a snapshot"))
@@ -158,7 +160,8 @@ pub(crate) async fn purge(
     body: ReceivedBody,
 ) -> Result<(StatusCode, Json<Purged>), ApiError> {
     let PurgeRequest { dry_run, skip_locked } = json_body_or_none(body, r#"{"dry_run": true}"#)?;
-    let (names, access) = (names_of(&uri)?, caller.access_to(FEATURE).await?);
+    let names = names_of(&uri)?;
+    let access = caller.access_to(FEATURE).await?;
     if names.is_empty() {
         return Err(ErrorCode::InvalidPath
             .because("the root directory cannot be purged")

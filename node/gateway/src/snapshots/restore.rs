@@ -63,7 +63,8 @@ pub(crate) async fn restore(
     body: ReceivedBody,
 ) -> Result<Json<Restored>, ApiError> {
     let request: RestoreRequest = json_body_or_none(body, r#"{"at": "2026-12-24T18:00:00+01:00"}"#)?;
-    let (path, home) = (names_of(&uri)?, caller.home.clone());
+    let path = names_of(&uri)?;
+    let home = caller.home.clone();
     let to = match &request.to {
         Some(to) => FilePath::from_url(&encode_path(to.trim_matches('/').as_bytes()))?
             .names()
@@ -163,7 +164,8 @@ fn choose(
     if all.iter().all(|version| version.found.is_none()) {
         return Err(in_no_snapshot(path));
     }
-    let (mut all, path) = (all.into_iter(), display_names(path));
+    let mut all = all.into_iter();
+    let path = display_names(path);
     let version = match (&request.snapshot, &request.at) {
         (Some(_), Some(_)) => {
             return Err(ErrorCode::InvalidParameter.because("specify either `snapshot` or `at`, not both"));
@@ -351,7 +353,8 @@ async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Res
             .find(|version| version.snapshot.id == snapshot.id)
             .and_then(|version| version.found)
             .filter(|then| then.kind == FileKind::Directory);
-        let (name, other) = (path[at].clone(), None);
+        let name = path[at].clone();
+        let other = None;
         let made = rebuild.name(parent, Pair { name, wanted, other }).await?;
         let made = made.ok_or_else(|| no_directory(&path[..=at]))?;
         if let Some(operation) = rebuild.set_object(&made.wanted, made.place) {

@@ -32,7 +32,8 @@ use crate::rest::list::file_entry;
     )
 )]
 pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsView>, ApiError> {
-    let (path, access) = (names_of(&uri)?, caller.access_to_snapshots().await?);
+    let path = names_of(&uri)?;
+    let access = caller.access_to_snapshots().await?;
     let present = fs_result(access.resolve(&path).await)?.ok();
     let view = |snapshot: &Snapshot, path: Vec<Name>, attributes: Attributes| VersionView {
         snapshot: snapshot.into(),

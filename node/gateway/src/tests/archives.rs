@@ -39,7 +39,8 @@ async fn small_file() -> Attributes {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn zip_keeps_names_times_and_modes() {
-    let (rest, content) = (Rest::start().await, bytes(2_500_000));
+    let rest = Rest::start().await;
+    let content = bytes(2_500_000);
     rest.put("caf%C3%A9/12:30/large", content.clone()).await;
     rest.put("..%5Cup%FF", "odd").await;
     rest.put("a%5Cb", "same").await;
@@ -100,7 +101,8 @@ async fn failed_zip_is_not_an_archive() {
     rest.put("d/b", bytes(20_000_000)).await;
     let inode = rest.get("/files").await.json()[1]["inode"].as_u64().unwrap();
     let request = Request::get("/archive/d?format=zip").body(Body::empty()).unwrap();
-    let (mut body, mut received) = (rest.send(request).await.into_body(), Vec::new());
+    let mut body = rest.send(request).await.into_body();
+    let mut received = Vec::new();
     while !received.windows(3).any(|name| name == b"d/b") {
         received.extend(body.frame().await.unwrap().unwrap().into_data().unwrap());
     }
@@ -118,7 +120,8 @@ async fn failed_zip_is_not_an_archive() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn zip_exceeds_32_bit_limits() {
-    let (small, directory) = (small_file().await, tempfile::tempdir().unwrap());
+    let small = small_file().await;
+    let directory = tempfile::tempdir().unwrap();
     let mut file = File::create(directory.path().join("large.zip")).unwrap();
     let mut zip = ZipFraming::new(MemoryBudget::default().empty(Purpose::ZipIndex, None));
     let large = Attributes {
@@ -150,7 +153,8 @@ async fn zip_exceeds_32_bit_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn zip_indexes_share_a_budget() {
-    let (small, budget) = (small_file().await, MemoryBudget::default());
+    let small = small_file().await;
+    let budget = MemoryBudget::default();
     let _others = budget.fill(10_000);
     let [mut first, mut second] = [(); 2].map(|()| ZipFraming::new(budget.empty(Purpose::ZipIndex, None)));
     let mut added = (0..100).map(|number| first.head(&[b'0' + number], &small, None));

@@ -96,16 +96,12 @@ async fn slow_downloads_fetch_only_blocks() {
 async fn slow_uploads_do_not_block_others() {
     let rest = patient().await;
     let content = Bytes::from(bytes(300_000));
-    let (paused, resumed) = (
-        Arc::new(Barrier::new(CLIENTS + 1)),
-        Arc::new(Barrier::new(CLIENTS + 1)),
-    );
+    let paused = Arc::new(Barrier::new(CLIENTS + 1));
+    let resumed = Arc::new(Barrier::new(CLIENTS + 1));
     let upload = async |number: usize| {
-        let (paused, resumed, tail) = (
-            Arc::clone(&paused),
-            Arc::clone(&resumed),
-            content.slice(100_000..),
-        );
+        let paused = Arc::clone(&paused);
+        let resumed = Arc::clone(&resumed);
+        let tail = content.slice(100_000..);
         let tail = stream::once(async move {
             paused.wait().await;
             resumed.wait().await;
@@ -232,7 +228,8 @@ async fn slow_xml_bodies_do_not_block_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_slow_downloads_hold_few_chunks() {
     let (rest, gateway) = patient_gateway().await;
-    let (content, memory) = (bytes(3 << 20), &gateway.0.memory);
+    let content = bytes(3 << 20);
+    let memory = &gateway.0.memory;
     rest.put("film", content.clone()).await;
     let mut slow = unread(&rest, 1000, "GET", "/download/film").await;
     for response in &mut slow {

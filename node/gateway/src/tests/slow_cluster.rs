@@ -12,7 +12,8 @@ async fn body_readahead_is_bounded() {
     let _patient = rest.hasten(Duration::from_secs(2));
     rest.state().puts.forget_permits(usize::MAX);
     let read_mib = Arc::new(AtomicUsize::new(0));
-    let (counter, frame) = (Arc::clone(&read_mib), Bytes::from(vec![7; 1 << 20]));
+    let counter = Arc::clone(&read_mib);
+    let frame = Bytes::from(vec![7; 1 << 20]);
     let frames = stream::iter(0..40).map(move |_| {
         counter.fetch_add(1, SeqCst);
         Ok::<_, std::io::Error>(frame.clone())

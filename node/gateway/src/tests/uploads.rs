@@ -142,7 +142,8 @@ async fn if_none_match_prevents_replacement() {
     assert_eq!(rest.get("/upload/a").await.body, "first");
     // Several concurrent uploads: one succeeds.
     let attempts = (0..20).map(|n| {
-        let (rest, absent) = (&rest, &absent);
+        let rest = &rest;
+        let absent = &absent;
         async move {
             rest.ask("PUT", "/upload/race", absent, vec![n; 2_000_000])
                 .await

@@ -120,7 +120,8 @@ async fn add(
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewBackupJob>), ApiError> {
     let request: BackupJobRequest = json_body(body, r#"{"name": "vault", "interval_s": 86400}"#)?;
-    let (name, directory) = (request.name, tokens::directory(&request.directory)?);
+    let name = request.name;
+    let directory = tokens::directory(&request.directory)?;
     if !is_job_name(&name) {
         return Err(ErrorCode::InvalidName.because(NAME_RULE));
     }

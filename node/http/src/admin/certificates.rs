@@ -61,7 +61,8 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<CertificateView>
 
 /// Returns what `GET /certificates` shows, including all acknowledged changes.
 pub(super) async fn listed(parts: &Components) -> Result<Vec<CertificateView>, ApiError> {
-    let (context, view) = (&parts.context, confirmed_view(parts).await?);
+    let context = &parts.context;
+    let view = confirmed_view(parts).await?;
     let mut identities = store::read(context, &view);
     rules::note_members(&mut identities, &context.consensus.members());
     Ok(all_certificates(context, &identities, &view.credentials()))
@@ -147,7 +148,8 @@ async fn issue(
     )?;
     let (context, tls) = with_tls(&node)?;
     let view = confirmed_view(parts(&node)?).await?;
-    let (identities, credentials) = (view.identities(), view.credentials());
+    let identities = view.identities();
+    let credentials = view.credentials();
     drop(view);
     let ca = signer(context, &tls, (&identities, &credentials), &role).map_err(not_changed)?;
     let public_key = BASE64_STANDARD

@@ -45,7 +45,8 @@ pub(super) fn routes() -> super::Routes {
 )]
 async fn repair_status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
     let parts = parts(&node)?;
-    let (repair, lost) = (Arc::clone(&parts.repair), parts.lost_chunks());
+    let repair = Arc::clone(&parts.repair);
+    let lost = parts.lost_chunks();
     blocking(move || repair.status(lost)).await.map(Json)
 }
 

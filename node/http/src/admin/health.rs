@@ -38,7 +38,8 @@ pub(super) fn routes() -> super::Routes {
     )
 )]
 async fn status(State(node): State<Arc<Node>>) -> Result<Json<Health>, ApiError> {
-    let (mut probes, health) = (parts(&node)?.health.report(), node.health());
+    let mut probes = parts(&node)?.health.report();
+    let health = node.health();
     probes.healthy &= health.state == ClusterState::Healthy;
     Ok(Json(Health { health, probes }))
 }

@@ -181,7 +181,8 @@ fn layout_view(parts: &Components) -> LayoutView {
 }
 
 fn members(parts: &Components, table: &LayoutTable) -> Vec<LayoutMember> {
-    let (voters, views) = (parts.context.consensus.voters(), parts.health.members());
+    let voters = parts.context.consensus.voters();
+    let views = parts.health.members();
     let members = table.members.iter().map(|(&slot, record)| LayoutMember {
         slot,
         zone: record.zone.clone(),

@@ -60,7 +60,8 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
     let mut voters = consensus.voters();
     voters.retain(|voter| applied.iter().all(|set| set.contains(voter)));
     let changes = &parts.membership_changes;
-    let (wanted, copies) = (changes.wanted_voters(), changes.wanted_copies());
+    let wanted = changes.wanted_voters();
+    let copies = changes.wanted_copies();
     let mut members: Vec<MemberView> = consensus
         .members()
         .into_iter()

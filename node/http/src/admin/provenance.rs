@@ -43,7 +43,8 @@ impl FromRequestParts<Arc<Node>> for Creator {
             }
             (Some(Caller::Certificate), Some(shown)) => {
                 let subject = Subject::of_der(&shown.certificate).unwrap_or_default();
-                let (key, credentials) = (fingerprint(&subject.public_key), view.credentials());
+                let key = fingerprint(&subject.public_key);
+                let credentials = view.credentials();
                 let record = credentials.certificates.iter().find(|record| record.key == key);
                 let own = Credential::Certificate(key, subject.name.chars().take(64).collect());
                 (

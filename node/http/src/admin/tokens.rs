@@ -458,7 +458,8 @@ async fn create_mount_token(
     token: Token,
     owner: Option<Owner>,
 ) -> Result<NewToken, ApiError> {
-    let (parts, id) = (parts(node)?, text.id);
+    let parts = parts(node)?;
+    let id = text.id;
     if token.scope == TokenScope::Admin {
         return Err(ErrorCode::InvalidScope
             .because("a mount token cannot have the scope admin")

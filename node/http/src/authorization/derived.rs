@@ -195,7 +195,8 @@ impl Credentials for Authorizer {
     fn buckets_named<'a>(&'a self, name: &'a Name) -> BoxFuture<'a, Result<Vec<Vec<Name>>, S3Error>> {
         Box::pin(async move {
             self.freshness.require(&self.node, Duration::ZERO).await?;
-            let (view, name) = (self.view()?, name.clone());
+            let view = self.view()?;
+            let name = name.clone();
             // There may be thousands of tokens.
             let search = quorumfs_runtime::blocking(move || {
                 let homes = view.tokens()?.into_iter().map(|(_, token)| token.directory);
@@ -235,7 +236,8 @@ mod tests {
     /// The expected values were computed with Python's `hmac`.
     #[test]
     fn stored_keys_and_links_stay_valid_in_later_releases() {
-        let (key, digest) = (ClusterKey([1; 32]), Sha256([2; 32]));
+        let key = ClusterKey([1; 32]);
+        let digest = Sha256([2; 32]);
         assert_eq!(
             s3_secret(&key, TokenId(3), &digest),
             "14c4322edec033ecc635704810138813821bc88e"

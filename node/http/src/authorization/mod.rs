@@ -102,7 +102,8 @@ impl Permission {
             Requirement::Cluster(scope) => (*scope, " for the whole cluster"),
         };
         if self.scope < needed {
-            let (needed, granted) = (scope_name(needed), scope_name(self.scope));
+            let needed = scope_name(needed);
+            let granted = scope_name(self.scope);
             let message = format!("the request requires the scope {needed}{place}; the token has {granted}");
             return Err(ErrorCode::NotPermitted
                 .because(message)
@@ -259,7 +260,8 @@ impl Authorizer {
 
     /// Returns the settings of the backup job whose token the request has, if any.
     fn backup_job(&self, headers: &HeaderMap) -> Option<JobSettings> {
-        let (token, view) = (request_token(headers).ok()??, self.view().ok()?);
+        let token = request_token(headers).ok()??;
+        let view = self.view().ok()?;
         let settings = &view.backup_job(token.id)?.settings;
         token.has_digest(&settings.secret).then(|| settings.clone())
     }

@@ -37,7 +37,8 @@ impl LeaderCalls {
         if !call.skip_confirmation(request) {
             self.read_path.barrier().await?;
         }
-        let (view, batch) = (self.context.view(), guesses.to_vec());
+        let view = self.context.view();
+        let batch = guesses.to_vec();
         let as_of = view.index();
         let reading = self.read_path.query_reads.run(move || {
             let mut bytes_left = DIRECTORY_REPLY_BYTES_MAX;

@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn estimates_do_not_rise_under_load() {
-        let (mut distances, mut now) = (Distances::default(), Instant::now());
+        let mut distances = Distances::default();
+        let mut now = Instant::now();
         distances.update(now, measured(&[(2, 2), (3, 30)]));
         for _ in 0..1_000 {
             now += LOAD_MEMORY / 2;

@@ -269,8 +269,10 @@ mod tests {
 
     #[test]
     fn the_advantage_must_persist_within_one_term() {
-        let (mut trial, others) = (Trial::new(), [voter(2, 50, 300)]);
-        let (far, near) = (voter(1, 50, 20_000), voter(1, 50, 400));
+        let mut trial = Trial::new();
+        let others = [voter(2, 50, 300)];
+        let far = voter(1, 50, 20_000);
+        let near = voter(1, 50, 400);
         for _ in 0..10 {
             assert_eq!(trial.run(29, &far, &others), None);
             assert_eq!(trial.run(1, &near, &others), None);
@@ -282,7 +284,8 @@ mod tests {
 
     #[test]
     fn unstable_best_node_is_skipped() {
-        let (leader, others) = (voter(1, 50, 300), [voter(2, 60, 300), voter(3, 80, 300)]);
+        let leader = voter(1, 50, 300);
+        let others = [voter(2, 60, 300), voter(3, 80, 300)];
         let mut trial = Trial::new();
         assert_eq!(trial.run(5, &leader, &others[..1]), None);
         assert_eq!(trial.run(60, &leader, &others), Some((3, 30)));
@@ -296,7 +299,9 @@ mod tests {
 
     #[test]
     fn a_node_that_keeps_getting_leadership_back_waits_longer_each_time() {
-        let (mut trial, leader, others) = (Trial::new(), voter(1, 50, 300), [voter(2, 60, 300)]);
+        let mut trial = Trial::new();
+        let leader = voter(1, 50, 300);
+        let others = [voter(2, 60, 300)];
         let minutes = |trial: &mut Trial| (trial.run(10_000, &leader, &others).unwrap().1 + 1) / 60;
         let waits = Vec::from_iter((0..8).map(|_| minutes(&mut trial)));
         assert_eq!(waits, [0, 2, 4, 8, 16, 32, 60, 60]);
@@ -306,7 +311,8 @@ mod tests {
 
     #[test]
     fn chosen_leader_holds_for_an_hour() {
-        let (leader, others) = (voter(1, 50, 20_000), [voter(2, 60, 300)]);
+        let leader = voter(1, 50, 20_000);
+        let others = [voter(2, 60, 300)];
         for (elections, expected_s) in [(0, 3_599), (1, 30)] {
             let mut trial = Trial::new();
             trial.policy.pin(trial.now, trial.term);

@@ -172,7 +172,8 @@ impl Drop for LateRemoval<'_> {
 
 /// Returns the existing regular files that the late operations of `command` remove or replace.
 fn removed_late(view: &View, session: SessionId, command: &Command) -> Result<Vec<InodeNumber>, Failure> {
-    let (mut files, mut current) = (Vec::new(), None);
+    let mut files = Vec::new();
+    let mut current = None;
     for pair in command.operations.windows(2) {
         let (inode, other, tenure) = match pair {
             [

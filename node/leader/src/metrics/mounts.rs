@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn rates_need_two_reports() {
-        let (began, mut samples) = (Instant::now(), Window::default());
+        let began = Instant::now();
+        let mut samples = Window::default();
         let mut report = |second, calls| {
             let sample = Sample {
                 calls,

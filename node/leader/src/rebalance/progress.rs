@@ -91,13 +91,16 @@ impl Rebalancer {
             *self.meter.lock() = Meter::default();
             return None;
         }
-        let (table, reports, group_bytes) = (&outlook.table, self.reports(), self.group_bytes());
+        let table = &outlook.table;
+        let reports = self.reports();
+        let group_bytes = self.group_bytes();
         let conditions = self.conditions(table, &reports);
         let mut progress = RebalanceProgress {
             groups_moving: table.plan.len(),
             ..RebalanceProgress::default()
         };
-        let (mut remaining, mut receivers) = (0.0, BTreeSet::new());
+        let mut remaining = 0.0;
+        let mut receivers = BTreeSet::new();
         for (id, (old, new)) in (0..).zip(table.groups.iter().zip(&outlook.target)) {
             let is_stranded = !new.slots.is_disjoint(&outlook.stranded);
             progress.groups_to_move += usize::from(old != new || table.plan.contains_key(&id) || is_stranded);
@@ -108,7 +111,8 @@ impl Rebalancer {
                 receivers.insert(slot);
             }
         }
-        let (mut meter, now) = (self.meter.lock(), Instant::now());
+        let mut meter = self.meter.lock();
+        let now = Instant::now();
         let remaining = f64::max(remaining - meter.arrived(&outlook, &reports, group_bytes), 0.0);
         let standstill = meter.standstill(now, remaining);
         if table.plan.is_empty() {
@@ -128,7 +132,8 @@ impl Rebalancer {
 
     /// Returns the remaining seconds of a member's maintenance.
     pub fn maintenance_s(&self, record: &MemberRecord) -> Option<u64> {
-        let (until_s, now_s) = (record.maintenance_until_s?, self.context.stamps.now().seconds);
+        let until_s = record.maintenance_until_s?;
+        let now_s = self.context.stamps.now().seconds;
         (until_s > now_s).then(|| until_s.abs_diff(now_s))
     }
 
@@ -144,7 +149,8 @@ impl Rebalancer {
                     .to_string()
             }));
         };
-        let (table, awaited) = (&outlook.table, self.context.placement.quorum().awaited());
+        let table = &outlook.table;
+        let awaited = self.context.placement.quorum().awaited();
         let members = table.members.iter().filter(|(slot, _)| !awaited.contains(slot));
         let notices = members.filter_map(|(&slot, record)| {
             let silence = self.absences.lock().silence(slot);
@@ -219,7 +225,8 @@ mod tests {
 
     #[test]
     fn the_estimate_leaves_out_the_time_spent_waiting() {
-        let (mut meter, start) = (Meter::default(), Instant::now());
+        let mut meter = Meter::default();
+        let start = Instant::now();
         let mut at = |seconds, remaining, is_waiting| {
             meter.estimate(start + Duration::from_secs(seconds), remaining, is_waiting)
         };

@@ -176,7 +176,8 @@ impl Rebalancer {
 
     /// Returns the next record to add or change.
     pub(super) fn next_record(&self, outlook: &Outlook, is_rebuilding: bool) -> Option<(Slot, MemberRecord)> {
-        let (table, reports) = (&outlook.table, self.reports());
+        let table = &outlook.table;
+        let reports = self.reports();
         let mut joined = reports
             .iter()
             .filter(|(slot, _)| !table.members.contains_key(slot));

@@ -131,7 +131,8 @@ impl Rebalancer {
         let blocked = conditions.blocked(table);
         let is_hindered = blocked.iter().any(|slot| table.members[slot].takes_groups());
         let is_final = outlook.target == table.groups;
-        let (basis, hindering) = (outlook.clone(), blocked.clone());
+        let basis = outlook.clone();
+        let hindering = blocked.clone();
         let target = if is_hindered && !is_final {
             compute(move || balance::target(&basis.table, &basis.goal, &hindering)).await
         } else if is_empty && !is_hindered && !(is_final && table.groups.iter().all(Group::is_listed)) {

@@ -21,7 +21,8 @@ impl Retention {
     /// the snapshots.
     fn run(&mut self, minutes: impl IntoIterator<Item = i64>) {
         for minute in minutes {
-            let (id, name) = (SnapshotId(minute as u32), self.at(minute).due_name().unwrap());
+            let id = SnapshotId(minute as u32);
+            let name = self.at(minute).due_name().unwrap();
             self.record
                 .note_snapshot(self.all.iter().map(|older| older.id), id, self.now.skew_s());
             self.all.push(Snapshot {

@@ -131,7 +131,8 @@ impl SnapshotKeeper {
         }
         let is_returning = is_pressed && self.is_space_returning(rounds)?;
         let is_overdue = is_pressed && self.is_release_overdue(rounds)?;
-        let (mut selected, mut ages) = (None, Ages::Observed);
+        let mut selected = None;
+        let mut ages = Ages::Observed;
         if is_pressed {
             selected = self.select_for_space(Ages::Observed).await?;
         }
@@ -176,7 +177,8 @@ impl SnapshotKeeper {
         {
             return Ok(Outlook::Freeing);
         }
-        let (figures, mut deleted) = (self.figures(), BTreeSet::new());
+        let figures = self.figures();
+        let mut deleted = BTreeSet::new();
         let seen_bytes = self.space.supplied_bytes();
         for id in selected {
             // Without this snapshot, the others may free nothing. The next round selects again.
@@ -293,9 +295,11 @@ impl SnapshotKeeper {
     /// Removes all garbage from the history, one command at a time. Returns the time spent scanning rows that
     /// are still needed.
     pub(crate) async fn prune(&self) -> anyhow::Result<Duration> {
-        let (mut next, mut in_vain) = (Some(Bytes::new()), Duration::ZERO);
+        let mut next = Some(Bytes::new());
+        let mut in_vain = Duration::ZERO;
         while let Some(from) = next {
-            let (view, began) = (self.context.view(), Instant::now());
+            let view = self.context.view();
+            let began = Instant::now();
             let garbage = blocking(move || view.garbage(&from)).await??;
             in_vain += began.elapsed().mul_f64(garbage.needed_part);
             if !garbage.rows.is_empty() {

@@ -80,7 +80,8 @@ impl SnapshotKeeper {
         };
         if done.expired != Some((minute, ages())) {
             // Check the date again after reading it, because it may just have jumped.
-            let (retention, ages) = (self.retention()?, ages());
+            let retention = self.retention()?;
+            let ages = ages();
             self.expire(&retention, ages, done).await?;
             done.expired = Some((minute, ages));
         }

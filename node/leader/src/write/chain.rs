@@ -161,9 +161,11 @@ impl Replicator {
         head: Head,
     ) -> Result<BTreeSet<NodeId>, Vec<(NodeId, ReplicaError)>> {
         let placement = &self.context.placement;
-        let (quorum, members) = (placement.quorum(), self.context.consensus.members());
+        let quorum = placement.quorum();
+        let members = self.context.consensus.members();
         let member = |node: &NodeId| members.iter().find(|member| member.id == *node).cloned();
-        let (snapshot, suspects) = (placement.snapshot(), placement.view.having(Trouble::Failed));
+        let snapshot = placement.snapshot();
+        let suspects = placement.view.having(Trouble::Failed);
         // Otherwise a write would wait for a machine without power each time that the suspicion expires.
         for &node in &suspects {
             if placement.view.silence_of(node).is_some() {
@@ -199,9 +201,11 @@ impl Replicator {
         for chain in self.chains(first, replication.is_bulk(), is_spread) {
             replication.begin(chain);
         }
-        let (mut holders, mut refusals) = (BTreeSet::new(), Vec::new());
+        let mut holders = BTreeSet::new();
+        let mut refusals = Vec::new();
         // The lagging holders that only a witness could replace.
-        let (began, mut awaited) = (Instant::now(), BTreeSet::new());
+        let began = Instant::now();
+        let mut awaited = BTreeSet::new();
         while open > 0 {
             let (node, event) = tokio::select! {
                 biased;
@@ -276,10 +280,8 @@ impl Replicator {
         let mut chained = Vec::new();
         if is_bulk && (is_spread || !backlog.is_empty() || self.context.peers.is_own_link_slow()) {
             let overloaded = self.context.placement.view.having(Trouble::Overloaded);
-            let (own, unchained) = (
-                self.context.consensus.id(),
-                self.context.placement.view.having(Trouble::BrokeChain),
-            );
+            let own = self.context.consensus.id();
+            let unchained = self.context.placement.view.having(Trouble::BrokeChain);
             chained
                 .extend(targets.extract_if(.., |member| member.id != own && !unchained.contains(&member.id)));
             chained.sort_by_cached_key(|Member { id, .. }| {
@@ -372,7 +374,8 @@ impl Replica {
             (ReplicaPlace::Peer, receipt.map(drop).map_err(ReplicaError::from))
         };
         self.of.span.copied(place, Ending::of(&result));
-        let (of, node) = (Arc::clone(&self.of), self.member.id);
+        let of = Arc::clone(&self.of);
+        let node = self.member.id;
         // Remove this transfer from the backlog before the client gets its response, so that it does not
         // affect how the client's next chunk is routed.
         drop(self);
@@ -457,7 +460,8 @@ impl Replica {
 
     /// Waits for the chunk to arrive from `relay`, and pushes it directly if the chain breaks.
     async fn through(&self, mut relay: Relay) -> Result<Receipt, PushError> {
-        let (head, id) = (&self.of.head, self.of.chunk.id());
+        let head = &self.of.head;
+        let id = self.of.chunk.id();
         let at_fault = tokio::select! {
             biased;
             receipt = self.await_receipt() => match receipt {

@@ -44,7 +44,8 @@ pub(super) async fn check(context: &Context, chunks: &[NewChunk]) -> Result<(), 
 async fn unconfirmed(context: &Context, chunks: &[&NewChunk]) -> Vec<ChunkId> {
     let ask = |member: Member| async move { (member.id, held_by(context, &member, chunks).await) };
     let mut answers = FuturesUnordered::from_iter(context.consensus.members().into_iter().map(ask));
-    let (quorum, mut holders) = (context.placement.quorum(), vec![BTreeSet::new(); chunks.len()]);
+    let quorum = context.placement.quorum();
+    let mut holders = vec![BTreeSet::new(); chunks.len()];
     let is_quorum = |nodes: &BTreeSet<_>| quorum.is_enough(|node| nodes.contains(node));
     while !holders.iter().all(is_quorum)
         && let Ok(Some((node, held))) = tokio::time::timeout(HELD_TIMEOUT, answers.next()).await

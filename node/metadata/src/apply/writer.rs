@@ -149,7 +149,8 @@ impl RowWriter {
         &mut self,
         work: impl FnOnce(&mut RowWriter) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (undo_length, lock_news_length) = (self.undo_log.len(), self.lock_news.len());
+        let undo_length = self.undo_log.len();
+        let lock_news_length = self.lock_news.len();
         let summary = self.summary.clone();
         let result = work(self);
         if result.is_err() {

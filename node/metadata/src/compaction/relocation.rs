@@ -161,7 +161,8 @@ impl Redirection<'_> {
 
     /// Reads the rows of a place, by offset.
     fn timelines(&mut self, place: &Place) -> Result<BTreeMap<u64, Timeline>, Failure> {
-        let (view, mut rows) = (self.view, BTreeMap::<u64, Timeline>::new());
+        let view = self.view;
+        let mut rows = BTreeMap::<u64, Timeline>::new();
         let range = KeyRange::ALL
             .starting_at(&(place.inode, place.from))
             .before(&(place.inode, place.to));
@@ -184,7 +185,8 @@ impl Redirection<'_> {
 
     fn redirect(&mut self, file: &File, place: &Place) -> Result<(), Failure> {
         let mut rows = self.timelines(place)?;
-        let (mut moving, mut staying) = (Vec::new(), BTreeMap::<u64, Vec<Span>>::new());
+        let mut moving = Vec::new();
+        let mut staying = BTreeMap::<u64, Vec<Span>>::new();
         for (&offset, timeline) in &rows {
             // Purged extents are left to pruning, which records their chunks.
             if self.is_purging && file.spans(timeline).count() < timeline.values().flatten().count() {
@@ -306,7 +308,8 @@ impl File {
     /// The inverse of [`File::spans`]. Fails if a reader would have two extents at one offset.
     fn timeline(&self, mut spans: Vec<Span>) -> Result<Timeline, FsError> {
         spans.sort_by_key(|(readers, _)| readers.start);
-        let (mut timeline, mut end) = (Timeline::new(), 0);
+        let mut timeline = Timeline::new();
+        let mut end = 0;
         for (readers, extent) in spans {
             if readers.start < end {
                 return Err(FsError::Stale);

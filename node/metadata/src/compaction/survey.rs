@@ -229,7 +229,8 @@ impl Survey {
     fn claim(&mut self, inode: InodeNumber, until: SnapshotId, extent: Extent) {
         let taken = overlapping(&mut self.parts, extent)
             .map(|part| (part.extent.chunk_offset, end_of(&part.extent).1));
-        let (mut at, end) = (extent.chunk_offset, end_of(&extent).1);
+        let mut at = extent.chunk_offset;
+        let end = end_of(&extent).1;
         for (from, to) in Vec::from_iter(taken.chain([(end, end)])) {
             if at < from {
                 let extent = Extent {
@@ -315,7 +316,8 @@ impl Survey {
         // A chunk is freed only when its last part has moved, so a batch that is sorted by file must fit into
         // the spare space.
         let batch_bytes_max = (self.spare_bytes / 2).max(CHUNK_BYTES_MAX.into());
-        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         for id in std::mem::take(&mut self.evacuated) {
             let parts = self.take_parts(id);
             let live_bytes: u32 = parts.iter().map(|part| part.extent.length).sum();
@@ -363,7 +365,8 @@ impl Survey {
             part.until = newest.map_or(SnapshotId(0), |newest| newest.id);
         }
         parts.sort_by_key(|part| (part.inode, part.until, part.extent.file_offset));
-        let (mut group, mut bytes) = (None, 0);
+        let mut group = None;
+        let mut bytes = 0;
         for part in parts {
             let is_same_group = group.replace((part.inode, part.until)) == Some((part.inode, part.until));
             bytes += part.extent.length;

@@ -333,7 +333,8 @@ pub(crate) fn allocate(
     privileges: Privileges,
 ) -> Result<OperationResult, Failure> {
     let inode = regular_file(transaction, target)?;
-    let (offset, end) = (range.offset, range.end()?);
+    let offset = range.offset;
+    let end = range.end()?;
     let done = match clears {
         true => clear_some(transaction, inode, offset, end)?,
         false if transaction.writer.summary.feature_level < level::QUOTAS => end,
@@ -363,7 +364,8 @@ fn reserve(transaction: &mut Transaction, inode: InodeNumber, from: u64, to: u64
     let known = extents
         .iter()
         .map(|extent| (extent.file_offset, extent.file_end()));
-    let (mut at, mut added) = (from, 0);
+    let mut at = from;
+    let mut added = 0;
     for (begin, end) in known.chain([(known_to, known_to)]) {
         while at < begin {
             if added == COPIED_EXTENTS_MAX {
@@ -389,7 +391,8 @@ pub(crate) fn copy_range(
     privileges: Privileges,
 ) -> Result<OperationResult, Failure> {
     let source_record = source(transaction, from)?;
-    let (source, copy) = (source_record.attributes.inode, regular_file(transaction, to)?);
+    let source = source_record.attributes.inode;
+    let copy = regular_file(transaction, to)?;
     let source_end = range.end()?.min(source_record.attributes.size);
     let length = source_end.saturating_sub(range.offset);
     if length == 0 {

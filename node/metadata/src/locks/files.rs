@@ -448,7 +448,8 @@ pub(crate) fn reclaim_shared_locks(
 
 /// Returns the sending session, if it may reclaim the locks of `from`.
 fn successor_of(transaction: &Transaction, from: SessionId) -> Result<SessionId, Failure> {
-    let (session, writer) = (transaction.session()?, &*transaction.writer);
+    let session = transaction.session()?;
+    let writer = &*transaction.writer;
     // With another token, the sender might get an exclusive lock that it could not have taken.
     if writer.is_living(from)
         || writer.session_token(from) != writer.session_token(session)

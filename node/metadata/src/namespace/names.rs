@@ -183,7 +183,8 @@ impl FileSearch {
         budget: &mut Budget,
     ) -> Result<Stage, StorageFault> {
         for history in view.histories(KeyRange::following(after).in_history(Table::Extents))? {
-            let (history, mut since) = (history?, SnapshotId(0));
+            let history = history?;
+            let mut since = SnapshotId(0);
             let key = parse_key::<Extents>(&history.row)?;
             for (until, value) in history.entries {
                 let previous = std::mem::replace(&mut since, until);
@@ -230,7 +231,8 @@ impl FileSearch {
         if unnamed.is_empty() || snapshot.is_some() != id.is_some() {
             return Ok(next);
         }
-        let (mut known, mut unlimited) = (BTreeMap::new(), Budget { rows: u64::MAX });
+        let mut known = BTreeMap::new();
+        let mut unlimited = Budget { rows: u64::MAX };
         for row in view.scan_at::<Dirents>(snapshot, KeyRange::following(after))? {
             let (key, entry) = row?;
             if let Some(inode) = entry.and_then(|entry| unnamed.remove(&entry.inode)) {

@@ -253,7 +253,8 @@ impl Level {
             for entry in view.entries_after(directory, 0)? {
                 let entry = entry?;
                 rows += 1;
-                let (inode, kind) = (entry.inode, entry.kind);
+                let inode = entry.inode;
+                let kind = entry.kind;
                 let segment = key_segment(&entry.name, kind);
                 if segment[..] >= *first {
                     self.pending.push((segment, SortedEntry::new(inode, kind)));

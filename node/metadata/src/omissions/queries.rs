@@ -57,7 +57,8 @@ impl View {
             is_purging: self.contains::<PendingPurge>(&())?,
             ..OmissionList::default()
         };
-        let (mut paths, mut budget) = (BTreeMap::new(), Budget { rows: u64::MAX });
+        let mut paths = BTreeMap::new();
+        let mut budget = Budget { rows: u64::MAX };
         for (key, record) in &self.summary.omissions.records {
             let inode = key.directory;
             if !record.snapshots.contains(id.unwrap_or(OPEN_END)) {
@@ -109,7 +110,8 @@ impl View {
             rows: SEARCHED_ROWS_MAX as u64,
         };
         for (directory, other) in self.entrances(&inodes, &mut preview.is_complete)? {
-            let (key, is_same) = (DirentKey::new(directory, &other), other == *name);
+            let key = DirentKey::new(directory, &other);
+            let is_same = other == *name;
             let purged = if is_same { places.get(&directory) } else { None };
             let rest = self
                 .summary
@@ -150,7 +152,8 @@ impl View {
         let tops = places
             .iter()
             .map(|(directory, set)| (DirentKey::new(*directory, name), set.clone()));
-        let (mut left, mut inodes) = (Vec::from_iter(tops), BTreeSet::new());
+        let mut left = Vec::from_iter(tops);
+        let mut inodes = BTreeSet::new();
         let mut entries_left = SEARCHED_ROWS_MAX / (32 + self.summary.snapshots.count());
         while let Some((key, among)) = left.pop() {
             for (inode, set) in self.occupants(&key, &among)? {

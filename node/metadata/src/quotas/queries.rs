@@ -191,7 +191,8 @@ impl View {
                 at = record.attributes.parent;
             }
         }
-        let (mut found, mut pending) = (Vec::new(), vec![(top, path)]);
+        let mut found = Vec::new();
+        let mut pending = vec![(top, path)];
         while let Some((directory, path)) = pending.pop() {
             if parents.remove(&directory) {
                 for row in self.scan_at::<Dirents>(None, KeyRange::prefix(&directory))? {

@@ -14,10 +14,8 @@ impl View {
     /// because the time between records follows small jumps of the date. The leader logs a record as soon as
     /// the returned date has come.
     pub fn locked_until(&self, id: SnapshotId) -> Option<Timestamp> {
-        let (ends_s, clock) = (
-            self.summary.snapshots.locks.get(&id)?.ends_s,
-            self.summary.snapshots.retention.clock,
-        );
+        let ends_s = self.summary.snapshots.locks.get(&id)?.ends_s;
+        let clock = self.summary.snapshots.retention.clock;
         let has_ended = clock
             .recorded
             .is_some_and(|recorded| recorded.observed_s >= ends_s);

@@ -41,7 +41,8 @@ pub(crate) fn ancestors(
     directory: InodeNumber,
     record: impl Fn(InodeNumber) -> Result<Option<InodeRecord>, StorageFault>,
 ) -> Result<Option<Vec<InodeNumber>>, StorageFault> {
-    let (mut all, mut at) = (Vec::new(), directory);
+    let mut all = Vec::new();
+    let mut at = directory;
     while at != InodeNumber::ROOT {
         match record(at)? {
             Some(found) if found.attributes.links > 0 && all.len() < ANCESTORS_MAX => {
@@ -69,7 +70,8 @@ impl Summary {
 
     /// Returns the set of the existing snapshots for which `is_member` is true.
     pub(crate) fn snapshots_where(&self, is_member: impl Fn(SnapshotId) -> bool) -> SnapshotSet {
-        let (mut set, mut previous) = (SnapshotSet::default(), SnapshotId(0));
+        let mut set = SnapshotSet::default();
+        let mut previous = SnapshotId(0);
         for &id in self.snapshots.by_id.keys() {
             if is_member(id) {
                 append(&mut set, previous, id);
@@ -234,7 +236,9 @@ impl View {
         among: &SnapshotSet,
     ) -> Result<Occurrences, StorageFault> {
         let entries = self.versions_of(Table::Dirents, &Dirents::key(key))?;
-        let (mut found, mut records, mut last) = (Occurrences::new(), BTreeMap::new(), SnapshotId(0));
+        let mut found = Occurrences::new();
+        let mut records = BTreeMap::new();
+        let mut last = SnapshotId(0);
         for (&id, snapshot) in &self.summary.snapshots.by_id {
             let previous = std::mem::replace(&mut last, id);
             if !among.contains(id) {
@@ -261,8 +265,9 @@ impl View {
     /// have been renamed, so the path is resolved from the root and from each live directory along it, like
     /// the paths through their `.snapshots`.
     pub(crate) fn places_of(&self, path: &[Name]) -> Result<Occurrences, StorageFault> {
-        let (mut places, mut reached, mut live) =
-            (Occurrences::new(), Occurrences::new(), Some(InodeNumber::ROOT));
+        let mut places = Occurrences::new();
+        let mut reached = Occurrences::new();
+        let mut live = Some(InodeNumber::ROOT);
         for name in path {
             if let Some(directory) = live {
                 let originals = self

@@ -76,7 +76,9 @@ pub(crate) fn kept_extent(table: Table, value: Option<&[u8]>) -> Result<Option<E
 impl View {
     /// Searches a bounded part of the history. Pass an empty `from` to start at the beginning.
     pub fn garbage(&self, from: &[u8]) -> Result<Garbage, StorageFault> {
-        let (mut found, mut searched, mut pruned) = (Garbage::default(), 0, 0);
+        let mut found = Garbage::default();
+        let mut searched = 0;
+        let mut pruned = 0;
         for history in self.histories(KeyRange::ALL.starting_at(from))? {
             let history = history?;
             let beginning = || Bytes::from(HistoryKey::beginning(history.table, &history.row));

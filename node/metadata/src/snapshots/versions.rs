@@ -82,7 +82,8 @@ impl View {
     /// Returns the live directories along `path` with their depths, outermost first. Directories in which an
     /// ordinary entry named `.snapshots` hides the snapshots are moved to the end.
     fn directories_on(&self, path: &[Name], depth_min: usize) -> Result<Vec<(usize, InodeNumber)>, Failure> {
-        let (mut all, mut at) = (vec![(0, InodeNumber::ROOT)], InodeNumber::ROOT);
+        let mut all = vec![(0, InodeNumber::ROOT)];
+        let mut at = InodeNumber::ROOT;
         for name in path {
             match Failure::split(self.lookup(at, name))? {
                 Ok(found) if found.kind == FileKind::Directory => at = found.inode,
@@ -107,13 +108,16 @@ impl View {
                 open.insert(snapshot.id);
             }
         }
-        let (mut latest, mut total) = (BTreeMap::new(), 0);
+        let mut latest = BTreeMap::new();
+        let mut total = 0;
         let entries = KeyRange::prefix(&directory);
         for history in self.histories(entries.in_history(Table::Dirents))? {
             let history = history?;
-            let (mut after, mut last) = (SnapshotId(0), None);
+            let mut after = SnapshotId(0);
+            let mut last = None;
             for (until, value) in &history.entries {
-                let (after, mut until) = (std::mem::replace(&mut after, *until), *until);
+                let after = std::mem::replace(&mut after, *until);
+                let mut until = *until;
                 while let Some(newest) = open.range(..=until).next_back()
                     && let Some(snapshot) =
                         self.newest_showing((Table::Dirents, &history.row), value.as_deref(), after, *newest)?

@@ -186,7 +186,8 @@ impl Installation {
     /// only this snapshot.
     pub fn finish(self) -> Result<Received, StorageFault> {
         self.check_space()?;
-        let (database, transaction) = (self.database, self.transaction);
+        let database = self.database;
+        let transaction = self.transaction;
         database.guarded(|| Ok(transaction.commit()?))?;
         sync_file(&self.file.0)?;
         Ok(Received {

@@ -337,7 +337,8 @@ impl NumberBlock {
 
     /// Returns whether the set contained the number.
     pub(crate) fn remove(&mut self, number: u64) -> bool {
-        let (word, bit) = (self.word(number), 1u64 << (number % 64));
+        let word = self.word(number);
+        let bit = 1u64 << (number % 64);
         let was_set = *word & bit != 0;
         *word &= !bit;
         was_set

@@ -33,7 +33,9 @@ fn keys_keep_their_released_bytes() {
         assert_eq!(R::key(&R::parse(&bytes).unwrap())[..], bytes);
     }
 
-    let (inode, session, name) = (InodeNumber(7), SessionId(1), Name::new("a").unwrap());
+    let inode = InodeNumber(7);
+    let session = SessionId(1);
+    let name = Name::new("a").unwrap();
     let [one, seven, cookie] = [1, 7, name.cookie()].map(u64::to_be_bytes);
     check::<Meta>((), &[b"state"]);
     check::<CopySources>(258, &[b"copied", &[1, 2]]);

@@ -47,7 +47,8 @@ impl Bench {
     }
 
     fn write(&mut self, file: usize, offsets: &[u64], length: u32) {
-        let (file, counter) = (Target::Inode(self.files[file]), self.node.index * 100);
+        let file = Target::Inode(self.files[file]);
+        let counter = self.node.index * 100;
         self.node
             .result_of(write_chunks(file, 1, counter, offsets, length));
     }
@@ -90,7 +91,9 @@ impl Bench {
 
     /// Returns all versions of both files. Panics if they read one byte from two places.
     fn picture(&self) -> BTreeMap<InodeNumber, (Attributes, Vec<Byte>)> {
-        let (view, mut stored, mut all) = (self.node.view(), BTreeMap::new(), BTreeMap::new());
+        let view = self.node.view();
+        let mut stored = BTreeMap::new();
+        let mut all = BTreeMap::new();
         let past = view
             .snapshots()
             .flat_map(|snapshot| self.files.map(|file| file.in_snapshot(snapshot.id)));
@@ -140,7 +143,8 @@ impl Bench {
     }
 
     fn settle(&mut self, spare_bytes: u64) {
-        let (mut cursor, mut has_moved) = (SurveyCursor::default(), false);
+        let mut cursor = SurveyCursor::default();
+        let mut has_moved = false;
         for _ in 0..200 {
             let plan = plan_of(self.node.view().survey(None, cursor, spare_bytes));
             for planned in plan.moves {
@@ -176,10 +180,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(20))]
     #[test]
     fn outdated_plans_change_and_duplicate_nothing(steps in prop::collection::vec((0..23_u8, 0..60_u64, 0..999_usize), 30..120)) {
-        let (mut bench, mut plan, mut ready) = (Bench::new(), Vec::new(), None);
+        let mut bench = Bench::new();
+        let mut plan = Vec::new();
+        let mut ready = None;
         for (what, offset, number) in steps {
-            let (file, range) = (number % 2, FileRange { offset, length: 1 + number as u64 % 23 });
-            let (inode, before) = (bench.files[file], bench.picture());
+            let file = number % 2;
+            let range = FileRange { offset, length: 1 + number as u64 % 23 };
+            let inode = bench.files[file];
+            let before = bench.picture();
             match what {
                 0 | 1 => bench.snapshot(),
                 2 => if let Some(snapshot) = bench.node.view().snapshots().nth(number % 4) {
@@ -189,7 +197,8 @@ proptest! {
                 4 => bench.run(truncate(inode, offset)),
                 5 => bench.copy(*before.keys().nth(number / 2 % before.len()).unwrap(), range, file, number as u64 % 41),
                 6 => {
-                    let (inode, clears) = (Target::Inode(inode), number % 3 > 0);
+                    let inode = Target::Inode(inode);
+                    let clears = number % 3 > 0;
                     bench.run(Operation::Allocate { inode, range, clears, extends: true, privileges: Privileges::Keep });
                 }
                 7 | 8 => (plan, ready) = (bench.plan((number % 3 == 0).then_some(inode)), None),
@@ -290,10 +299,8 @@ fn busy_file_waits_until_half_is_dead() {
                     .sparing(Some(since)),
             )
         };
-        let (busy, quiet) = (
-            plan(Timestamp::from_unix_ns(changed.unix_ns() - 1)),
-            plan(changed),
-        );
+        let busy = plan(Timestamp::from_unix_ns(changed.unix_ns() - 1));
+        let quiet = plan(changed);
         assert_eq!(
             (busy.moves.is_empty(), busy.has_postponed),
             (is_spared, is_spared)

@@ -41,7 +41,8 @@ fn make(path: &Path) {
 }
 
 fn check_all(store: &MetadataStore) -> Result<u64, StorageFault> {
-    let (mut rows, mut from) = (0, None);
+    let mut rows = 0;
+    let mut from = None;
     loop {
         let checked = store.check(from, 10_000)?;
         rows += checked.rows;
@@ -55,7 +56,8 @@ fn check_all(store: &MetadataStore) -> Result<u64, StorageFault> {
 #[test]
 fn corruption_is_reported_and_never_served() {
     let folder = tempfile::tempdir().unwrap();
-    let (sound, path) = (folder.path().join("sound"), folder.path().join("metadata.redb"));
+    let sound = folder.path().join("sound");
+    let path = folder.path().join("metadata.redb");
     make(&sound);
     let rows = check_all(&open(&sound).unwrap()).unwrap();
     assert!(rows > 2 * FILES);
@@ -105,7 +107,8 @@ fn corruption_is_reported_and_never_served() {
 #[test]
 fn earlier_database_is_adopted_if_intact() {
     let folder = tempfile::tempdir().unwrap();
-    let (sound, plain) = (folder.path().join("sound"), folder.path().join("plain"));
+    let sound = folder.path().join("sound");
+    let plain = folder.path().join("plain");
     make(&sound);
     let store = open(&sound).unwrap();
     let digest = store.view().digest(|| ()).unwrap();
@@ -169,7 +172,8 @@ fn a_panic_inside_the_database_is_damage() {
 #[test]
 fn corrupt_incoming_snapshot_keeps_the_state() {
     let folder = tempfile::tempdir().unwrap();
-    let (sound, path) = (folder.path().join("sound"), folder.path().join("metadata.redb"));
+    let sound = folder.path().join("sound");
+    let path = folder.path().join("metadata.redb");
     make(&sound);
     std::fs::copy(&sound, &path).unwrap();
     let options = MetadataOptions {
@@ -177,10 +181,8 @@ fn corrupt_incoming_snapshot_keeps_the_state() {
         cache_bytes: 64 << 10,
         ..MetadataOptions::default()
     };
-    let (source, store) = (
-        open(&sound).unwrap(),
-        MetadataStore::open(&path, options).unwrap(),
-    );
+    let source = open(&sound).unwrap();
+    let store = MetadataStore::open(&path, options).unwrap();
     let told = Arc::new(Mutex::new(Vec::new()));
     let hears = told.clone();
     store.on_corruption(move |fault| hears.lock().push(fault.to_string()));

@@ -34,7 +34,8 @@ fn unnamed(node: &mut Node) -> InodeNumber {
 #[test]
 fn a_creation_has_its_number_and_its_time() {
     let mut node = Node::at_newest_level(2);
-    let (directory, link) = (unnamed(&mut node), unnamed(&mut node));
+    let directory = unnamed(&mut node);
+    let link = unnamed(&mut node);
     let then = node.view().last_stamp();
     let later = then.plus_nanoseconds(1);
     node.operate(create(ROOT, "other", NewKind::File)).unwrap();
@@ -47,7 +48,8 @@ fn a_creation_has_its_number_and_its_time() {
         create(directory, "link", NewKind::Symlink(target)),
     ));
     send(&mut node, 1, operations.clone()).unwrap();
-    let (made, inside) = (node.attributes(directory), node.attributes(link));
+    let made = node.attributes(directory);
+    let inside = node.attributes(link);
     assert_eq!((made.kind, made.links, made.size), (FileKind::Directory, 2, 1));
     assert_eq!((made.birth_time, made.mtime), (then, later));
     assert_eq!(

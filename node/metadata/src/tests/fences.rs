@@ -11,10 +11,8 @@ const DONE: ApplyResult = ApplyResult::Done;
 const FENCED: ApplyResult = ApplyResult::Outcome(Err(FsError::AccessDenied));
 
 fn open(node: &mut Node, mount: u64, session: u64) -> ApplyResult {
-    let (session, description) = (
-        SessionId(session),
-        MountId(mount).describe("a:/mnt", "1", 7, None),
-    );
+    let session = SessionId(session);
+    let description = MountId(mount).describe("a:/mnt", "1", 7, None);
     let key = key(session);
     node.apply(LogBody::OpenSessionWithKey {
         session,
@@ -43,12 +41,14 @@ fn absent(node: &Node) -> Vec<u64> {
 
 #[test]
 fn fence_ends_all_sessions_and_dormant_locks() {
-    let (mut node, session) = (Node::at_newest_level(0), SessionId(1));
+    let mut node = Node::at_newest_level(0);
+    let session = SessionId(1);
     for (mount, session) in [(7, 1), (7, 2), (7, 3), (8, 4)] {
         open(&mut node, mount, session);
     }
     let inode = node.entry(create(InodeNumber::ROOT, "file", NewKind::File));
-    let (lock, waits) = (super::locks::lock(1, 1, 0), false);
+    let lock = super::locks::lock(1, 1, 0);
+    let waits = false;
     let action = LockAction::Take { lock, waits };
     node.operate(Operation::Locks { inode, action }).unwrap();
     node.apply(LogBody::ExpireSession { session });

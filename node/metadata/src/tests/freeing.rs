@@ -144,7 +144,9 @@ fn unnamed_file_is_linked_or_freed() {
             existing,
         })
     };
-    let (first, second, third) = (node.entry(make()), node.entry(make()), node.entry(make()));
+    let first = node.entry(make());
+    let second = node.entry(make());
+    let third = node.entry(make());
     assert_eq!(node.attributes(first).links, 0);
     assert_eq!(
         node.call(2, link(first, IfExists::Refuse)).0,

@@ -81,7 +81,8 @@ fn modelled(view: &View, query: &KeyQuery, after: &str) -> Listed {
             }
             let object = view.object(entry.attributes.unwrap()).unwrap();
             let is_key = entry.kind == FileKind::File || object.record.is_some();
-            let (prefix, delimiter) = (&query.prefix, &query.delimiter);
+            let prefix = &query.prefix;
+            let delimiter = &query.delimiter;
             let Some(rest) = key.strip_prefix(prefix) else {
                 continue;
             };
@@ -110,7 +111,8 @@ fn modelled(view: &View, query: &KeyQuery, after: &str) -> Listed {
 fn list(node: &mut Node, mut query: KeyQuery) -> Listed {
     let mut listed = Vec::new();
     for _ in 0..10_000 {
-        let (view, before) = (node.view(), visited::rows());
+        let view = node.view();
+        let before = visited::rows();
         let page = view.list_keys(&query).unwrap();
         assert!(query.may_scan || query.from.is_past() || visited::rows() - before < 3 * ROWS_MAX as u64);
         assert!(page.entries.len() <= query.entries_max);
@@ -185,7 +187,8 @@ fn remove(parent: InodeNumber, text: &str) -> Operation {
 
 /// Returns the directories in breadth-first order.
 fn directories(view: &View) -> Vec<InodeNumber> {
-    let (mut found, mut at) = (vec![ROOT], 0);
+    let mut found = vec![ROOT];
+    let mut at = 0;
     while at < found.len() {
         let below = entries(view, found[at]).into_iter();
         found.extend(
@@ -213,7 +216,8 @@ proptest! {
         for (step, (change, listing)) in steps.into_iter().enumerate() {
             let (action, here, text, there, other) = change;
             let all = directories(&node.view());
-            let (here, there) = (all[here % all.len()], all[there % all.len()]);
+            let here = all[here % all.len()];
+            let there = all[there % all.len()];
             let mut moving = rename((here, text), (there, other));
             if let (13, Operation::Rename { mode, .. }) = (action, &mut moving) {
                 *mode = RenameMode::Exchange;

@@ -102,7 +102,8 @@ fn a_level_that_is_not_known_stops_the_node() {
 
 #[test]
 fn equal_states_have_equal_digests_wherever_their_rows_lie() {
-    let (mut one, mut other) = (Node::with_sessions(1), Node::with_sessions(1));
+    let mut one = Node::with_sessions(1);
+    let mut other = Node::with_sessions(1);
     history(&mut one);
     history(&mut other);
     let before = digest(&one);
@@ -172,7 +173,8 @@ fn only_new_clusters_defer_rewrites() {
 #[test]
 fn each_setting_changes_alone_from_its_level() {
     for &setting in Setting::ALL {
-        let (mut node, definition) = (Node::with_sessions(1), setting.definition());
+        let mut node = Node::with_sessions(1);
+        let definition = setting.definition();
         let other = (0..)
             .find(|value| definition.values.contains(*value) && *value != definition.default)
             .unwrap();

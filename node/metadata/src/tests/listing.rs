@@ -18,7 +18,9 @@ fn entries_of_one_cookie_come_in_one_answer() {
     let file = node.entry(create(ROOT, "f", NewKind::File));
     let mut view = node.view();
     let real = DirentKey::new(ROOT, &name("f"));
-    let (before, cookie, after) = (real.cookie - 1, real.cookie, real.cookie + 1);
+    let before = real.cookie - 1;
+    let cookie = real.cookie;
+    let after = real.cookie + 1;
     let placed = [("a", before), ("x", cookie), ("y", cookie), ("b", after)];
     for (text, cookie) in placed {
         let key = DirentKey {

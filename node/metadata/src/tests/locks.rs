@@ -59,7 +59,8 @@ impl Files {
     }
 
     fn release(&mut self, inode: InodeNumber, lock: Lock) {
-        let (owner, range) = (lock.owner, lock.range);
+        let owner = lock.owner;
+        let range = lock.range;
         let released = self.act(lock.session.0, inode, LockAction::Release { owner, range });
         assert_eq!(released, Ok(LockResult::Released));
     }
@@ -73,7 +74,8 @@ impl Files {
     fn check(&self) {
         let view = self.node.view();
         let all = || KeyRange::ALL;
-        let (mut named, mut waiting) = (BTreeSet::new(), BTreeSet::new());
+        let mut named = BTreeSet::new();
+        let mut waiting = BTreeSet::new();
         for row in view.layers.scan::<Locks>(all()).unwrap() {
             let (inode, file) = row.unwrap();
             let queued = file.queue.iter().map(|queued| (queued.lock.session, inode));
@@ -92,13 +94,15 @@ impl Files {
 #[test]
 fn sole_session_manages_locks_until_contended() {
     let mut files = Files::new();
-    let (one, inode) = (lock(1, 1, 0), files.one);
+    let one = lock(1, 1, 0);
+    let inode = files.one;
     let alone = LockResult::Taken {
         decides: Some(HeldLocks::from_iter([one])),
     };
     assert_eq!(files.take(inode, one, false), Ok(alone));
     // The session with the delegation may hold any lock by now, so even a non-blocking request is queued.
-    let (free, taken) = (lock(2, 1, 100), lock(3, 1, 55));
+    let free = lock(2, 1, 100);
+    let taken = lock(3, 1, 55);
     assert_eq!(files.take(inode, free, false), Ok(LockResult::Queued));
     assert_eq!(files.take(inode, taken, false), Ok(LockResult::Queued));
     let own = lock(1, 1, 50);
@@ -139,7 +143,8 @@ fn queued_locks_are_granted_in_turn_and_their_sessions_are_told() {
     });
     let release = LogBody::Call(files.node.mutation(SessionId(1), release));
     files.node.index += 1;
-    let (index, stamp) = (files.node.index, Timestamp::default());
+    let index = files.node.index;
+    let stamp = Timestamp::default();
     let mut batch = files.node.store.begin();
     batch.apply(index, &LogCommand { stamp, body: release }).unwrap();
     assert_eq!(batch.take_lock_news(), [(SessionId(2), inode)]);
@@ -161,7 +166,8 @@ fn queued_locks_are_granted_in_turn_and_their_sessions_are_told() {
 #[test]
 fn deadlocks_are_reported() {
     let mut files = Files::new();
-    let (one, other) = (files.one, files.other);
+    let one = files.one;
+    let other = files.other;
     for (session, inode) in [(1, one), (2, other)] {
         files.take(inode, lock(session, 1, 0), false).unwrap();
         files.state(session, inode, &[lock(session, 1, 0)]);
@@ -175,7 +181,8 @@ fn deadlocks_are_reported() {
     // While a session has the delegation, its locks are unknown. The deadlock is detected when it reports
     // them.
     let mut files = Files::new();
-    let (one, other) = (files.one, files.other);
+    let one = files.one;
+    let other = files.other;
     for (session, inode) in [(1, one), (2, other)] {
         files.take(inode, lock(session, 1, 0), false).unwrap();
     }
@@ -223,7 +230,8 @@ impl Files {
 
     /// Lets session 2 reclaim both files.
     fn reclaim(&mut self, from: u64) -> Result<(), FsError> {
-        let (from, inodes) = (SessionId(from), vec![self.one, self.other]);
+        let from = SessionId(from);
+        let inodes = vec![self.one, self.other];
         let reclaimed = self
             .node
             .call(2, Command::single(Operation::ReclaimLocks { from, inodes }));
@@ -295,7 +303,8 @@ fn shared(session: u64) -> Lock {
 impl Files {
     /// Lets session 2 reclaim `lock` on the first file.
     fn reclaim_shared(&mut self, lock: Lock) -> Result<(), FsError> {
-        let (from, files) = (SessionId(1), vec![(self.one, vec![lock])]);
+        let from = SessionId(1);
+        let files = vec![(self.one, vec![lock])];
         let command = Command::single(Operation::ReclaimSharedLocks { from, files });
         command.validate(SessionId(2))?;
         let reclaimed = self.node.call(2, command);

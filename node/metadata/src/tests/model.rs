@@ -413,7 +413,8 @@ impl Model {
     }
 
     fn lose_link(&mut self, number: InodeNumber, held: Held) -> bool {
-        let (asks, living) = (self.asks, self.living.clone());
+        let asks = self.asks;
+        let living = self.living.clone();
         let mut holders = living.clone();
         if held == Held::NotOpen {
             holders.remove(&self.session);

@@ -71,11 +71,9 @@ fn filled(node: &mut Node, creation: Operation) -> InodeNumber {
 fn data_change_gives_new_etag() {
     let mut node = Node::at_newest_level(1);
     let file = filled(&mut node, create(ROOT, "file", NewKind::File));
-    let (inode, range, privileges) = (
-        Target::Inode(file),
-        FileRange { offset: 0, length: 5 },
-        Privileges::Keep,
-    );
+    let inode = Target::Inode(file);
+    let range = FileRange { offset: 0, length: 5 };
+    let privileges = Privileges::Keep;
     let mut append = write_chunks(inode, 1, 101, &[0], 1);
     let extents = append.operations[0].extents().to_vec();
     append.operations = vec![Operation::Append {
@@ -372,12 +370,14 @@ fn public_access_follows_restores() {
         Vec::from_iter(node.view().public_buckets().map(|(directory, _)| directory))
     };
     let replace = |node: &mut Node| {
-        let (parent, name) = (Target::Inode(ROOT), name("a"));
+        let parent = Target::Inode(ROOT);
+        let name = name("a");
         node.operate(Operation::Remove { parent, name }).unwrap();
         node.free_all();
         directory(node, ROOT, "a")
     };
-    let (original, other) = (directory(&mut node, ROOT, "a"), directory(&mut node, ROOT, "b"));
+    let original = directory(&mut node, ROOT, "a");
+    let other = directory(&mut node, ROOT, "b");
     node.operate(set_public(true)).unwrap();
     let mut public = original;
     // Both restores use the same snapshot.

@@ -113,7 +113,8 @@ impl Expected {
     }
 
     fn check(&self, view: &View) {
-        let (mut found, mut visible) = (picture(view, self.root), self.visible());
+        let mut found = picture(view, self.root);
+        let mut visible = self.visible();
         if view.has_walks().unwrap() {
             // The link counts of files are corrected in the background.
             found
@@ -145,8 +146,9 @@ fn pick(tree: &Tree, number: usize, filter: impl Fn(FileKind) -> bool) -> (&str,
 }
 
 fn run_against_model(steps: Vec<(u8, usize, usize)>) {
-    let (mut node, mut taken, mut excluded) =
-        (Node::at_newest_level(1), Vec::<Expected>::new(), BTreeSet::new());
+    let mut node = Node::at_newest_level(1);
+    let mut taken = Vec::<Expected>::new();
+    let mut excluded = BTreeSet::new();
     for text in ["a", "b"] {
         let directory = node.entry(create(ROOT, text, NewKind::Directory));
         let inner = node.entry(create(directory, "a", NewKind::Directory));
@@ -164,7 +166,8 @@ fn run_against_model(steps: Vec<(u8, usize, usize)>) {
             17..=20 => {
                 // A tree that is still being removed has no path by which it could be purged.
                 node.reclaim(100);
-                let (name, excluded) = (number.to_string(), excluded.clone());
+                let name = number.to_string();
+                let excluded = excluded.clone();
                 taken.push(Expected {
                     root: node.snapshot(&name),
                     name,

@@ -123,7 +123,8 @@ enum Step {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let (place, text) = (|| 0..12usize, || 0..3u8);
+    let place = || 0..12usize;
+    let text = || 0..3u8;
     let limits = || (prop::option::of(0..400u64), prop::option::of(0..6u64));
     let step = prop_oneof![
         6 => (place(), text(), any::<bool>()).prop_map(|(at, name, dir)| Step::Create(at, name, dir)),
@@ -144,8 +145,10 @@ proptest! {
     #[test]
     fn quotas_count_their_subtrees(steps in steps()) {
         let mut node = Node::at_newest_level(1);
-        let (mut directories, mut files) = (vec![ROOT], vec![ROOT]);
-        let (mut chunk, mut linked) = (0, BTreeSet::new());
+        let mut directories = vec![ROOT];
+        let mut files = vec![ROOT];
+        let mut chunk = 0;
+        let mut linked = BTreeSet::new();
         for step in steps {
             let directory = |at: usize| directories[at % directories.len()];
             let file = |at: usize| files[at % files.len()];

@@ -86,8 +86,10 @@ proptest! {
         let files = ["a", "b"].map(|name| node.entry(create(ROOT, name, NewKind::File)));
         let mut expected: [Vec<Byte>; 2] = Default::default();
         for (number, (is_second, step)) in steps.into_iter().enumerate() {
-            let (file, other) = (usize::from(is_second), usize::from(!is_second));
-            let (inode, counter) = (files[file], number as u64 + 1);
+            let file = usize::from(is_second);
+            let other = usize::from(!is_second);
+            let inode = files[file];
+            let counter = number as u64 + 1;
             match step {
                 Step::Write(at, length) => {
                     let write = write_chunks(Target::Inode(inode), 1, counter, &[at as u64], length as u32);

@@ -148,7 +148,9 @@ fn stored_results_and_replies_keep_their_released_bytes() {
 #[test]
 fn mount_token_encoding_is_stable() {
     let time = |seconds, nanoseconds| Timestamp { seconds, nanoseconds };
-    let (id, cluster_key, secret) = (TokenId(20), ClusterKey([21; 32]), Sha256([2; 32]));
+    let id = TokenId(20);
+    let cluster_key = ClusterKey([21; 32]);
+    let secret = Sha256([2; 32]);
     let token = MountToken {
         secret,
         name: String::from("n"),
@@ -273,7 +275,9 @@ fn old_level_digests_raw_rows() {
 
 /// Returns the digest that `view` would have with one row replaced.
 fn digest_with<R: Rows>(view: &View, key: &R::Key, value: &R::Value) -> Sha256 {
-    let (mut view, key, value) = (view.clone(), R::key(key), value.encode(level::RECORDS));
+    let mut view = view.clone();
+    let key = R::key(key);
+    let value = value.encode(level::RECORDS);
     assert_ne!(view.layers.encoded(R::TABLE, &key).unwrap().unwrap(), value);
     Arc::make_mut(&mut view.layers.active).set(R::TABLE, key, Some(Arc::from(&value[..])));
     view.digest(|| {}).unwrap()

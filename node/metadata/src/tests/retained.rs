@@ -104,14 +104,13 @@ fn directories(node: &Node, id: SnapshotId, count_max: usize) -> Vec<String> {
 
 /// Deletes the snapshots that `is_deleted` selects, and compares the effect with the prediction.
 fn check_deletion(node: &mut Node, is_deleted: impl Fn(SnapshotId) -> bool) {
-    let (view, before) = (node.view(), stored(node));
+    let view = node.view();
+    let before = stored(node);
     let space = view.snapshot_space().unwrap();
     assert_eq!(space.total().rows, before.1);
     for snapshot in view.snapshots() {
-        let (alone, found) = (
-            space.alone(snapshot.id),
-            view.retaining_directories(snapshot.id, 2).unwrap(),
-        );
+        let alone = space.alone(snapshot.id);
+        let found = view.retaining_directories(snapshot.id, 2).unwrap();
         assert_eq!(alone, space.freed_by(|id| id == snapshot.id));
         assert_eq!(
             alone.data_bytes(),
@@ -125,7 +124,8 @@ fn check_deletion(node: &mut Node, is_deleted: impl Fn(SnapshotId) -> bool) {
     predicted += space.unpruned();
     prune(node);
     let after = stored(node);
-    let (freed, was) = (before.0 - after.0, referenced(&view));
+    let freed = before.0 - after.0;
+    let was = referenced(&view);
     let left = referenced(&node.view());
     let dead: u64 = left
         .iter()

@@ -56,7 +56,9 @@ fn create_token(node: &mut Node, id: u64, scope: Scope) -> ApplyResult {
 }
 
 fn open(node: &mut Node, session: u64, token: u64) -> ApplyResult {
-    let (session, token, description) = (SessionId(session), TokenId(token), String::new());
+    let session = SessionId(session);
+    let token = TokenId(token);
+    let description = String::new();
     node.apply(LogBody::OpenScopedSession {
         session,
         description,
@@ -165,7 +167,8 @@ proptest! {
     #[test]
     fn a_scope_is_the_tree_below_its_root(steps in prop::collection::vec((0..14u8, 0..60usize, 0..60usize), 30..90)) {
         let mut node = Node::at_newest_level(1);
-        let (mut directories, mut places) = (vec![ROOT], vec![(ROOT, String::from("none"))]);
+        let mut directories = vec![ROOT];
+        let mut places = vec![(ROOT, String::from("none"))];
         // The tokens that were ready when each snapshot was created.
         let mut viewers: BTreeMap<SnapshotId, Vec<(TokenId, MountToken)>> = BTreeMap::new();
         let ready = |view: &View| Vec::from_iter(view.mount_tokens().into_iter().filter(|(id, _)| view.is_mount_token_ready(*id)));
@@ -176,7 +179,9 @@ proptest! {
             }
         };
         for (number, (step, first, second)) in steps.into_iter().enumerate() {
-            let (at, text, id) = (directories[first % directories.len()], number.to_string(), second as u64 % 3);
+            let at = directories[first % directories.len()];
+            let text = number.to_string();
+            let id = second as u64 % 3;
             match step {
                 0..=2 => {
                     directories.push(directory(&mut node, at, &text));
@@ -219,7 +224,8 @@ proptest! {
 fn nothing_outside_is_changed_or_shown() {
     let (mut node, [a, b, own, other]) = projects();
     mount(&mut node, 2, writable(a));
-    let (past, before) = (snapshot(&mut node, "s"), node.attributes(other));
+    let past = snapshot(&mut node, "s");
+    let before = node.attributes(other);
     let probe = Operation::DeferredWriteV1 {
         inode: other,
         content_version: 1,

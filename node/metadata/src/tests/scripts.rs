@@ -96,7 +96,8 @@ fn is_reply(line: &str) -> bool {
 }
 
 fn first_difference(shown: &str, answered: &str) -> Option<String> {
-    let (mut shown, mut answered) = (shown.lines(), answered.lines());
+    let mut shown = shown.lines();
+    let mut answered = answered.lines();
     let (number, shown, answered) = (1..)
         .map(|number| (number, shown.next(), answered.next()))
         .find(|(_, shown, answered)| shown != answered || shown.is_none())?;

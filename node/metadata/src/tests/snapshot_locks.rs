@@ -43,7 +43,8 @@ fn allow_mounts(may_delete: bool) -> SnapshotAction {
 }
 
 fn observe(node: &mut Node, date_s: i64, observed_s: i64) {
-    let (reading, state) = (ClockReading { date_s, observed_s }, ScheduleState::default());
+    let reading = ClockReading { date_s, observed_s };
+    let state = ScheduleState::default();
     node.apply_at(time(date_s), LogBody::ObserveTime { reading, state });
 }
 

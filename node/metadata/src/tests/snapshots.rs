@@ -88,7 +88,8 @@ impl Node {
 
 /// Returns all that can be read below `top`, by path, in the smallest pages.
 pub(super) fn picture(view: &View, top: InodeNumber) -> BTreeMap<String, (Attributes, String)> {
-    let (mut all, mut left) = (BTreeMap::new(), vec![(String::new(), top)]);
+    let mut all = BTreeMap::new();
+    let mut left = vec![(String::new(), top)];
     while let Some((path, inode)) = left.pop() {
         let mut attributes = view.attributes(inode).unwrap();
         let mut rest = format!("{:?}", view.read_link(inode).ok());
@@ -135,12 +136,13 @@ pub(super) fn change(node: &mut Node, (what, one, other): (u8, usize, usize), pa
     };
     // These names share a prefix, and so do their keys.
     let [text, second] = [other, one / 7].map(|number| ["a", "ab", "b"][number % 3]);
-    let (directory, file) = (
-        pick(ROOT, FileKind::Directory, one),
-        pick(ROOT, FileKind::File, one),
-    );
-    let (parent, inode, offset) = (Target::Inode(directory), Target::Inode(file), other as u64 % 50);
-    let (range, privileges) = (FileRange { offset, length: 30 }, Privileges::Keep);
+    let directory = pick(ROOT, FileKind::Directory, one);
+    let file = pick(ROOT, FileKind::File, one);
+    let parent = Target::Inode(directory);
+    let inode = Target::Inode(file);
+    let offset = other as u64 % 50;
+    let range = FileRange { offset, length: 30 };
+    let privileges = Privileges::Keep;
     let xattr = XattrName::new(format!("user.{text}")).unwrap();
     let operation = match what {
         0..=2 => create(directory, text, NewKind::File),
@@ -209,7 +211,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
     fn snapshots_are_immutable_and_leak_nothing(steps in prop::collection::vec((0..25_u8, 0..999_usize, 0..999_usize), 50..250)) {
-        let (mut node, mut taken, mut found) = (Node::at_newest_level(1), Vec::new(), Garbage::default());
+        let mut node = Node::at_newest_level(1);
+        let mut taken = Vec::new();
+        let mut found = Garbage::default();
         for (number, step) in steps.into_iter().enumerate() {
             match step.0 {
                 17 | 18 => {

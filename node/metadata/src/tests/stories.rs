@@ -175,7 +175,8 @@ fn a_command_that_is_refused_in_the_middle_leaves_no_trace() {
         rows.retain(|row| row.0 != Table::Lanes.number() && row.0 != Table::Meta.number());
         rows
     };
-    let (rows_before, count_before) = (rows(&node), node.view().inode_count());
+    let rows_before = rows(&node);
+    let count_before = node.view().inode_count();
     let mut command = write_chunks(Target::Created(0), 1, 10, &[0], 10);
     command.operations.insert(0, create(ROOT, "new", NewKind::File));
     command.operations.push(truncate(before, 20));

@@ -85,7 +85,8 @@ fn contact_key_needs_its_level_and_ends_with_its_token() {
 
 #[test]
 fn owner_needs_its_level_and_ends_with_its_token() {
-    let (id, owner) = (TokenId(1), scope::Owner { uid: 7, gid: 8 });
+    let id = TokenId(1);
+    let owner = scope::Owner { uid: 7, gid: 8 };
     let set_owned = |node: &mut Node| {
         let token = token("owned");
         node.apply(LogBody::SetTokenWithOwner { id, token, owner }).result

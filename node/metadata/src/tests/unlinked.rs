@@ -26,7 +26,8 @@ fn is_there(node: &Node, inode: InodeNumber) -> bool {
 fn cost_of_unlink(sessions: u64) -> (usize, u64) {
     let mut node = Node::at_newest_level(sessions);
     node.operate(create(ROOT, "f", NewKind::File)).unwrap();
-    let (rows, bytes) = (dump(&node.view()).len(), node.store.overlay_bytes());
+    let rows = dump(&node.view()).len();
+    let bytes = node.store.overlay_bytes();
     node.operate(unlink(ROOT, "f", Held::Open)).unwrap();
     (
         dump(&node.view()).len() - rows,
@@ -36,7 +37,8 @@ fn cost_of_unlink(sessions: u64) -> (usize, u64) {
 
 #[test]
 fn an_unlink_costs_the_same_however_many_sessions_there_are() {
-    let (few, many) = (cost_of_unlink(1), cost_of_unlink(1000));
+    let few = cost_of_unlink(1);
+    let many = cost_of_unlink(1000);
     assert_eq!(few.0, many.0);
     // Larger numbers are a few bytes longer.
     assert!(many.1 < few.1 + 32, "{few:?} {many:?}");
@@ -204,7 +206,8 @@ fn unnamed_file_belongs_to_its_creator() {
     let make = || Operation::CreateUnlinked {
         inode: new_inode(NewKind::File),
     };
-    let (named, lost) = (node.entry(make()), node.entry(make()));
+    let named = node.entry(make());
+    let lost = node.entry(make());
     let link = Operation::Link {
         inode: Target::Inode(named),
         parent: Target::Inode(ROOT),

@@ -23,7 +23,9 @@ impl View {
         let Some(above) = ancestors(directory, |inode| self.get::<Inodes>(&inode))? else {
             return Ok(None);
         };
-        let (mut path, mut at, mut earlier) = (Vec::new(), directory, earlier.iter().rev());
+        let mut path = Vec::new();
+        let mut at = directory;
+        let mut earlier = earlier.iter().rev();
         for parent in above {
             if let Some(name) = earlier.next()
                 && Failure::split(self.lookup(parent, name))?.is_ok_and(|found| found.inode == at)
@@ -54,7 +56,8 @@ impl View {
         &self,
         copies: &[(InodeNumber, InodeNumber)],
     ) -> Result<BTreeMap<InodeNumber, InodeNumber>, StorageFault> {
-        let (scopes, mut successors) = (&self.summary.scopes, BTreeMap::new());
+        let scopes = &self.summary.scopes;
+        let mut successors = BTreeMap::new();
         for (root, origin) in &scopes.origins {
             successors.extend(origin.former_roots.iter().map(|(former, _)| (*former, *root)));
         }

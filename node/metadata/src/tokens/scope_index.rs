@@ -77,7 +77,8 @@ impl ScopeIndex {
 
     /// Makes the scope's root its own parent, like the root of any filesystem.
     pub(crate) fn hide_parent(&self, confinement: &Confinement, attributes: &mut Attributes) {
-        let (inode, root) = (attributes.inode, confinement.scope.root);
+        let inode = attributes.inode;
+        let root = confinement.scope.root;
         let then = inode.snapshot().and_then(|snapshot| self.root_in(root, snapshot));
         if inode.in_present() == then.unwrap_or(root) && !inode.is_list() {
             attributes.parent = inode;

@@ -104,10 +104,8 @@ impl View {
 
     /// Whether `file` has names both inside and outside the token's scope.
     pub fn is_shared(&self, token: TokenId, file: InodeNumber) -> Result<bool, Failure> {
-        let (root, record) = (
-            self.summary.scopes.confinement(token)?.scope.root,
-            self.inode(file)?,
-        );
+        let root = self.summary.scopes.confinement(token)?.scope.root;
+        let record = self.inode(file)?;
         Ok(record.attributes.links > 1
             && self.has_name_outside(file, record.quota_directory, root)?
             && self.has_name_in(None, file, record.quota_directory, root)?)
@@ -130,7 +128,8 @@ impl View {
         confinement: &Confinement,
         inode: InodeNumber,
     ) -> Result<bool, StorageFault> {
-        let (live, root) = (inode.in_present(), confinement.scope.root);
+        let live = inode.in_present();
+        let root = confinement.scope.root;
         let Ok(snapshot) = self
             .summary
             .snapshot_of(if inode.is_list() { live } else { inode })
@@ -269,7 +268,8 @@ impl View {
         from: InodeNumber,
         path: &[Name],
     ) -> Result<Attributes, Failure> {
-        let (mut at, mut last) = (from, None);
+        let mut at = from;
+        let mut last = None;
         for name in path {
             let found = self.lookup(at, name)?;
             if !self.is_found_inside(confinement, &found)? {
@@ -334,7 +334,8 @@ impl View {
     /// Returns the quotas of an inode. Each quota above `root` appears as a quota of `root` with the same
     /// free space.
     fn quotas_inside(&self, root: InodeNumber, inode: InodeNumber) -> Result<Vec<Quota>, Failure> {
-        let (mut shown, mut of_root) = (Vec::new(), None::<Quota>);
+        let mut shown = Vec::new();
+        let mut of_root = None::<Quota>;
         for quota in self.quotas(inode)? {
             if self.summary.has_quota(quota.directory) {
                 let rebase = |limit: Option<u64>, used: u64, inside: u64| {

@@ -126,7 +126,8 @@ impl<'a> Search<'a> {
 
     /// Makes a group satisfy the goal, as far as the members that can receive it allow.
     fn repair(&mut self, id: usize) {
-        let (members, old) = (self.members, &self.current[id]);
+        let members = self.members;
+        let old = &self.current[id];
         let holders = old.shares().map(|(member, _)| member);
         let mut departing = Vec::from_iter(holders.filter(|member| !members[*member].takes_groups()));
         let mut draft = departing.iter().copied().fold(old.clone(), Draft::without);
@@ -358,7 +359,8 @@ impl<'a> Search<'a> {
 
     /// Whether `to` can replace the fixed holder `from` without affecting any other member.
     fn can_move(&self, id: usize, from: usize, to: usize, cost: Cost) -> bool {
-        let (draft, old) = (&self.drafts[id], &self.current[id]);
+        let draft = &self.drafts[id];
+        let old = &self.current[id];
         let is_distant = |other: &usize| *other != from && self.members[*other].zone != self.members[to].zone;
         draft.fixed.contains(&from)
             && (cost == Cost::Paid
@@ -419,7 +421,9 @@ impl<'a> Search<'a> {
         let mut gains = vec![0.0; self.members.len()];
         old.shares().for_each(|(member, share)| gains[member] -= share);
         new.shares().for_each(|(member, share)| gains[member] += share);
-        let (mut change, mut copied, mut is_needed) = (0.0, 0.0, false);
+        let mut change = 0.0;
+        let mut copied = 0.0;
+        let mut is_needed = false;
         for (member, gain) in gains.into_iter().enumerate() {
             let surplus = self.surplus[member];
             change += gain * (2.0 * surplus + gain);

@@ -164,7 +164,8 @@ impl Cluster {
     /// Returns what fits until the first member is full, as a fraction of what any placement could store.
     fn efficiency(&self) -> f64 {
         let weight = |slot: Slot| self.table.members[&slot].weight_bytes() as f64;
-        let (takers, copies) = (self.takers(), self.goal().copies as f64);
+        let takers = self.takers();
+        let copies = self.goal().copies as f64;
         let could_store = |size: f64| {
             let mut zones = BTreeMap::<_, f64>::new();
             for slot in &takers {
@@ -184,7 +185,8 @@ impl Cluster {
 
     #[track_caller]
     fn assert_final(&self, case: u64) {
-        let (takers, copies) = (self.takers(), self.goal().copies);
+        let takers = self.takers();
+        let copies = self.goal().copies;
         let zones =
             |slots: &[Slot]| BTreeSet::from_iter(slots.iter().map(|slot| self.table.zone_of(*slot))).len();
         let zones_min = zones(&takers).min(2);
@@ -217,7 +219,8 @@ impl Cluster {
         change(self);
         let mut ideal = self.clone();
         ideal.table.groups = fresh_target(&self.table, &self.goal());
-        let (takers, zone_of) = (self.takers(), |slot: &Slot| self.table.zone_of(*slot));
+        let takers = self.takers();
+        let zone_of = |slot: &Slot| self.table.zone_of(*slot);
         let gain = |slot: &Slot| (ideal.load(*slot) - self.load(*slot)).max(0.0);
         let mut necessary: f64 = takers.iter().map(gain).sum();
         // A group that is left in one zone must go to another, which must then shed whatever exceeds its
@@ -247,11 +250,9 @@ impl Cluster {
 #[test]
 fn adding_or_removing_a_member_copies_little_more_than_necessary() {
     for (case, mut random) in cases() {
-        let (count, spread, zones) = (
-            1 + case * 13 % 40,
-            [1, 3, 20][random.below(3) as usize],
-            random.below(5),
-        );
+        let count = 1 + case * 13 % 40;
+        let spread = [1, 3, 20][random.below(3) as usize];
+        let zones = random.below(5);
         let replicas = 2 + random.below(3) as u8;
         let mut cluster = Cluster::fresh((0..count).map(|_| random.member(spread, zones)), replicas);
         cluster.assert_final(case);
@@ -295,11 +296,9 @@ fn any_history_ends_in_a_balanced_layout() {
     // In these cases, an overloaded member is pinned beside pools that contain all its possible successors.
     let hard = [70, 286].map(|case| (case, Random(case)));
     for (case, mut random) in cases().chain(hard) {
-        let (count, spread, zones) = (
-            1 + case % 9,
-            [1, 4, 50][random.below(3) as usize],
-            random.below(4),
-        );
+        let count = 1 + case % 9;
+        let spread = [1, 4, 50][random.below(3) as usize];
+        let zones = random.below(4);
         let mut cluster = Cluster::hashed((0..count).map(|_| random.member(spread, zones)), 3);
         for _ in 0..random.below(5) {
             let slot = 1 + random.below(count) as Slot;

@@ -175,7 +175,8 @@ mod tests {
     #[test]
     fn connections_evict_their_own_kind() {
         let slots = Slots::new(4);
-        let (peer, client) = (Some(User::Peer), Some(User::Client));
+        let peer = Some(User::Peer);
+        let client = Some(User::Client);
         let all = [peer, client, client, client, None, None].map(|user| {
             let slot = slots.admit(Activity::default());
             if let Some(user) = user {

@@ -90,7 +90,8 @@ impl Hardware {
         members: &[MemberState],
         advice: Option<&'a str>,
     ) -> Option<Finding<'a>> {
-        let (free_bytes, capacity_bytes) = (self.space.fully_replicated_bytes, self.space.capacity_bytes);
+        let free_bytes = self.space.fully_replicated_bytes;
+        let capacity_bytes = self.space.capacity_bytes;
         // The absence of a node lowers the numbers, and is reported by itself.
         let is_low =
             free_bytes < capacity_bytes / LOW_SPACE_PART && members.iter().all(MemberState::participates);
@@ -108,7 +109,8 @@ impl Hardware {
             return None;
         }
         let sizes = || reports(members).map(|report| report.usable_bytes);
-        let (smallest, largest) = (sizes().min()?, sizes().max()?);
+        let smallest = sizes().min()?;
+        let largest = sizes().max()?;
         let is_spread = members.len() > self.spread.copies().max(2);
         let gain = if is_spread && members.len().is_multiple_of(2) {
             "use the space of every node, whether or not it votes"

@@ -268,7 +268,8 @@ impl Finding<'_> {
                 let verb = if disk.state == DiskState::Failed { "has" } else { "is" };
                 let cause = disk.problem.as_ref().map_or(String::new(), |problem| format!(": {problem}"));
                 let remedy = if disk.is_silent { "; check it with `dmesg` and `smartctl`" } else { "" };
-                let (path, state) = (disk.path.display(), disk.state.name());
+                let path = disk.path.display();
+                let state = disk.state.name();
                 format!("the disk {path} of node {slot} {verb} {state}{cause}{remedy}")
             }
             Finding::DiskErrors(slot, disk) => {

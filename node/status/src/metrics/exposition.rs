@@ -271,7 +271,9 @@ fn operations(families: &mut Families, rows: &[OperationRow]) {
 }
 
 fn http(families: &mut Families, rows: &[HttpRow]) {
-    let (mut counts, mut bytes, mut durations) = (vec![], vec![], vec![]);
+    let mut counts = vec![];
+    let mut bytes = vec![];
+    let mut durations = vec![];
     for row in rows {
         let endpoint = ("endpoint", row.endpoint);
         for status in &row.statuses {
@@ -290,7 +292,9 @@ fn http(families: &mut Families, rows: &[HttpRow]) {
 }
 
 fn s3(families: &mut Families, rows: &[S3Row]) {
-    let (mut counts, mut bytes, mut durations) = (vec![], vec![], vec![]);
+    let mut counts = vec![];
+    let mut bytes = vec![];
+    let mut durations = vec![];
     for row in rows {
         let operation = ("operation", row.operation);
         for (&class, &count) in &row.statuses {
@@ -309,7 +313,9 @@ fn s3(families: &mut Families, rows: &[S3Row]) {
 }
 
 fn hardware(families: &mut Families, report: &HardwareReport) {
-    let (space, survives, rebalance) = (report.cluster_space, &report.survives, report.rebalance);
+    let space = report.cluster_space;
+    let survives = &report.survives;
+    let rebalance = report.rebalance;
     let disks = |value: fn(&DiskSummary) -> u64| {
         let disks = report.disks.iter();
         disks
@@ -360,7 +366,8 @@ fn compaction(families: &mut Families, report: &CompactionReport) {
 }
 
 fn replication(families: &mut Families, report: &ReplicationReport) {
-    let (here, there) = (&[("place", "own")], &[("place", "peer")]);
+    let here = &[("place", "own")];
+    let there = &[("place", "peer")];
     let by_place = |own, all| vec![counter(here, own), counter(there, all - own)];
     let durations = vec![
         duration(here, &report.own_replica),
@@ -391,7 +398,9 @@ fn replication(families: &mut Families, report: &ReplicationReport) {
 }
 
 fn links(families: &mut Families, rows: &[LinkRow]) {
-    let (mut bytes, mut throughputs, mut delays) = (vec![], vec![], vec![]);
+    let mut bytes = vec![];
+    let mut throughputs = vec![];
+    let mut delays = vec![];
     for LinkRow { to_slot, pushes } in rows {
         let slot = to_slot.to_string();
         let labels = &[("to_slot", slot.as_str())];
@@ -446,7 +455,9 @@ fn busiest(rows: &[MountRow], key: fn(&MountRow) -> Option<&str>) -> Vec<(&str, 
 }
 
 fn node(families: &mut Families, report: &MetricsReport) {
-    let (raft, content, space) = (&report.raft, &report.content, &report.space);
+    let raft = &report.raft;
+    let content = &report.content;
+    let space = &report.space;
     let memory = &report.memory;
     let indexes = [raft.last_index, raft.committed_index, raft.applied_index];
     let [last, committed, applied] = indexes.map(|index| index.unwrap_or_default() as f64);

@@ -175,7 +175,8 @@ pub fn throughput(metrics: &Metrics) -> Throughput {
 fn replication(metrics: &Metrics, consensus: &Consensus, copies: usize) -> ReplicationReport {
     let counted = &metrics.replication;
     let brought = counted.to_quorum.snapshot();
-    let (own, peer) = (counted.own_replicas.snapshot(), counted.peer_replicas.snapshot());
+    let own = counted.own_replicas.snapshot();
+    let peer = counted.peer_replicas.snapshot();
     let copied_bytes = own.bytes + peer.bytes;
 
     ReplicationReport {

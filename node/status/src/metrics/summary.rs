@@ -25,10 +25,8 @@ pub fn log(report: &MetricsReport, interval: Duration, before: &mut [u64; 7]) {
         chunks,
     ] = std::array::from_fn(|at| now[at] - before[at]);
     *before = now;
-    let (quorum, commit) = (
-        Latency::of(&report.replication.time_to_quorum),
-        Latency::of(&report.raft.commit_latency),
-    );
+    let quorum = Latency::of(&report.replication.time_to_quorum);
+    let commit = Latency::of(&report.raft.commit_latency);
     info!(
         seconds = interval.as_secs(),
         operations,

@@ -289,7 +289,8 @@ fn changed(
     }
     let apply =
         |quantile, micros: Option<u64>| Some(change(quantile, micros? * NANOS_PER_MICRO)? / NANOS_PER_MICRO);
-    let (p50_us, p99_us) = (apply(0.50, figure.p50_us), apply(0.99, figure.p99_us));
+    let p50_us = apply(0.50, figure.p50_us);
+    let p99_us = apply(0.99, figure.p99_us);
     if p50_us.is_none() || p99_us.is_none() {
         return unknown(format!(
             "{basis}: fewer than {SAMPLES_MIN} replica writes were measured on other nodes"
@@ -353,7 +354,8 @@ fn without_flush(
 /// have a chunk on disk, if one is this node and the others are like those measured; `None` if too few
 /// replicas were measured.
 pub fn quorum_time(inputs: &Inputs, copies: usize, quorum: usize, quantile: f64) -> Option<u64> {
-    let (own, peer) = (&inputs.own_replicas, &inputs.peer_replicas);
+    let own = &inputs.own_replicas;
+    let peer = &inputs.peer_replicas;
     if own.count() < SAMPLES_MIN || (copies > 1 && peer.count() < SAMPLES_MIN) {
         return None;
     }
@@ -363,7 +365,8 @@ pub fn quorum_time(inputs: &Inputs, copies: usize, quorum: usize, quantile: f64)
         count => snapshot.count_up_to(ns) as f64 / count as f64,
     };
     let reached = |ns: u64| {
-        let (own, peer) = (part_done(own, ns), part_done(peer, ns));
+        let own = part_done(own, ns);
+        let peer = part_done(peer, ns);
         own * at_least(copies - 1, quorum.saturating_sub(1), peer)
             + (1.0 - own) * at_least(copies - 1, quorum, peer)
     };

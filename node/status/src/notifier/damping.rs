@@ -52,7 +52,8 @@ impl Damping {
             self.topics.entry(problem.topic.clone()).or_default();
         }
         self.topics.retain(|name, topic| {
-            let (now, before) = (find(&self.current, name), find(announced, name));
+            let now = find(&self.current, name);
+            let before = find(announced, name);
             topic.endings += usize::from(topic.is_announced && before.is_none());
             // A node that returns has not seen its own absence, so only the time since it learned of a
             // problem counts.
@@ -129,7 +130,8 @@ mod tests {
     /// Returns the ticks that cause a message. `severity` says whether the problem exists in a tick, and
     /// whether it is severe.
     fn messages(severity: fn(u32) -> Option<bool>, is_visible: fn(u32) -> bool) -> Vec<u32> {
-        let (mut damping, mut announced) = (Damping::default(), Vec::new());
+        let mut damping = Damping::default();
+        let mut announced = Vec::new();
         let is_due = |tick: &u32| {
             let problem = severity(*tick).map(|is_severe| Alert {
                 is_severe,

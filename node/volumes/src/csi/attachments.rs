@@ -129,10 +129,8 @@ impl Attachment<'_> {
     }
 
     fn revoke(&self, worker: Option<&str>) -> anyhow::Result<()> {
-        let (own, suffix) = (
-            worker.map(|worker| token_name(self.id, worker)),
-            token_suffix(self.id),
-        );
+        let own = worker.map(|worker| token_name(self.id, worker));
+        let suffix = token_suffix(self.id);
         self.cluster.revoke_where(|token, _| {
             own.as_ref()
                 .map_or_else(|| token.name.ends_with(&suffix), |own| token.name == *own)

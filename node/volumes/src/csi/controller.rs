@@ -60,10 +60,8 @@ impl Controller {
     pub fn create_volume(&self, request: &CreateVolumeRequest) -> anyhow::Result<CreateVolumeResponse> {
         let name = directory_name(required("name", &request.name)?);
         Access::check_all(&request.volume_capabilities)?;
-        let (parameters, capacity) = (
-            Parameters::of(&request.parameters)?,
-            Capacity::of(request.capacity_range)?,
-        );
+        let parameters = Parameters::of(&request.parameters)?;
+        let capacity = Capacity::of(request.capacity_range)?;
         ensure!(
             request.mutable_parameters.is_empty(),
             Status::invalid_argument("volume attributes classes are not supported")
@@ -74,7 +72,8 @@ impl Controller {
             .and_then(|source| source.r#type.as_ref());
         let source_id = source.map(|(Source::Snapshot(source) | Source::Volume(source))| source.id.clone());
         let turn = self.turns.of(&name);
-        let (_turn, cluster) = (take(&turn)?, self.cluster()?);
+        let _turn = take(&turn)?;
+        let cluster = self.cluster()?;
         let (handle, description) = find_or_create(&cluster, VOLUMES, &name, || {
             let origin = source.map(|source| origin(&cluster, source)).transpose()?;
             let draft = self.drafts.begin(&cluster, origin.is_none().then_some(FILES))?;
@@ -136,9 +135,12 @@ impl Controller {
             return Ok(Empty {});
         };
         let turn = self.turns.of(&handle.name);
-        let (_turn, cluster, id) = (take(&turn)?, self.cluster()?, VolumeId::Dynamic(handle.clone()));
+        let _turn = take(&turn)?;
+        let cluster = self.cluster()?;
+        let id = VolumeId::Dynamic(handle.clone());
         let exists = store::exists(&cluster, VOLUMES, &handle)?;
-        let (suffix, directory) = (token_suffix(&id), id.directory());
+        let suffix = token_suffix(&id);
+        let directory = id.directory();
         retry(SESSION_TIMEOUT, || {
             for (token, is_used) in cluster.tokens()? {
                 // A static volume or a client may reach into the directory too.
@@ -197,7 +199,8 @@ impl Controller {
         }
         let id = volume_id(&request.volume_id)?;
         let turn = self.attachment_turns.of(&id.key());
-        let (_turn, cluster) = (take(&turn)?, self.cluster()?);
+        let _turn = take(&turn)?;
+        let cluster = self.cluster()?;
         store::require(&cluster, &id)?;
         let mut limits = cluster.limits(&id.directory())?.unwrap_or_default();
         // A volume without a quota is large enough, and none shrinks.
@@ -216,18 +219,18 @@ impl Controller {
     }
 
     pub fn attach(&self, request: &AttachRequest) -> anyhow::Result<Empty> {
-        let (worker, access) = (
-            required("node ID", &request.node_id)?,
-            Access::of(request.volume_capability.as_ref())?,
-        );
+        let worker = required("node ID", &request.node_id)?;
+        let access = Access::of(request.volume_capability.as_ref())?;
         let id = volume_id(&request.volume_id)?;
         let turn = self.attachment_turns.of(&id.key());
-        let (_turn, cluster) = (take(&turn)?, self.cluster()?);
+        let _turn = take(&turn)?;
+        let cluster = self.cluster()?;
         store::require(&cluster, &id)?;
         require_worker(&cluster, worker)?;
         if access.is_single_node() {
             // A worker that was attached in a shared mode has no record.
-            let (own, suffix) = (token_name(&id, worker), token_suffix(&id));
+            let own = token_name(&id, worker);
+            let suffix = token_suffix(&id);
             let mut tokens = cluster.tokens()?.into_iter();
             if let Some((token, _)) =
                 tokens.find(|(token, is_used)| *is_used && token.name != own && token.name.ends_with(&suffix))
@@ -253,7 +256,8 @@ impl Controller {
     pub fn detach(&self, request: &DetachRequest) -> anyhow::Result<Empty> {
         if let Some(id) = VolumeId::parse(required("volume ID", &request.volume_id)?) {
             let turn = self.attachment_turns.of(&id.key());
-            let (_turn, cluster) = (take(&turn)?, self.cluster()?);
+            let _turn = take(&turn)?;
+            let cluster = self.cluster()?;
             let worker = Some(request.node_id.as_str()).filter(|worker| !worker.is_empty());
             Attachment {
                 cluster: &cluster,
@@ -273,7 +277,8 @@ impl Controller {
             )));
         }
         let turn = self.turns.of(&name);
-        let (_turn, cluster) = (take(&turn)?, self.cluster()?);
+        let _turn = take(&turn)?;
+        let cluster = self.cluster()?;
         let (handle, description) = find_or_create(&cluster, SNAPSHOTS, &name, || {
             let origin = origin(&cluster, &Source::Volume(Reference { id: source.clone() }))?;
             let draft = self.drafts.begin(&cluster, None)?;
@@ -310,7 +315,8 @@ impl Controller {
     pub fn delete_snapshot(&self, request: &DeleteRequest) -> anyhow::Result<Empty> {
         if let Some(handle) = Handle::parse(required("snapshot ID", &request.id)?) {
             let turn = self.turns.of(&handle.name);
-            let (_turn, cluster) = (take(&turn)?, self.cluster()?);
+            let _turn = take(&turn)?;
+            let cluster = self.cluster()?;
             if store::exists(&cluster, SNAPSHOTS, &handle)? {
                 cluster.remove_tree(&format!("{SNAPSHOTS}/{}", handle.name))?;
             }

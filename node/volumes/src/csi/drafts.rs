@@ -169,10 +169,8 @@ impl Draft<'_> {
     ///
     /// The HTTP API cannot set a mode, so this mounts the cluster for a moment.
     pub fn set_permissions_at(&self, volume: &str, files: Option<Parameters>) -> anyhow::Result<()> {
-        let (directory, name) = (
-            self.drafts.mounts.join(&self.name),
-            self.drafts.token_name(&self.name),
-        );
+        let directory = self.drafts.mounts.join(&self.name);
+        let name = self.drafts.token_name(&self.name);
         fs::create_dir_all(&directory).or_cannot("create", &directory)?;
         let token = self.cluster.create_token(&name, "", Some(1))?;
         let mount = TemporaryMount::new(&directory, &token.token, "dirsync")?;

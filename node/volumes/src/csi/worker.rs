@@ -58,10 +58,8 @@ pub struct Worker {
 impl Worker {
     pub fn stage(&self, request: &StageRequest) -> anyhow::Result<Empty> {
         let staging = required("staging path", &request.staging_target_path)?;
-        let (access, id) = (
-            Access::of(request.volume_capability.as_ref())?,
-            volume_id(&request.volume_id)?,
-        );
+        let access = Access::of(request.volume_capability.as_ref())?;
+        let id = volume_id(&request.volume_id)?;
         let turn = self.host.turns.of(&id.key());
         let _turn = take(&turn)?;
         self.acquire(&id, staging, &access, false).map(|_| Empty {})
@@ -83,7 +81,8 @@ impl Worker {
             } else {
                 QUORUM_TIMEOUT
             };
-            let (cluster, token) = (self.contact.connect(timeout)?, token_name(id, &self.name));
+            let cluster = self.contact.connect(timeout)?;
+            let token = token_name(id, &self.name);
             store::require(&cluster, id)?;
             let top = if is_repeated {
                 let stored = self
@@ -167,15 +166,14 @@ impl Worker {
 
     pub fn publish(&self, request: &PublishRequest) -> anyhow::Result<Empty> {
         let target = resolved(required("target path", &request.target_path)?)?;
-        let (access, id) = (
-            Access::of(request.volume_capability.as_ref())?,
-            volume_id(&request.volume_id)?,
-        );
+        let access = Access::of(request.volume_capability.as_ref())?;
+        let id = volume_id(&request.volume_id)?;
         ensure!(
             !request.staging_target_path.is_empty(),
             Status::failed_precondition("the request lacks the staging path")
         );
-        let (key, is_read_only) = (id.key(), request.readonly || access.is_read_only);
+        let key = id.key();
+        let is_read_only = request.readonly || access.is_read_only;
         let turn = self.host.turns.of(&key);
         let _turn = take(&turn)?;
         let present = mounted_on(&target)?;
@@ -192,7 +190,8 @@ impl Worker {
             .attach(&self.name, Some(&self.drafts))?;
         }
         let source = self.acquire(&id, &request.staging_target_path, &access, is_repeated)?;
-        let (user, users) = (format!("{PUBLISHED}{}", target.display()), self.host.users(&key)?);
+        let user = format!("{PUBLISHED}{}", target.display());
+        let users = self.host.users(&key)?;
         let is_live = |bind: &Mount| bind.device == source.device;
         if let Some(bind) = present {
             let is_finished = is_live(&bind) && users.contains(&user);
@@ -249,10 +248,8 @@ impl Worker {
     }
 
     pub fn statistics(&self, request: &PathRequest) -> anyhow::Result<VolumeStats> {
-        let (path, id) = (
-            required("volume path", &request.path)?,
-            volume_id(&request.volume_id)?,
-        );
+        let path = required("volume path", &request.path)?;
+        let id = volume_id(&request.volume_id)?;
         let key = id.key();
         let bind = resolved(path)
             .ok()
@@ -316,7 +313,8 @@ fn give_to_group(path: &Path, group: u32, depth: usize) -> std::io::Result<()> {
         .read(true)
         .custom_flags(libc::O_PATH | libc::O_NOFOLLOW)
         .open(path)?;
-    let (found, pinned) = (entry.metadata()?, format!("/proc/self/fd/{}", entry.as_raw_fd()));
+    let found = entry.metadata()?;
+    let pinned = format!("/proc/self/fd/{}", entry.as_raw_fd());
     let mode = found.mode() | if found.is_dir() { 0o2770 } else { 0o660 };
     let is_done = found.gid() == group && found.mode() == mode;
     if depth > DEPTH_MAX {
@@ -403,7 +401,8 @@ fn bind_restricted(source: &Path, target: &Path, attributes: u64) -> nix::Result
     })?;
     // SAFETY: the call has returned a new descriptor.
     let tree = unsafe { OwnedFd::from_raw_fd(Errno::result(tree)? as RawFd) };
-    let (id, empty) = (tree.as_raw_fd(), c"".as_ptr());
+    let id = tree.as_raw_fd();
+    let empty = c"".as_ptr();
     let change = libc::mount_attr {
         attr_set: attributes,
         attr_clr: 0,

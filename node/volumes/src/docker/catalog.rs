@@ -69,7 +69,8 @@ impl Catalog {
 
     /// Returns the options that are in force, and the holder.
     pub fn status(&self, name: &VolumeName) -> anyhow::Result<Value> {
-        let (path, single) = (self.path(name), self.single(name)?);
+        let path = self.path(name);
+        let single = self.single(name)?;
         if let Some(single) = &single
             && !self.cluster.exists(&name_mark(&path))?
         {
@@ -158,7 +159,8 @@ impl Catalog {
 
     /// Keeps other machines from deleting a volume. With `may_delete`, this one may do so as its last user.
     pub fn protect(&self, name: &VolumeName, may_delete: bool) -> anyhow::Result<()> {
-        let (path, own_name) = (self.path(name), own_token_name()?);
+        let path = self.path(name);
+        let own_name = own_token_name()?;
         let wanted = format!("{own_name}{}", if may_delete { "" } else { INTEREST });
         let suffices = |token: &TokenView| {
             token.directory == path && !token.missing && [&own_name, &wanted].contains(&&token.name)
@@ -175,7 +177,8 @@ impl Catalog {
     /// An engine prunes every volume that its own containers do not need, so its request cannot speak for
     /// other machines.
     pub fn remove(&self, name: &VolumeName) -> anyhow::Result<()> {
-        let (path, own_name) = (self.path(name), own_token_name()?);
+        let path = self.path(name);
+        let own_name = own_token_name()?;
         let single = if self.exists(name)? {
             self.single(name)?
         } else {

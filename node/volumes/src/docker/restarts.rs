@@ -113,7 +113,8 @@ impl Restarts {
         binds: &BTreeSet<(String, PathBuf)>,
         replace: impl Fn() -> anyhow::Result<()>,
     ) -> anyhow::Result<usize> {
-        let (mut affected, mut unasked) = (BTreeSet::new(), Ok(()));
+        let mut affected = BTreeSet::new();
+        let mut unasked = Ok(());
         for engine in [Engine::Docker, Engine::Podman] {
             // An engine that is installed but stopped must not keep the other from recovering.
             match engine.affected(name, binds) {

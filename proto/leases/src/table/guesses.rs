@@ -109,7 +109,8 @@ impl LeaseTable {
             }
         }
         let recalls = asked.into_iter().filter_map(|(reader, inodes)| {
-            let (holder, number) = (self.sessions.get_mut(&reader)?, self.next_recall);
+            let holder = self.sessions.get_mut(&reader)?;
+            let number = self.next_recall;
             self.next_recall += 1;
             Some((
                 reader,

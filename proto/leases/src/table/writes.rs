@@ -454,7 +454,8 @@ impl LeaseTable {
             self.check_writes(now);
         }
         self.sharing.expire(now);
-        let (mut recalls, mut checks) = (Vec::new(), Vec::new());
+        let mut recalls = Vec::new();
+        let mut checks = Vec::new();
         for (session, holder) in &mut self.writes.holders {
             if holder.in_flight == 0 {
                 holder.silent_for += step;

@@ -154,7 +154,10 @@ impl Material {
         }
         let authorities = Arc::new(authorities);
         let clients = WebPkiClientVerifier::builder_with_provider(authorities.clone(), provider.clone());
-        let (mut own, mut described, mut uris, mut refusal) = (None, None, Vec::new(), None);
+        let mut own = None;
+        let mut described = None;
+        let mut uris = Vec::new();
+        let mut refusal = None;
         if let Some((certificate, key)) = &texts.identity {
             let chain = certificate.certificates()?;
             ends_unix_s = ends_unix_s.min(expiry_of(&chain[0]));

@@ -273,7 +273,8 @@ impl Certificates {
     pub fn reload(&self) -> anyhow::Result<()> {
         let _turn = self.reloading.lock();
         let Some(files) = &self.files else { return Ok(()) };
-        let (texts, before) = (Texts::read(files)?, self.present());
+        let texts = Texts::read(files)?;
+        let before = self.present();
         if texts != before.texts {
             let next = Material::of(texts)?;
             if let Some(lost) = before.uris.iter().find(|uri| !next.uris.contains(uri)) {

@@ -78,7 +78,8 @@ where
                 () = sender.closed(), if more => admitted = None,
                 Some(next) = next, if in_work.len() < at_once_max => match next {
                     Some((request, held)) => {
-                        let (call_id, sender) = (request.call_id(), sender.clone());
+                        let call_id = request.call_id();
+                        let sender = sender.clone();
                         if let Some(reports) = &mut reports {
                             reports.begun(call_id);
                         }

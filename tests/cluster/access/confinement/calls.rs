@@ -108,7 +108,8 @@ pub fn extents(inode: InodeNumber) -> Query {
 
 /// Operations that bring something from one tree into another.
 pub fn transfers(from: Tree, to: Tree) -> Vec<Operation> {
-    let (source, parent) = (Target::Inode(from.file), Target::Inode(to.root));
+    let source = Target::Inode(from.file);
+    let parent = Target::Inode(to.root);
     vec![
         Operation::CopyRange {
             from: source,
@@ -136,18 +137,14 @@ pub fn transfers(from: Tree, to: Tree) -> Vec<Operation> {
 
 /// Commands that succeed in this order if the client may change `tree`, whose file has `content_version`.
 pub fn changes(session: SessionId, tree: Tree, content_version: u64) -> Vec<Command> {
-    let (parent, inode, privileges) = (
-        Target::Inode(tree.root),
-        Target::Inode(tree.file),
-        Privileges::Keep,
-    );
-    let (at, tenure) = (
-        Timestamp::default(),
-        Tenure {
-            session,
-            evictions: 0,
-        },
-    );
+    let parent = Target::Inode(tree.root);
+    let inode = Target::Inode(tree.file);
+    let privileges = Privileges::Keep;
+    let at = Timestamp::default();
+    let tenure = Tenure {
+        session,
+        evictions: 0,
+    };
     let write = || Operation::Write {
         inode,
         extents: Vec::new(),

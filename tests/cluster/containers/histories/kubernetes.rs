@@ -173,7 +173,8 @@ impl Claim {
             };
             slot.attachment = during;
             drop(slots);
-            let (volume_id, node_id) = (self.id.clone(), WORKERS[at].to_string());
+            let volume_id = self.id.clone();
+            let node_id = WORKERS[at].to_string();
             let what = format!("{verb} {} at {node_id}", self.name);
             let done = call(site, leader, &what, async |channel| {
                 let mut client = ControllerClient::new(channel);

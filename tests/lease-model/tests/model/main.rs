@@ -217,7 +217,8 @@ impl State {
 
     /// Whether `node` may respond to `client` now.
     fn may_reply(&mut self, without: Rule, node: usize, client: usize, inode: usize, as_of: u64) -> bool {
-        let (now, shown) = (self.now(), ShownInodes::These(vec![number(inode)]));
+        let now = self.now();
+        let shown = ShownInodes::These(vec![number(inode)]);
         let wait = self.nodes[node].must_wait(session(client), &shown, as_of, now);
         wait.is_none() || without == Rule::RepliesWait
     }
@@ -232,7 +233,8 @@ impl State {
     }
 
     fn advance_batch(&mut self, without: Rule) -> Option<()> {
-        let (now, table) = (self.now(), &mut self.nodes[self.leader]);
+        let now = self.now();
+        let table = &mut self.nodes[self.leader];
         self.batch = match self.batch {
             Batch::Unsent => {
                 if without != Rule::LateLeaseIsFirm {
@@ -412,7 +414,8 @@ impl Model for Protocol {
                 state.clients[client].query.as_mut()?.stage = Stage::Read { arrived: now, as_of };
             }
             Step::Grant(client) => {
-                let (node, query) = (state.clients[client].node, state.clients[client].query.clone()?);
+                let node = state.clients[client].node;
+                let query = state.clients[client].query.clone()?;
                 let Stage::Read { arrived, as_of } = query.stage else {
                     return None;
                 };

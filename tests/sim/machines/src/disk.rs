@@ -376,7 +376,9 @@ impl Disk {
 
     /// Reserves space for `bytes` atomically, and extends the file to cover them.
     pub fn allocate(&mut self, inode: u64, bytes: &Range<u64>) -> Result<(), c_int> {
-        let (free_bytes, inode, pages) = (self.free_bytes(), self.inode(inode), pages_of(bytes));
+        let free_bytes = self.free_bytes();
+        let inode = self.inode(inode);
+        let pages = pages_of(bytes);
         inode
             .is_allocated
             .resize(inode.is_allocated.len().max(pages.end as usize), false);

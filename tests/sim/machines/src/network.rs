@@ -222,7 +222,8 @@ impl World {
 
     pub fn send_packet(&mut self, from: c_int, packet: Packet) -> Reply {
         let socket = self.socket(from)?;
-        let (remote, to) = (*socket.remote.ok_or(libc::ENOTCONN)?.ip(), socket.peer);
+        let remote = *socket.remote.ok_or(libc::ENOTCONN)?.ip();
+        let to = socket.peer;
         let host = self.descriptors[&from].host;
         let hosts = (
             host,

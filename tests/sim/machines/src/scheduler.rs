@@ -71,7 +71,8 @@ impl Call {
 
     /// Reads a clock of the caller's machine.
     pub fn clock(&mut self, clock: libc::clockid_t) -> Duration {
-        let (now, host) = (self.now, self.host());
+        let now = self.now;
+        let host = self.host();
         let first = match clock {
             libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => host.epoch + host.suspended,
             libc::CLOCK_BOOTTIME => UPTIME_FIRST + host.suspended,
@@ -155,7 +156,8 @@ impl Drop for Call {
 impl World {
     /// Registers a thread that is about to start. Returns its number and the [`Turn`] that it waits on.
     pub fn add_thread(&mut self, host: usize) -> (usize, &'static Turn) {
-        let (id, turn) = (self.number() as usize, &*Box::leak(Box::default()));
+        let id = self.number() as usize;
+        let turn = &*Box::leak(Box::default());
         let thread = Thread {
             host,
             turn,
@@ -225,7 +227,8 @@ impl Drop for Exit {
         if let Some(joiner) = call.threads.remove(&id).and_then(|thread| thread.joiner) {
             call.wake(joiner);
         }
-        let (turn, next) = (call.caller.turn, call.next_turn());
+        let turn = call.caller.turn;
+        let next = call.next_turn();
         drop(call);
         freeze();
         turn.leave_to(next);

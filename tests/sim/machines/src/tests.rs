@@ -127,7 +127,8 @@ fn connections_notice_kills_but_not_power_loss() {
     }
     simulate(1, || {
         block_on(async {
-            let (server, here) = (machine(), Machine::current().unwrap());
+            let server = machine();
+            let here = Machine::current().unwrap();
             let mut stream = echo_of(server).await;
             server.set_link(
                 here,

@@ -108,7 +108,8 @@ async fn evict(nodes: &Nodes, owner: Owner) {
 async fn outlast_tenure(faults: &Faults<'_>) {
     // A mount is not silent while its last request waits for the write leases of a crashed one.
     let evictions = if faults.mounts.has_any_crashed() { 2 } else { 1 };
-    let (mut known_term, mut since) = (None, elapsed());
+    let mut known_term = None;
+    let mut since = elapsed();
     while elapsed() < since + evictions * EVICTION_TIME + MARGIN {
         if let Some((_, term)) = faults.site.nodes.leader().await
             && known_term.replace(term) != Some(term)

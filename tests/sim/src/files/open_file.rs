@@ -264,7 +264,8 @@ impl<'a> File<'a> {
     pub fn fsync(&self) -> LocalBoxFuture<'_, Outcome> {
         Box::pin(async move {
             self.let_child_exit().await;
-            let (began, written_to) = (next_sequence(), self.written_to.take());
+            let began = next_sequence();
+            let written_to = self.written_to.take();
             let began_at = elapsed();
             self.call("fsync", self.fs.fsync(self.handle)).await?;
             history::note_sync(self.risk, Some(self.inode), began_at);

@@ -54,10 +54,8 @@ pub async fn fail_reads_of_node(site: &Site, host: &Host) {
 /// Harms the replicas of a few files, lets the nodes notice, and restarts them. Returns when the read errors
 /// have ended.
 pub async fn endanger_files(site: &Site, restarts: usize, loses_file: bool) -> Outcome {
-    let (mount, doomed) = (
-        Mount::new(site.addresses(), Durability::Close).await,
-        content::unique(),
-    );
+    let mount = Mount::new(site.addresses(), Durability::Close).await;
+    let doomed = content::unique();
     if loses_file {
         mount
             .create(&format!("/{doomed}"), doomed, user::CHUNK_BYTES)

@@ -73,10 +73,12 @@ pub async fn fork_history(site: &Site, purges: Option<Side>, keeps: Side) -> Out
     hosts.shuffle(&mut rand::rng());
     hosts.sort_by_key(|host| !view.voters.contains(&host.node.slot));
     let (majority, newer) = hosts.split_at(view.f + 1);
-    let (restored, lagging) = (majority[0], &majority[1..]);
+    let restored = majority[0];
+    let lagging = &majority[1..];
 
     wait_for_whole_log(site).await;
-    let (images, common_files) = (take_images(restored), site.files.clone().into_inner());
+    let images = take_images(restored);
+    let common_files = site.files.clone().into_inner();
     switch(site, lagging, false);
     make_history(site, purges == Some(Side::Newer)).await?;
     wait_for_whole_log(site).await;

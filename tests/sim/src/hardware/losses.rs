@@ -150,7 +150,8 @@ async fn lose_disk(site: &Site, host: &Host, volume: &Volume, loss: Loss) {
 async fn corrupt_duplicate(site: &Site, host: &Host) {
     let duplicates = || {
         site.take_census();
-        let (disks, mut seen) = (host.disks.borrow(), BTreeSet::new());
+        let disks = host.disks.borrow();
+        let mut seen = BTreeSet::new();
         let working = disks.iter().filter(|disk| !disk.is_lost);
         let values = working.flat_map(|disk| BTreeSet::from_iter(disk.census.values()));
         Vec::from_iter(values.filter(|value| !seen.insert(*value)))
@@ -194,10 +195,8 @@ pub async fn rebuild_with_bad_block(site: &Site) -> Outcome {
     if site.wait_for_view().await.f == 0 {
         return Ok(());
     }
-    let (mount, value) = (
-        Mount::new(site.addresses(), Durability::Close).await,
-        content::unique(),
-    );
+    let mount = Mount::new(site.addresses(), Durability::Close).await;
+    let value = content::unique();
     mount.create("/doomed", value, user::CHUNK_BYTES).await?;
     mount.unmount().await?;
     oracle::wait_until_safe(site).await;

@@ -66,7 +66,8 @@ pub async fn strike(site: &Site, round: &Round, outage: Outage) {
     }
     let witness = site.choose(|host| host.is_witness && outage == Outage::Full);
     let host = witness.unwrap_or_else(|| site.victim(active));
-    let (victim, other) = (host.node.machine, site.victim(active).node.machine);
+    let victim = host.node.machine;
+    let other = site.victim(active).node.machine;
     let all = Vec::from_iter(site.nodes.all.iter().map(|node| node.machine));
     tell_fault(format_args!("{outage:?} at {}", victim.name()));
     match outage {

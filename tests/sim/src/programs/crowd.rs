@@ -33,7 +33,8 @@ async fn rename_repeatedly(mount: &Mount, directory: &str) -> Outcome {
 }
 
 async fn write_in_rounds(mount: &Mount, files: &[File<'_>]) -> Outcome {
-    let (value, directory) = (unique(), format!("{PATH}/own-{}", unique()));
+    let value = unique();
+    let directory = format!("{PATH}/own-{}", unique());
     let block = content::of(value, BLOCK_BYTES);
     mount.mkdir(&directory).await?;
     mount
@@ -62,7 +63,8 @@ impl Program for Crowd {
         Box::pin(async {
             mount.mkdir(PATH).await?;
             for number in 0..FILES {
-                let (path, flags) = (format!("{PATH}/{number}"), libc::O_WRONLY | libc::O_EXCL);
+                let path = format!("{PATH}/{number}");
+                let flags = libc::O_WRONLY | libc::O_EXCL;
                 mount.open(&path, flags).await?.close().await?;
             }
             Ok(())

@@ -104,10 +104,12 @@ impl Diaries {
     }
 
     async fn change(&self, mount: &Mount) -> Outcome {
-        let (owner, value) = (mount.number, unique());
+        let owner = mount.number;
+        let value = unique();
         let mut files = self.of(owner, |diary| diary.states.last().cloned().unwrap_or_default());
         let note = |files: &Files| self.of(owner, |diary| diary.states.push(files.clone()));
-        let (path, other) = (some_path(owner), some_path(owner));
+        let path = some_path(owner);
+        let other = some_path(owner);
         match (files.remove(&path), random_range(0..3)) {
             (None, _) => {
                 for values in [vec![], vec![value]] {
@@ -238,7 +240,8 @@ impl Program for Diaries {
 
     fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
-            let (diaries, mut bytes) = (self.by_mount.lock().clone(), 0);
+            let diaries = self.by_mount.lock().clone();
+            let mut bytes = 0;
             for (owner, diary) in diaries {
                 let mut files = Files::new();
                 for name in mount.list(&format!("{PATH}/{owner}")).await? {

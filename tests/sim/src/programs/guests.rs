@@ -110,7 +110,8 @@ impl Program for Guests {
 
     fn step<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
-            let (owner, path) = (mount.number, format!("{PATH}/{}", mount.number));
+            let owner = mount.number;
+            let path = format!("{PATH}/{}", mount.number);
             if !self.images.lock().contains_key(&owner) {
                 self.create(mount, &path).await?;
             }

@@ -27,7 +27,8 @@ pub struct Links {
 
 impl Links {
     async fn link(&self, mount: &Mount, source: &str) -> Outcome {
-        let (value, directory) = (unique(), format!("{PATH}/{}", mount.number));
+        let value = unique();
+        let directory = format!("{PATH}/{}", mount.number);
         mount.mkdir_if_missing(&directory).await?;
         let link = format!("{directory}/{value}");
         mount.create(source, value, LENGTH_BYTES).await?;

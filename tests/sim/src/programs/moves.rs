@@ -117,7 +117,8 @@ async fn check_visible(mount: &Mount, (path, value): &(String, Option<u32>), bur
 
 impl Moves {
     async fn write_sources(&self, mount: &Mount) -> Outcome<Job> {
-        let (burst, new) = (one_of(&BURSTS), unique());
+        let burst = one_of(&BURSTS);
+        let new = unique();
         let count = if burst == Burst::CopyThenUnlink {
             random_range(1..=3)
         } else {
@@ -144,7 +145,9 @@ impl Moves {
     }
 
     async fn run_burst(&self, mount: &Mount, job: &mut Job) -> Outcome {
-        let (file, old, new) = (job.source(0), job.sources[0], job.new);
+        let file = job.source(0);
+        let old = job.sources[0];
+        let new = job.new;
         match job.burst {
             Burst::CopyThenUnlink => {
                 for (index, value) in job.sources.iter().enumerate() {
@@ -160,7 +163,8 @@ impl Moves {
                 self.survivors
                     .closed(&job.path("out/log"), new, mount.risk.receipt());
                 for (index, value) in job.sources.clone().into_iter().enumerate() {
-                    let (source, copy) = (job.source(index), job.path(&format!("out/{index}")));
+                    let source = job.source(index);
+                    let copy = job.path(&format!("out/{index}"));
                     mount.create(&copy, value, job.length).await?;
                     mount.remove(&source).await?;
                     job.expected.extend([(source, None), (copy, Some(value))]);
@@ -277,7 +281,8 @@ impl Moves {
 
     /// Puts fsynced data into `file`, in place or by a rename.
     async fn replace_file(&self, mount: &Mount, job: &Job, burst: Receipt) -> Outcome {
-        let (file, value) = (job.source(0), unique());
+        let file = job.source(0);
+        let value = unique();
         self.survivors.release(job.sources[0]);
         if random_bool(0.3) {
             self.survivors.release(job.new);
@@ -308,7 +313,8 @@ impl Moves {
     }
 
     async fn conflict_with(&self, mount: &Mount, job: &Job, burst: Receipt) -> Outcome {
-        let (file, old) = (job.source(0), job.sources[0]);
+        let file = job.source(0);
+        let old = job.sources[0];
         match job.burst {
             Burst::CopyThenUnlink | Burst::Rmdir => {
                 mount.mkdir_if_missing(&job.path("out")).await?;

@@ -153,7 +153,8 @@ impl Names {
     }
 
     fn judge(&self, look: &Look, number: usize, exists: bool) {
-        let (path, mut entries) = (&self.path, self.entries.lock());
+        let path = &self.path;
+        let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(number) else {
             assert!(!exists, "P5: nobody has created {path}/{number}");
             return;
@@ -193,7 +194,9 @@ impl Names {
     }
 
     fn judge_size(&self, look: Look, size: usize) {
-        let (path, entries, mut sizes) = (&self.path, self.entries.lock(), self.sizes.lock());
+        let path = &self.path;
+        let entries = self.entries.lock();
+        let mut sizes = self.sizes.lock();
         let removals = || entries.iter().flat_map(|entry| &entry.removal);
         let is_misled = |look: &Look| {
             let mut events = entries.iter().map(|entry| &entry.creation).chain(removals());

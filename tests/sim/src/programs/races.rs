@@ -91,7 +91,8 @@ impl Program for Races {
 
     fn check_result<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
-            let (names, rounds) = (mount.list(PATH).await?, self.rounds.lock().clone());
+            let names = mount.list(PATH).await?;
+            let rounds = self.rounds.lock().clone();
             for (number, round) in rounds {
                 let (Some(winner), path) = (round.binding_winners().pop(), format!("{PATH}/{number}")) else {
                     continue;

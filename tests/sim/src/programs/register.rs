@@ -136,7 +136,8 @@ impl Register {
     }
 
     async fn write(&self, mount: &Mount) -> Outcome<u32> {
-        let (path, value) = (self.path(), unique());
+        let path = self.path();
+        let value = unique();
         let syncs = self.held == Storage::InPlace && random_bool(0.3);
         self.calls.lock().begin_write(mount.number, value);
         match self.held {
@@ -200,10 +201,8 @@ impl Register {
 
     async fn read_in_snapshot(&self, mount: &Mount) -> Outcome<u32> {
         let text = format!("s{}", unique());
-        let (name, path) = (
-            Name::new(text.clone().into_bytes())?,
-            format!("/.snapshots/{text}{}", self.path()),
-        );
+        let name = Name::new(text.clone().into_bytes())?;
+        let path = format!("/.snapshots/{text}{}", self.path());
         let change = async |action| {
             blocking_call(&format!("{action:?}"), async {
                 mount.fs.snapshots().change_snapshots(action).await.map(drop)

@@ -93,10 +93,8 @@ impl Program for Saves {
         Box::pin(async {
             let value = unique();
             let suffix = if random_bool(0.3) { ANNOUNCED } else { "" };
-            let (new, document) = (
-                format!("{PATH}/new-{value}{suffix}"),
-                format!("{PATH}/document-{}", mount.number),
-            );
+            let new = format!("{PATH}/new-{value}{suffix}");
+            let document = format!("{PATH}/document-{}", mount.number);
             let saved = killable(self.save(mount, (&new, &document), value).boxed_local()).await;
             if saved == Some(Ok(())) {
                 let found = mount.read(&document).await;

@@ -280,7 +280,8 @@ impl Program for Service {
     fn prepare<'a>(&'a self, mount: &'a Mount) -> Work<'a> {
         Box::pin(async {
             tell(format_args!("{PATH} follows {:?}", self.script));
-            let (value, block_bytes) = (unique(), self.script.block_bytes);
+            let value = unique();
+            let block_bytes = self.script.block_bytes;
             let all_blocks = (OVERWRITTEN.len() + 1) * BLOCKS;
             let limits = QuotaLimits {
                 bytes: Some((all_blocks * block_bytes + self.script.spare_bytes) as u64),

@@ -61,7 +61,8 @@ async fn hesitate() {
 
 impl Walks {
     pub fn new() -> Walks {
-        let (mut directories, mut files) = (BTreeMap::new(), BTreeMap::new());
+        let mut directories = BTreeMap::new();
+        let mut files = BTreeMap::new();
         for name in (0..DIRECTORIES).map(|number| format!("d{number}")) {
             for number in 0..FILES_PER_DIRECTORY {
                 let piece_bytes = if random_bool(0.1) {
@@ -156,7 +157,8 @@ impl Walks {
     }
 
     async fn rewrite(&self, mount: &Mount, path: &str) -> Outcome {
-        let (record, value) = (&self.files[path], unique());
+        let record = &self.files[path];
+        let value = unique();
         let index = Write::begin(&mut record.lock().content.writes, mount, value);
         let calls = async |file: &File<'_>| {
             file.empty(random_bool(0.3).then_some(file.handle)).await?;
@@ -197,7 +199,8 @@ impl Program for Walks {
                 mount.mkdir(&directory.path).await?;
             }
             for (path, record) in &self.files {
-                let (value, mut change) = (unique(), Change::begin(mount));
+                let value = unique();
+                let mut change = Change::begin(mount);
                 let fill = async |file: &File<'_>| self.fill(file, path, value).await;
                 mount.with_file(path, libc::O_WRONLY | libc::O_EXCL, fill).await?;
                 change.succeed(mount);

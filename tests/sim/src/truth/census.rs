@@ -57,7 +57,8 @@ impl Census {
         if std::mem::replace(&mut self.version, version) == version {
             return false;
         }
-        let (mut present, mut has_changed) = (Vec::new(), false);
+        let mut present = Vec::new();
+        let mut has_changed = false;
         let is_root = volume.path().parent().is_none();
         volume.inspect(|file| {
             let name = file.path.file_name().unwrap_or_default();
@@ -149,7 +150,9 @@ fn number_at(bytes: &[u8], offset: usize) -> u32 {
 
 /// Returns the replicas in a segment. The payloads of the `known` ones are not compared again.
 fn scan(file: &DurableFile<'_>, known: &[Replica]) -> Vec<Replica> {
-    let (mut replicas, mut next, mut header) = (Vec::new(), 0, [0; HEADER_BYTES]);
+    let mut replicas = Vec::new();
+    let mut next = 0;
+    let mut header = [0; HEADER_BYTES];
     while let Some(start) = file.next_data(next) {
         next = start + 8;
         let is_record = file.read(start, &mut header) == HEADER_BYTES

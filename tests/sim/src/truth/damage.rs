@@ -78,7 +78,8 @@ pub async fn watch_health(site: &Site) {
             continue;
         };
         for host in site.members().filter(|host| host.node.machine.has_process()) {
-            let (slot, status) = (host.node.slot, site.nodes.get(host.node, "/status").await);
+            let slot = host.node.slot;
+            let status = site.nodes.get(host.node, "/status").await;
             if status.is_ok_and(|status| status["health"]["state"] == "healthy") {
                 let lasted = elapsed() - *wrong_since.entry(slot).or_insert_with(elapsed);
                 assert!(

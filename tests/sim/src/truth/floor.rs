@@ -10,13 +10,15 @@ use super::site::{Site, Slots};
 use crate::time::sleep_ms;
 
 pub async fn watch(site: &Site, census_ms: u64) {
-    let (mut before, mut seen) = (BTreeMap::<u32, Vec<usize>>::new(), 0);
+    let mut before = BTreeMap::<u32, Vec<usize>>::new();
+    let mut seen = 0;
     loop {
         sleep_ms(census_ms).await;
         if std::mem::replace(&mut seen, site.census_changes.get()) == seen {
             continue;
         }
-        let (now, members) = (site.holders_by_value(), site.living_slots());
+        let now = site.holders_by_value();
+        let members = site.living_slots();
         let mut suspects = Vec::new();
         for value in site.files.borrow().keys() {
             let left = &Slots::from_iter(now[value].iter().copied()) | &site.destroyed_holders(*value);

@@ -51,7 +51,8 @@ impl Holders {
 
 /// Checks that every acknowledged file is durable on enough members at this moment (P2).
 pub async fn check_replicas(site: &Site) {
-    let (replicas, time) = (site.holders_by_value(), elapsed());
+    let replicas = site.holders_by_value();
+    let time = elapsed();
     site.needs_check.set(false);
     let mut suspects = BTreeMap::new();
     for (value, file) in site.files.borrow().iter() {
@@ -112,7 +113,9 @@ fn replicas_due(site: &Site) -> usize {
 
 /// Fails unless every file has all its replicas on data members, in two zones if there are two.
 fn check_redundancy(site: &Site) -> anyhow::Result<()> {
-    let (replicas, data, due) = (site.holders_by_value(), site.data_slots(), replicas_due(site));
+    let replicas = site.holders_by_value();
+    let data = site.data_slots();
+    let due = replicas_due(site);
     let spans_zones = |slots: &Slots| {
         slots
             .iter()
@@ -213,7 +216,8 @@ pub async fn wait_until_rebuilt(site: &Site, host: &Host) {
 pub async fn wait_until_tidy(site: &Site) {
     wait_until("no excess replica is left (P7)", async || {
         check_redundancy(site)?;
-        let (replicas, due) = (site.replicas_by_value(), replicas_due(site));
+        let replicas = site.replicas_by_value();
+        let due = replicas_due(site);
         // Removed files are left out, because the session of a crashed node keeps them for a minute.
         for value in site.files.borrow().keys() {
             let slots = &replicas[value];

@@ -17,7 +17,8 @@ pub const KEPT: &str = "kept";
 pub async fn watch_space(site: &Site) {
     loop {
         sleep_ms(200).await;
-        let (filled, view) = (site.filled.borrow(), site.view.borrow());
+        let filled = site.filled.borrow();
+        let view = site.view.borrow();
         let usable: Slots = &(&(&site.data_slots() & &view.voters) - &filled) - &site.leaving.borrow();
         let is_one_zone = usable
             .iter()

@@ -22,7 +22,9 @@ const LENGTHS: [usize; 5] = [INLINE_BYTES, CHUNK_BYTES, CHUNK_BYTES, 65_536, 65_
 
 /// Writes a file, and inspects the disks at the moment of its acknowledgement.
 pub async fn write(site: &Site, mount: &Mount) {
-    let (value, length, knew_zones) = (content::unique(), one_of(&LENGTHS), site.knows_zones.get());
+    let value = content::unique();
+    let length = one_of(&LENGTHS);
+    let knew_zones = site.knows_zones.get();
     let path = format!("/{value}");
     match mount.create(&path, value, length).await {
         Ok(()) => {

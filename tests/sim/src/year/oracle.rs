@@ -90,7 +90,8 @@ impl Oracle {
         let Schedule {
             minutes, hours, days, ..
         } = Schedule::USUAL;
-        let (mut kept, mut last_s) = (Vec::new(), now_s + SLACK_S);
+        let mut kept = Vec::new();
+        let mut last_s = now_s + SLACK_S;
         for known in self.snapshots.values().rev().filter(|known| !known.is_manual) {
             let first_s = known.taken_s - known.taken_s % MINUTE_S;
             let shows_start = |(count, length_s): (u16, i64)| {

@@ -60,7 +60,8 @@ impl User {
     /// there was space.
     pub async fn write(&mut self, path: &str, ranges: impl IntoIterator<Item = Range<usize>>) -> bool {
         let old = self.oracle.live.get(path).cloned();
-        let (mut new, ranges) = (old.clone().unwrap_or_default(), Vec::from_iter(ranges));
+        let mut new = old.clone().unwrap_or_default();
+        let ranges = Vec::from_iter(ranges);
         for range in &ranges {
             new.resize(new.len().max(range.end), 0);
             new[range.clone()].fill_with(content::unique);
@@ -145,7 +146,8 @@ impl User {
     /// Call this right after a suspension that began at `from_s`. The leader may have proposed one deletion
     /// just before it, and cannot take that back, so this one deletion is judged by the time of its proposal.
     pub async fn note_deletion_in_flight(&mut self, from_s: i64) {
-        let (listed, oracle) = (self.mount.snapshots().await, &mut self.oracle);
+        let listed = self.mount.snapshots().await;
+        let oracle = &mut self.oracle;
         let overtaken = oracle.snapshots.keys().copied().find(|id| {
             listed.iter().all(|snapshot| snapshot.id != *id)
                 && !oracle.is_protected(*id, from_s)
@@ -160,7 +162,8 @@ impl User {
     }
 
     async fn follow_snapshots(&mut self, change: Option<&Change<'_>>) {
-        let (listed, now_s) = (self.mount.snapshots().await, now_s());
+        let listed = self.mount.snapshots().await;
+        let now_s = now_s();
         for snapshot in &listed {
             if self.oracle.snapshots.contains_key(&snapshot.id) {
                 continue;

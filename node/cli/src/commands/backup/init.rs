@@ -42,7 +42,8 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
         Some(name) => store.get(name)?.access,
         None => JobInvitation::decode(&paste::read_until(|text| JobInvitation::decode(text).is_ok())?)?,
     };
-    let (name, options) = (invitation.name.clone(), &wanted.options);
+    let name = invitation.name.clone();
+    let options = &wanted.options;
     let lock = store.lock(&name)?;
     let mut job = invited(store.find(&name)?, invitation);
     // The advertised addresses may be outdated, or unreachable without a tunnel.
@@ -109,7 +110,8 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
 
 /// Returns the job for an invitation. It keeps the settings of an earlier job with the same name.
 fn invited(known: Option<LocalJob>, access: JobInvitation) -> LocalJob {
-    let (contact_secret, next_contact_secret) = (access.token_parts().1.to_string(), random_text());
+    let contact_secret = access.token_parts().1.to_string();
+    let next_contact_secret = random_text();
     match known {
         // The stored addresses and CAs are newer than those of the invitation.
         Some(known) if known.access.token == access.token => known,

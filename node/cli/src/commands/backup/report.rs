@@ -62,7 +62,9 @@ pub fn status_line(job: &BackupJobView) -> String {
 
 /// Lists the jobs of the cluster and those of this machine.
 pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Result<ExitCode> {
-    let (own, mut jobs, mut has_failed) = (store.all()?, Vec::<BackupJobView>::new(), false);
+    let own = store.all()?;
+    let mut jobs = Vec::<BackupJobView>::new();
+    let mut has_failed = false;
     if own.is_empty() || knows_cluster(connection) {
         jobs = Node::of(connection)?.get("/backups")?;
     }

@@ -58,7 +58,8 @@ pub fn run(store: &Store, wanted: &RunJobArgs, json: bool) -> anyhow::Result<Exi
         Err(error) if wanted.if_due && error.is::<Running>() => return Ok(ExitCode::SUCCESS),
         locked => locked?,
     };
-    let (mut job, began_s) = (store.get(&wanted.name)?, Timestamp::now().as_second());
+    let mut job = store.get(&wanted.name)?;
+    let began_s = Timestamp::now().as_second();
     // Even an idle check makes contact, so that it notices new nodes before the old ones are gone.
     let connected = contact::connect(&mut job);
     store.save(&job)?;
@@ -301,7 +302,8 @@ fn snapshots_of(dir: &Path) -> Vec<String> {
 pub fn overview(node: &Node, snapshot: &str) -> anyhow::Result<Overview> {
     let url = format!("{}/listing", url_of(snapshot));
     let mut response = node.send_with(&Method::GET, &url, |request| request.timeout(OVERVIEW_TIMEOUT))?;
-    let (mut length, mut frame) = ([0; 4], Vec::new());
+    let mut length = [0; 4];
+    let mut frame = Vec::new();
     response.read_exact(&mut length)?;
     let length = u64::from(u32::from_le_bytes(length)).min(FRAME_BYTES_MAX as u64);
     response.take(length).read_to_end(&mut frame)?;

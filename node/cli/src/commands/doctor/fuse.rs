@@ -35,7 +35,8 @@ pub fn check() -> anyhow::Result<&'static str> {
         .map(|directory| directory.join("fusermount3"))
         .find(|path| access(path, AccessFlags::X_OK).is_ok())
         .context("fusermount3 is missing or not executable; install the fuse3 package")?;
-    let (file, flags) = (helper.metadata()?, statvfs(&helper)?.flags());
+    let file = helper.metadata()?;
+    let flags = statvfs(&helper)?.flags();
     let is_setuid =
         file.uid() == 0 && file.mode() & libc::S_ISUID != 0 && !flags.contains(FsFlags::ST_NOSUID);
     ensure!(

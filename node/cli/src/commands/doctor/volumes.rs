@@ -44,7 +44,8 @@ pub(super) fn check(found: &mut Examination) {
     let Some(directory) = kubelet_directory() else {
         return;
     };
-    let (shown, setting) = (directory.display(), std::env::var_os("QUORUMFS_KUBELET_DIR"));
+    let shown = directory.display();
+    let setting = std::env::var_os("QUORUMFS_KUBELET_DIR");
     let remedy = format!(
         "apply `quorumfs kubernetes manifest {}`",
         option("--kubelet-dir", &directory)

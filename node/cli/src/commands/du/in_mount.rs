@@ -33,9 +33,11 @@ pub fn show(path: &str, json: bool) -> anyhow::Result<ExitCode> {
         device: top.dev(),
         denied: 0,
     };
-    let (mut total, mut largest) = (nothing_in(&path), Vec::new());
+    let mut total = nothing_in(&path);
+    let mut largest = Vec::new();
     for directory in count.entries(&path, &mut total)? {
-        let (mut usage, mut left) = (nothing_in(&directory), vec![directory]);
+        let mut usage = nothing_in(&directory);
+        let mut left = vec![directory];
         while let Some(next) = left.pop() {
             left.extend(count.entries(&next, &mut usage)?);
         }

@@ -21,7 +21,8 @@ pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
         return Ok(write(content, &mut File::create(to)?)?);
     }
     // Open the file first to check write permission, which a rename would bypass.
-    let (mut earlier, to) = (File::options().write(true).open(to)?, to.canonicalize()?);
+    let mut earlier = File::options().write(true).open(to)?;
+    let to = to.canonicalize()?;
     let mut staged = match NamedTempFile::new_in(to.with_file_name("")) {
         Ok(staged) => staged,
         Err(error)
@@ -98,7 +99,8 @@ mod tests {
     fn broken_download_keeps_earlier_copy() {
         for has_other_name in [false, true] {
             let directory = tempfile::tempdir().unwrap();
-            let (file, other) = (directory.path().join("file"), directory.path().join("other"));
+            let file = directory.path().join("file");
+            let other = directory.path().join("other");
             fs::write(&file, "the earlier copy").unwrap();
             fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
             if has_other_name {

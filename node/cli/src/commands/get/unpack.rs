@@ -156,7 +156,8 @@ mod tests {
                 .append_data(&mut header, path, io::repeat(7).take(size))
                 .unwrap();
         }
-        let (stream, to) = (archive.into_inner().unwrap(), tempfile::tempdir().unwrap());
+        let stream = archive.into_inner().unwrap();
+        let to = tempfile::tempdir().unwrap();
         fs::set_permissions(to.path(), Permissions::from_mode(0o2770)).unwrap();
         unpack(&stream[..], to.path()).unwrap();
         let top = to.path().join("top");

@@ -108,7 +108,8 @@ impl Search {
             .snapshots_name
             .as_ref()
             .context("the mount hides snapshots; remove its option nosnapdir")?;
-        let (mut found, mut seen) = (BTreeMap::new(), BTreeSet::new());
+        let mut found = BTreeMap::new();
+        let mut seen = BTreeSet::new();
         // The nearest directory follows renames. Those above it also know the time before it was created.
         for directory in path
             .ancestors()
@@ -147,7 +148,8 @@ impl Search {
         directory: &Path,
         versions: &[(PathBuf, Metadata)],
     ) -> io::Result<Vec<(PathBuf, Metadata)>> {
-        let (mut seen, mut deleted) = (names_in(directory)?, Vec::new());
+        let mut seen = names_in(directory)?;
+        let mut deleted = Vec::new();
         let mut versions = Vec::from_iter(versions.iter().filter(|(_, entry)| entry.is_dir()));
         versions.dedup_by(|(_, older), (_, newer)| is_unchanged(older, newer));
         for (version, _) in versions {

@@ -164,7 +164,9 @@ fn wait(
     connection: &Connection,
     is_done: impl Fn(&Option<RotationView>) -> bool,
 ) -> anyhow::Result<AuthorityView> {
-    let (mut last, mut since, mut has_explained) = (String::new(), Instant::now(), false);
+    let mut last = String::new();
+    let mut since = Instant::now();
+    let mut has_explained = false;
     loop {
         // A new client rereads the TLS files, which change during the rotation.
         let reason = match Node::of(connection).and_then(|node| node.get::<AuthorityView>("/authority")) {
@@ -221,10 +223,8 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     }
 
     complain!("step 2 of 3: the connected mounts save the new CA");
-    let (next, retry) = (
-        &rotation.fingerprint,
-        Retry::every(POLL_INTERVAL).within(MOUNTS_TIMEOUT),
-    );
+    let next = &rotation.fingerprint;
+    let retry = Retry::every(POLL_INTERVAL).within(MOUNTS_TIMEOUT);
     let mut mounts: Vec<MountView> = node.get("/mounts")?;
     while mounts.iter().any(|mount| !mount.authorities.contains(next)) && retry.again_blocking() {
         mounts = node.get("/mounts")?;

@@ -13,7 +13,9 @@ const NO_ENDPOINT: &str = "https://s3-is-off.invalid";
 
 /// Prints the `keys` that `node` has returned.
 pub fn print(node: &Node, keys: &S3Credentials, format: S3Format) -> anyhow::Result<()> {
-    let (id, secret, region) = (&*keys.access_key_id, &*keys.secret_access_key, &*keys.region);
+    let id = &*keys.access_key_id;
+    let secret = &*keys.secret_access_key;
+    let region = &*keys.region;
     let endpoint = keys.endpoint.as_deref().unwrap_or_else(|| {
         complain!(
             "this node does not serve S3, so the endpoint is a placeholder; set `s3 = \"HOST:PORT\"` in its config file, \

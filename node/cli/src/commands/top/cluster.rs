@@ -19,7 +19,9 @@ const TOKENS_MAX: usize = 5;
 
 pub fn sample(node: &Node) -> anyhow::Result<Sample> {
     let mut status = Status::fetch(node)?;
-    let (mut mounts, mut operations, mut problems) = (None, None, Vec::new());
+    let mut mounts = None;
+    let mut operations = None;
+    let mut problems = Vec::new();
     if let Some(leader) = status.leader() {
         match node.get::<Vec<MountView>>("/mounts") {
             Ok(listed) => mounts = Some(listed),
@@ -37,7 +39,8 @@ pub fn sample(node: &Node) -> anyhow::Result<Sample> {
         problems.push("the load is unknown, because no leader is reachable".to_string());
     }
 
-    let (mut tables, mut tokens) = (String::new(), None);
+    let mut tables = String::new();
+    let mut tokens = None;
     if let Some(mounts) = &mut mounts {
         status.hide_mounts();
         let weight = |mount: &MountView| mount.rates.map_or(-1.0, |rates| rates.weight());

@@ -89,7 +89,8 @@ impl Watcher {
             programs.map(|program| program.work.weight()).sum::<f64>()
         };
         mounts.sort_by(|(_, one), (_, other)| weight(other).total_cmp(&weight(one)));
-        let (mut texts, mut reports) = (Vec::new(), Vec::new());
+        let mut texts = Vec::new();
+        let mut reports = Vec::new();
         for (directory, result) in &mounts {
             let directory = directory.to_string_lossy();
             let result = result.as_ref().map_err(|error| format!("{error:#}"));

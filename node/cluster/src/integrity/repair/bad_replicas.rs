@@ -201,7 +201,8 @@ impl Repair {
         if batch.is_empty() {
             return Ok(Step::Idle);
         }
-        let (began, repair) = (Instant::now(), self.clone());
+        let began = Instant::now();
+        let repair = self.clone();
         let round = quorumfs_runtime::blocking(move || repair.examine_bad_replicas(batch)).await;
         let mut round = round.context("cannot examine the bad replicas")?;
         let rest = SETTLE_TICK.max(began.elapsed().min(PAUSE_MIN) * REST_FACTOR);
@@ -239,7 +240,8 @@ impl Repair {
 
     /// Blocking.
     fn examine_bad_replicas(&self, batch: Vec<ChunkId>) -> Round {
-        let (content, mut round) = (&self.context.content, Round::default());
+        let content = &self.context.content;
+        let mut round = Round::default();
         for id in batch {
             let Ok(record) = self.context.view().chunk(id) else {
                 continue;

@@ -305,7 +305,8 @@ impl Repair {
                 return Ok(());
             };
             let pacer = self.context.content.pacer_of(*first);
-            let (repair, began) = (self.clone(), Instant::now());
+            let repair = self.clone();
+            let began = Instant::now();
             let bytes = quorumfs_runtime::blocking(move || repair.scrub_slice(slice)).await??;
             let slowdown = if self.context.peers.is_busy() {
                 BUSY_SLOWDOWN
@@ -409,7 +410,8 @@ impl Repair {
     }
 
     async fn save(&self) {
-        let (pass, file) = (*self.state.lock().aged_pass(), self.cursor_file.clone());
+        let pass = *self.state.lock().aged_pass();
+        let file = self.cursor_file.clone();
         let flush = if self.policy.is_short(self.pass_bytes()) {
             // The pass is cheap to repeat.
             Flush::Nothing
@@ -425,7 +427,8 @@ impl Repair {
 
     /// Completes the search for the files of lost chunks that a status request has begun.
     async fn find_lost_files(self: Arc<Self>) -> StepResult {
-        let (began, repair) = (Instant::now(), self.clone());
+        let began = Instant::now();
+        let repair = self.clone();
         let searching =
             quorumfs_runtime::blocking(move || repair.names.continue_search(&repair.context.metadata));
         if !searching.await? {
@@ -453,9 +456,12 @@ impl Repair {
 
     async fn check_metadata(&self) -> anyhow::Result<MetadataCheck> {
         let mut limit = RateLimit::new(self.bytes_per_s());
-        let (mut rows, mut bytes, mut from) = (0, 0, None);
+        let mut rows = 0;
+        let mut bytes = 0;
+        let mut from = None;
         loop {
-            let (metadata, began) = (self.context.metadata.clone(), Instant::now());
+            let metadata = self.context.metadata.clone();
+            let began = Instant::now();
             let read =
                 quorumfs_runtime::blocking(move || metadata.check(from, METADATA_SLICE_BYTES)).await??;
             rows += read.rows;
@@ -493,7 +499,9 @@ impl Repair {
         }
         let (held_chunks, held_bytes) = self.context.content.counts();
         let whole = cost_bytes(held_chunks, held_bytes);
-        let (rate, interval, due_in) = (self.bytes_per_s(), self.interval(), self.due_in());
+        let rate = self.bytes_per_s();
+        let interval = self.interval();
+        let due_in = self.due_in();
         let quarantined = self.context.content.quarantined_files();
         let state = self.state.lock();
         let pass = state.pass;

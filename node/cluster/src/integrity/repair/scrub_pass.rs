@@ -149,7 +149,10 @@ impl ScrubPass {
             return None;
         }
         let mut next = || body.try_get_u64_le().unwrap_or(0);
-        let (magic, has_cursor, session, counter) = (next(), next() == 1, SessionId(next()), next());
+        let magic = next();
+        let has_cursor = next() == 1;
+        let session = SessionId(next());
+        let counter = next();
         let mut pass = ScrubPass {
             cursor: has_cursor.then_some(ChunkId { session, counter }),
             began_unix_ms: next(),

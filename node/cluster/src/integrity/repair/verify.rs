@@ -140,7 +140,8 @@ impl Repair {
         said: impl Iterator<Item = (&ChunkId, &ReplicaCheck)>,
     ) -> BTreeSet<ChunkId> {
         let bad = said.filter(|(_, check)| matches!(check, ReplicaCheck::Missing | ReplicaCheck::Corrupt(_)));
-        let (mut open, mut repaired) = (Vec::from_iter(bad.map(|(id, _)| *id)), BTreeSet::new());
+        let mut open = Vec::from_iter(bad.map(|(id, _)| *id));
+        let mut repaired = BTreeSet::new();
         let retry = Retry::every(REPAIR_TICK).within(REPAIR_WAIT);
         while !open.is_empty() && retry.again().await {
             let held = if member.id == self.context.consensus.id() {
@@ -336,7 +337,8 @@ mod tests {
     fn a_file_is_as_good_as_its_worst_chunk() {
         let members = [member(1), member(2), member(3)];
         let wanted = wanted(2);
-        let (first, healthy) = (wanted.chunks[0].0, ReplicaCheck::Healthy);
+        let first = wanted.chunks[0].0;
+        let healthy = ReplicaCheck::Healthy;
         let corrupt = ReplicaCheck::Corrupt("a block".into());
         let unknown = ReplicaCheck::Unknown("down".into());
         let assess = |second: [ReplicaCheck; 2], of_first: &ReplicaCheck, repaired: bool| {

@@ -239,7 +239,8 @@ impl MembershipChanges {
         }
         let lost = &self.departures.lock().lost & &leaving_in(table);
         self.release_lost(lost).await?;
-        let (members, latest) = (self.member_slots(), self.context.metadata.layout());
+        let members = self.member_slots();
+        let latest = self.context.metadata.layout();
         let table = latest.as_deref().unwrap_or(table);
         for (slot, record) in table.members.iter().filter(|(slot, _)| !members.contains(slot)) {
             match record.participation {

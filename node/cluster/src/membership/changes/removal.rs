@@ -262,7 +262,8 @@ impl MembershipChanges {
 
     /// Returns what the removals are waiting for, if there are any.
     pub fn pending_removal(&self) -> Option<String> {
-        let (table, slots) = (self.context.metadata.layout()?, self.departing());
+        let table = self.context.metadata.layout()?;
+        let slots = self.departing();
         if slots.is_empty() {
             return None;
         }

@@ -32,7 +32,8 @@ impl MembershipChanges {
         table: &LayoutTable,
         departing: &BTreeSet<Slot>,
     ) -> Result<(), ChangeError> {
-        let (current, members) = (self.context.consensus.voters(), self.member_slots());
+        let current = self.context.consensus.voters();
+        let members = self.member_slots();
         if current
             .iter()
             .any(|voter| !table.members.contains_key(&voter.slot))

@@ -123,7 +123,9 @@ impl Pushes {
     ) -> Arc<Pushes> {
         Arc::new(Pushes {
             calls: NodeCalls::new(limits(CALLS_MAX), Activity::default(), move |requests| {
-                let (mut peer, progress, outbox) = (bulk.clone(), progress.clone(), outbox.clone());
+                let mut peer = bulk.clone();
+                let progress = progress.clone();
+                let outbox = outbox.clone();
                 let requests = requests.inspect(move |request: &PutChunkRequest| {
                     if let Some(id) = request.chunk {
                         outbox.leave(id.into());
@@ -160,7 +162,8 @@ impl PeerChunks {
     /// # Errors
     /// A [`PushError`] if the push cannot begin now.
     pub fn push(&self, to: &Member, chunk: &Chunk, chain: &[NodeId]) -> Result<Shared<Pushing>, PushError> {
-        let (peer, pushes) = (to.id, self.pushes(to)?);
+        let peer = to.id;
+        let pushes = self.pushes(to)?;
         let mut in_flight = pushes.in_flight.lock();
         if let Some(pushing) = in_flight.get(&chunk.id()).and_then(WeakShared::upgrade) {
             return Ok(pushing);

@@ -47,7 +47,8 @@ impl Arrivals {
     }
 
     fn expect(&self, id: ChunkId) -> watch::Receiver<Option<PutChunkResponse>> {
-        let (mut state, now) = (self.0.lock(), Instant::now());
+        let mut state = self.0.lock();
+        let now = Instant::now();
         if state.pruned_at.is_none_or(|at| now - at > EXPECTED_TIME) {
             state
                 .expected

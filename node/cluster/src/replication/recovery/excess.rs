@@ -148,7 +148,9 @@ impl Recovery {
 
     /// Tries to delete each tracked excess chunk once; returns the number of deleted chunks.
     async fn drop_tracked(self: &Arc<Self>) -> anyhow::Result<u64> {
-        let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
+        let mut after = None;
+        let mut freed = 0;
+        let mut silent = BTreeSet::new();
         // New chunks must not prolong the round forever.
         for _ in 0..EXCESS_CHUNKS_MAX / BATCH_CHUNKS {
             let mut batch = self.excess.after(after);
@@ -162,7 +164,9 @@ impl Recovery {
     /// Scans the metadata for excess chunks, and tracks those that it cannot delete; returns the number of
     /// deleted chunks.
     async fn drop_untracked(self: &Arc<Self>) -> anyhow::Result<u64> {
-        let (mut after, mut freed, mut silent) = (None, 0, BTreeSet::new());
+        let mut after = None;
+        let mut freed = 0;
+        let mut silent = BTreeSet::new();
         loop {
             let page = self
                 .context
@@ -172,7 +176,8 @@ impl Recovery {
                 return Ok(freed);
             };
             after = Some(*last);
-            let (snapshot, own) = (self.context.placement.snapshot(), self.context.consensus.id());
+            let snapshot = self.context.placement.snapshot();
+            let own = self.context.consensus.id();
             let is_excess =
                 |id: &ChunkId| !snapshot.should_hold(*id, own) && self.context.content.contains(*id);
             let excess = Vec::from_iter(page.iter().map(|(id, _)| *id).filter(is_excess));
@@ -198,7 +203,8 @@ impl Recovery {
         );
         *batch = self.still_excess(batch, &snapshot)?;
         // Without a table, all replicas are kept while voters change, and on a node that is not a voter.
-        let (own, epoch) = (self.context.consensus.id(), snapshot.epoch);
+        let own = self.context.consensus.id();
+        let epoch = snapshot.epoch;
         let Some(layout) = snapshot.stable().filter(|layout| layout.nodes().contains(&own)) else {
             anyhow::bail!("the members are changing");
         };
@@ -252,7 +258,8 @@ impl Recovery {
     fn still_excess(&self, batch: &[ChunkId], snapshot: &PlacementSnapshot) -> Result<Vec<ChunkId>, Failure> {
         let own = self.context.consensus.id();
         let view = self.context.view();
-        let (mut excess, mut settled) = (Vec::new(), Vec::new());
+        let mut excess = Vec::new();
+        let mut settled = Vec::new();
         for &id in batch {
             let is_excess = !snapshot.should_hold(id, own)
                 && self.context.content.contains(id)
@@ -277,7 +284,8 @@ impl Recovery {
         // The cheap check comes first, because a chunk that one holder lacks is tried again every few
         // seconds.
         for check in [Check::HeldUnder(epoch), Check::Intact] {
-            let (members, asked) = (self.context.consensus.members(), &chunks);
+            let members = self.context.consensus.members();
+            let asked = &chunks;
             let responses = members.iter().map(|member| async move {
                 let ids = Vec::from_iter(asked.keys().copied().filter(|id| asked[id].contains(&member.id)));
                 (member.id, self.confirmed_by(member, ids, check).await)

@@ -105,7 +105,8 @@ impl Recovery {
                 self.finish(id, &FetchOutcome::Stored);
                 continue;
             }
-            let (snapshot, own) = (placement.snapshot(), consensus.id());
+            let snapshot = placement.snapshot();
+            let own = consensus.id();
             if !snapshot.should_hold(id, own) {
                 self.finish(id, &FetchOutcome::Elsewhere);
                 // A replaced plan can leave the whole ledger to be skipped.
@@ -242,7 +243,9 @@ impl Recovery {
     }
 
     async fn store(&self, chunk: quorumfs_proto::Chunk) -> FetchOutcome {
-        let (id, length, began) = (chunk.id(), chunk.length(), Instant::now());
+        let id = chunk.id();
+        let length = chunk.length();
+        let began = Instant::now();
         match self.context.content.put_recovered(chunk).await {
             Ok(()) => {
                 debug!(target: "chunks", chunk = %id, "the missing replica was fetched");

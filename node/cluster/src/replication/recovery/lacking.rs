@@ -46,7 +46,8 @@ impl Recovery {
     /// # Errors
     /// The reason why this node cannot tell.
     pub async fn lack(&self, epoch: u64, voters: &[NodeId], through_index: u64) -> Result<Lack, String> {
-        let (own, placement) = (self.context.consensus.id(), self.context.placement.snapshot());
+        let own = self.context.consensus.id();
+        let placement = self.context.placement.snapshot();
         // Nothing new relies on a drained member, which may be leaving because it cannot flush or keep up
         // with the log.
         let is_drained = placement.is_leaving(own)

@@ -404,7 +404,8 @@ mod tests {
 
     #[test]
     fn lost_chunk_is_not_awaited() {
-        let (now, mut ledger) = (Instant::now(), Ledger::new());
+        let now = Instant::now();
+        let mut ledger = Ledger::new();
         for (counter, whereabouts) in [(1, Whereabouts::Nowhere), (2, Whereabouts::Unknown)] {
             ledger.add(id(counter), 10, FetchTime::Normal);
             ledger.postpone(id(counter), now, whereabouts, BTreeSet::new());
@@ -416,7 +417,8 @@ mod tests {
 
     #[test]
     fn lost_chunks_do_not_block_fetches() {
-        let (now, mut ledger) = (Instant::now(), Ledger::new());
+        let now = Instant::now();
+        let mut ledger = Ledger::new();
         let last = MISSING_CHUNKS_MAX as u64;
         ledger.begin_walk();
         (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
@@ -438,7 +440,8 @@ mod tests {
         };
         // A fetch that began before node 2 joined may end before or after one that asked it.
         for counts in [&[1][..], &[1, 2], &[2, 1]] {
-            let (now, mut ledger) = (Instant::now(), Ledger::new());
+            let now = Instant::now();
+            let mut ledger = Ledger::new();
             for (counter, count) in (0..).zip(counts) {
                 ledger.add(id(counter), 10, FetchTime::Normal);
                 ledger.postpone(id(counter), now, Whereabouts::Nowhere, members(*count));
@@ -453,7 +456,8 @@ mod tests {
 
     #[test]
     fn repairs_go_before_moves() {
-        let (now, mut ledger) = (Instant::now(), Ledger::new());
+        let now = Instant::now();
+        let mut ledger = Ledger::new();
         ledger.add(id(1), 10, FetchTime::Last);
         assert!(ledger.queues_only_moves() && !ledger.misses_only_new(now));
         ledger.add(id(2), 20, FetchTime::Normal);
@@ -510,7 +514,8 @@ mod tests {
 
     #[test]
     fn a_chunk_is_new_until_its_fetch_is_due() {
-        let (mut ledger, now) = (Ledger::new(), Instant::now());
+        let mut ledger = Ledger::new();
+        let now = Instant::now();
         let due = now + Duration::from_secs(1);
         ledger.add(
             ChunkId {

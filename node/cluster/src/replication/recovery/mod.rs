@@ -321,7 +321,8 @@ impl Recovery {
     /// Checks whether delayed chunks have arrived, or checks all referenced chunks if a walk is requested.
     /// Blocking.
     fn pass(&self) -> Result<(), Failure> {
-        let (began, began_unix_ms) = (Instant::now(), unix_ms());
+        let began = Instant::now();
+        let began_unix_ms = unix_ms();
         if let Err(error) = self.context.content.home().check_files() {
             warn!(%error, "the check of the chunk files failed");
         }

@@ -48,13 +48,13 @@ impl Recovery {
         let now = view.named_change();
         let total_files = view.inode_count().saturating_sub(1);
         drop(view);
-        let (replica_count, excess_chunks, trouble) = (
-            self.context.placement.copies(),
-            self.excess.count(),
-            self.context.consensus.trouble(),
-        );
-        let (ledger, mut statistics) = (self.ledger.lock(), self.statistics.lock());
-        let (named, missing) = (ledger.named(now), ledger.missing());
+        let replica_count = self.context.placement.copies();
+        let excess_chunks = self.excess.count();
+        let trouble = self.context.consensus.trouble();
+        let ledger = self.ledger.lock();
+        let mut statistics = self.statistics.lock();
+        let named = ledger.named(now);
+        let missing = ledger.missing();
         let bytes_per_s = statistics.rate.bytes_per_s(Instant::now());
         RecoveryStatus {
             // Recovery is also running between two fetches that the rate limit delays.

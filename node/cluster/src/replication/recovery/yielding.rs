@@ -70,7 +70,8 @@ impl Yielding {
 }
 
 fn receivers_per_source(table: &LayoutTable) -> u32 {
-    let (mut receivers, mut sources) = (BTreeSet::<Slot>::new(), BTreeSet::<Slot>::new());
+    let mut receivers = BTreeSet::<Slot>::new();
+    let mut sources = BTreeSet::<Slot>::new();
     for (id, planned) in &table.plan {
         let current = &table.groups[usize::from(*id)].slots;
         receivers.extend(planned.slots.difference(current));
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn receivers_share_a_quarter_of_the_time() {
-        let (now, second) = (Instant::now(), Duration::from_secs(1));
+        let now = Instant::now();
+        let second = Duration::from_secs(1);
         let mut yielding = Yielding::new(now, 0);
         assert!(yielding.is_log_busy(now + second, 100));
         assert!(!yielding.is_log_busy(now + 2 * second, 103));

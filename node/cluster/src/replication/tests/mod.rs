@@ -509,7 +509,8 @@ async fn cancelled_push_keeps_its_queue_share() {
 
 #[tokio::test]
 async fn a_repeated_push_joins_the_one_in_flight() {
-    let (pair, chunk) = (Pair::new(Manner::Honest).await, chunk(1, 1 << 20));
+    let pair = Pair::new(Manner::Honest).await;
+    let chunk = chunk(1, 1 << 20);
     let (first, second) = tokio::join!(pair.push(&chunk), pair.push(&chunk));
     assert_eq!((first, second), (Ok(()), Ok(())));
     assert_eq!(pair.chunks.links()[0].1.transferred_bytes, 1 << 20);

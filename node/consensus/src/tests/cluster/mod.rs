@@ -120,7 +120,8 @@ async fn a_node_that_was_away_too_long_gets_a_snapshot() {
     let leader = cluster.leader().await;
     cluster.open_sessions(1..11).await;
     let others = cluster.others(leader);
-    let (away, stays) = (others[0], others[1]);
+    let away = others[0];
+    let stays = others[1];
     // Wait for entries in flight, which could otherwise reach the node's log after its last index is read.
     eventually("the node that will be away has all", || {
         sessions(cluster.node(away)) == opened(11)
@@ -384,7 +385,8 @@ async fn a_snapshot_leaves_the_content_that_the_log_alone_had() {
     cluster.open_sessions(1..2).await;
     let leader = cluster.leader().await;
     let others = cluster.others(leader);
-    let (holder, next_leader) = (others[0], others[1]);
+    let holder = others[0];
+    let next_leader = others[1];
     cluster.kill(next_leader);
     let payload = Bytes::from(vec![7; 3000]);
     let (command, chunk) = create_inline(1, 1, "file", payload.clone());
@@ -453,7 +455,8 @@ async fn readers_share_a_replaceable_stream() {
     let leader = cluster.leader().await;
     cluster.barrier().await;
     let consensus = cluster.node(leader).consensus();
-    let (voter, dead) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let voter = cluster.others(leader)[0];
+    let dead = cluster.others(leader)[1];
     cluster.kill(dead);
     let before = cluster.node(voter).append_streams();
     for _ in 0..200 {

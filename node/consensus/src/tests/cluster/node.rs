@@ -284,8 +284,11 @@ impl TestNode {
         let content = Arc::new(content.0);
         let transport = Arc::new(Transport::new(None));
         let (sender, effects) = mpsc::channel(10_000);
-        let (address, member) = (self.member.addresses.grpc.clone(), self.member.clone());
-        let (options, metadata_too, content_too) = (self.options.clone(), metadata.clone(), content.clone());
+        let address = self.member.addresses.grpc.clone();
+        let member = self.member.clone();
+        let options = self.options.clone();
+        let metadata_too = metadata.clone();
+        let content_too = content.clone();
         let append_streams = self.append_streams.clone();
         let started = runtime.spawn(async move {
             let consensus = Consensus::start(options, metadata_too, content_too, transport, sender).await?;
@@ -407,7 +410,8 @@ pub fn steady(options: &mut ConsensusOptions) {
 impl Cluster {
     /// Starts `count` nodes and creates a cluster of them.
     pub async fn start(count: u16, change: impl Fn(&mut ConsensusOptions)) -> Cluster {
-        let (mut nodes, mut ports) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut ports = Vec::new();
         for slot in 1..=count {
             let port = reserved_port();
             let address = port.local_addr().unwrap().to_string();

@@ -59,7 +59,8 @@ async fn p8_slow_follower_does_not_pin_log() {
     let leader = cluster.leader().await;
     let others = cluster.others(leader);
     let slow = others[0];
-    let (mut next, mut longest) = (1, 0);
+    let mut next = 1;
+    let mut longest = 0;
     write(&cluster, &mut next).await;
     cluster.node_mut(slow).take_effects();
     cluster

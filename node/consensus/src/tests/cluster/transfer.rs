@@ -18,7 +18,8 @@ async fn a_node_that_has_stood_down_is_not_made_leader() {
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
     cluster.open_sessions(1..5).await;
-    let (damaged, healthy) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let damaged = cluster.others(leader)[0];
+    let healthy = cluster.others(leader)[1];
     cluster.node(damaged).consensus().step_down(|_| true).await;
 
     let consensus = cluster.node(leader).consensus();
@@ -78,7 +79,8 @@ async fn p1_node_stays_until_entries_are_replicated() {
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;
     cluster.open_sessions(1..5).await;
-    let (behind, leaving) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let behind = cluster.others(leader)[0];
+    let leaving = cluster.others(leader)[1];
     let consensus = cluster.node(leader).consensus();
     eventually("a majority lives without any one of them", || {
         consensus.lag_of(behind) == Some(0) && consensus.lag_of(leaving) == Some(0)

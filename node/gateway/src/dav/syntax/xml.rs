@@ -187,7 +187,8 @@ pub fn stored_element(name: &XmlName, stored: &str) -> Option<String> {
         Some(copy_of(parsed.root_element()))
     };
     copy(stored).or_else(|| {
-        let (local, declaration) = (&name.local, attribute("xmlns", &name.namespace));
+        let local = &name.local;
+        let declaration = attribute("xmlns", &name.namespace);
         copy(&format!("<{local}{declaration}>{}</{local}>", escaped(stored)))
     })
 }

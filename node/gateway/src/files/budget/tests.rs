@@ -82,7 +82,9 @@ async fn released_memory_goes_to_the_first_waiter() {
 
 #[tokio::test]
 async fn only_stalled_requests_are_preempted() {
-    let (budget, busy, stalled) = (MemoryBudget::default(), request(1), request(2));
+    let budget = MemoryBudget::default();
+    let busy = request(1);
+    let stalled = request(2);
     let _busy = quarters(&budget, 3, busy.clone()).await;
     let lost = quarters(&budget, 1, stalled.clone()).await;
     let stalled = stall(stalled);
@@ -99,7 +101,8 @@ async fn only_stalled_requests_are_preempted() {
 
 #[tokio::test]
 async fn each_ceiling_has_a_reserve() {
-    let (budget, mut held) = (MemoryBudget::default(), Vec::new());
+    let budget = MemoryBudget::default();
+    let mut held = Vec::new();
     for (purpose, mebibytes) in [
         (Purpose::Transfer, 1152),
         (Purpose::Work, 64),
@@ -120,7 +123,8 @@ async fn each_ceiling_has_a_reserve() {
 
 #[test]
 fn bursts_stay_small_and_leave_room_for_other_kinds() {
-    let (budget, mut held) = (MemoryBudget::default(), Vec::new());
+    let budget = MemoryBudget::default();
+    let mut held = Vec::new();
     for (purpose, mebibytes) in [
         (Purpose::Completion, 256),
         (Purpose::Work, 64),
@@ -136,7 +140,8 @@ fn bursts_stay_small_and_leave_room_for_other_kinds() {
 
 #[tokio::test]
 async fn nested_reservations_finish_on_a_full_budget() {
-    let (budget, mut holders) = (&MemoryBudget::default(), Vec::new());
+    let budget = &MemoryBudget::default();
+    let mut holders = Vec::new();
     for request in [1, 1, 1, 2].map(request) {
         holders.push((quarters(budget, 1, request.clone()).await, request));
     }
@@ -154,7 +159,8 @@ async fn nested_reservations_finish_on_a_full_budget() {
 #[tokio::test]
 #[should_panic(expected = "could deadlock")]
 async fn waiting_out_of_order_panics() {
-    let (budget, request) = (MemoryBudget::default(), request(1));
+    let budget = MemoryBudget::default();
+    let request = request(1);
     let _held = budget.reserve(Purpose::Transfer, 1, &request).await;
     budget.reserve(Purpose::Document, 1, &request).await;
 }

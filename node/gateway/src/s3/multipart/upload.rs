@@ -182,7 +182,8 @@ pub(super) async fn prune(access: &Access, bucket: InodeNumber) {
         && found.is_implicit
         && found.attributes.size == 0
     {
-        let (parent, directory) = (Target::Inode(bucket), found.attributes.inode);
+        let parent = Target::Inode(bucket);
+        let directory = found.attributes.inode;
         let operations = vec![
             unchanged(bucket, name.clone(), Some(&found.attributes), Version::Same),
             Operation::Require(Condition::Implicit { directory }),

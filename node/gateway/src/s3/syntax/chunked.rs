@@ -109,7 +109,9 @@ impl Decoder {
                 .because("the body must end with exactly the trailer that x-amz-trailer announces")
         };
         let text = str::from_utf8(&self.framing).map_err(|_| mismatch())?;
-        let (mut awaited, mut trailer, mut signature) = (self.trailer_name, None, "");
+        let mut awaited = self.trailer_name;
+        let mut trailer = None;
+        let mut signature = "";
         // SDKs differ in the line breaks that they send here.
         for line in text.lines().filter(|line| !line.is_empty()) {
             let (name, value) = line.split_once(':').ok_or_else(mismatch)?;

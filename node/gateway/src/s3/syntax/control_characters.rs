@@ -37,7 +37,8 @@ pub(super) fn hidden(document: &str) -> Cow<'_, str> {
         }
     }
     // Only in text is `&#1;` a reference. The parser reports syntax errors later.
-    let (mut out, mut copied) = (String::new(), 0);
+    let mut out = String::new();
+    let mut copied = 0;
     for token in Tokenizer::from(literal.as_str()).map_while(Result::ok) {
         let Token::Text { text } = token else { continue };
         for (at, _) in text.match_indices("&#") {
@@ -66,7 +67,8 @@ pub(super) fn revealed(text: String) -> String {
     if !text.contains(MARK) {
         return text;
     }
-    let (mut out, mut characters) = (String::new(), text.chars());
+    let mut out = String::new();
+    let mut characters = text.chars();
     while let Some(character) = characters.next() {
         out.push(match (character == MARK).then(|| characters.next()).flatten() {
             None => character,

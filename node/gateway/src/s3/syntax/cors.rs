@@ -165,7 +165,8 @@ impl Rule {
                 )))
             }
         };
-        let (origins, methods) = (patterns("AllowedOrigin")?, patterns("AllowedMethod")?);
+        let origins = patterns("AllowedOrigin")?;
+        let methods = patterns("AllowedMethod")?;
         if origins.is_empty() || methods.is_empty() {
             return Err(malformed(
                 "each rule needs an <AllowedOrigin> and an <AllowedMethod>",

@@ -58,8 +58,10 @@ impl RequestLabel {
 impl S3Error {
     /// Returns the error document. Unlike other documents, it has no namespace.
     pub fn to_xml(&self, label: &RequestLabel) -> String {
-        let (code, message) = (self.code.name(), escaped(&self.message));
-        let (resource, id) = (escaped(&label.resource), label.id);
+        let code = self.code.name();
+        let message = escaped(&self.message);
+        let resource = escaped(&label.resource);
+        let id = label.id;
         format!(
             "{DECLARATION}<Error><Code>{code}</Code><Message>{message}</Message><Resource>{resource}</Resource>\
              <RequestId>{id}</RequestId></Error>"

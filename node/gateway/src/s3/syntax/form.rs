@@ -222,7 +222,8 @@ impl Form {
             let added_bytes = text.matches(FILENAME).count() * self.filename.len();
             (added_bytes <= FIELDS_BYTES_MAX).then(|| text.replace(FILENAME, &self.filename))
         };
-        let (mut fields, mut bytes) = (BTreeMap::new(), 0);
+        let mut fields = BTreeMap::new();
+        let mut bytes = 0;
         for (name, value) in &self.fields {
             let value = expand(value)
                 .filter(|value| bytes + value.len() <= FIELDS_BYTES_MAX)

@@ -60,7 +60,8 @@ pub struct Head {
 impl Head {
     /// Parses a request. See [`Address::parse`] for `domains`.
     pub fn parse(head: Parts, domains: &[String]) -> Result<Head, S3Error> {
-        let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
+        let path = head.uri.path();
+        let query = head.uri.query().unwrap_or_default();
         let header_bytes = head
             .headers
             .iter()

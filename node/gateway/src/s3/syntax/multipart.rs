@@ -194,7 +194,8 @@ impl Completion {
         let common = first.filter(|first| algorithms.all(|other| other == Some(*first)));
         let mut parts = Vec::with_capacity(stored.len());
         for (named, &(size, record)) in self.parts.iter().zip(stored) {
-            let (number, checksum) = (named.number, record.checksum.as_ref());
+            let number = named.number;
+            let checksum = record.checksum.as_ref();
             if record.md5 != Some(named.md5) {
                 return Err(invalid_part(number, "has a different ETag"));
             }

@@ -142,7 +142,9 @@ impl Policy {
 /// Rewrites what AWS accepts beyond JSON: a comma after the last element of a list or an object, and the
 /// escapes `\$` and `\v`.
 fn as_strict_json(policy: &[u8]) -> Vec<u8> {
-    let (mut json, mut bytes, mut is_in_string) = (Vec::with_capacity(policy.len()), policy.iter(), false);
+    let mut json = Vec::with_capacity(policy.len());
+    let mut bytes = policy.iter();
+    let mut is_in_string = false;
     while let Some(&byte) = bytes.next() {
         match byte {
             b'\\' if is_in_string => match bytes.next() {

@@ -293,14 +293,16 @@ impl Signature {
                 return Err(malformed.because(format!("x-amz-algorithm must be {ALGORITHM}")));
             }
             let (access_key, scope) = parse_credential(credential, required("x-amz-date")?, malformed)?;
-            let (scope, policy) = (scope.to_string(), required("policy")?.to_string());
+            let scope = scope.to_string();
+            let policy = required("policy")?.to_string();
             (
                 access_key,
                 required("x-amz-signature")?,
                 Signed::Policy { scope, policy },
             )
         } else if let Some(access_key) = field("awsaccesskeyid") {
-            let (texts, until_s) = (vec![required("policy")?.into()], None);
+            let texts = vec![required("policy")?.into()];
+            let until_s = None;
             (
                 access_key,
                 required("signature")?,
@@ -350,10 +352,8 @@ impl SignedRequest {
                 age_s.abs()
             )));
         }
-        let (key, context) = (
-            signing_key(secret, &self.scope),
-            format!("{}\n{}", self.time, self.scope),
-        );
+        let key = signing_key(secret, &self.scope);
+        let context = format!("{}\n{}", self.time, self.scope);
         let matches = |request: &Sha256| {
             signs(
                 &key,

@@ -58,11 +58,13 @@ pub(super) fn signed_texts(
     };
     // As with version 4, a client may send these two headers although they were not signed. Browsers always
     // add a type.
-    let (md5, media_type) = (value("content-md5"), value("content-type"));
+    let md5 = value("content-md5");
+    let media_type = value("content-type");
     let mut described = vec![(md5, media_type), (md5, b""), (b"", media_type), (b"", b"")];
     described.sort_unstable();
     described.dedup();
-    let (mut texts, query) = (Vec::new(), signed_query(parameters));
+    let mut texts = Vec::new();
+    let query = signed_query(parameters);
     for resource in resources(path, address) {
         for (md5, media_type) in &described {
             let start = [method.as_str().as_bytes(), md5, media_type, &lines].join(&b'\n');

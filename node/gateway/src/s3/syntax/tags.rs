@@ -28,7 +28,8 @@ pub struct Tags(BTreeMap<String, String>);
 impl Tags {
     /// Parses the value of [`HEADER`], which is encoded like a query.
     pub fn from_header(text: &str) -> Result<Tags, S3Error> {
-        let (mut tags, text) = (Tags::default(), text.replace('+', " "));
+        let mut tags = Tags::default();
+        let text = text.replace('+', " ");
         let invalid = |_| Code::InvalidArgument.because(format!("{HEADER} must be percent-encoded UTF-8"));
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));

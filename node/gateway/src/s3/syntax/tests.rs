@@ -324,7 +324,8 @@ fn a_subdomain_of_the_endpoint_must_be_configured() {
 
 #[test]
 fn all_ways_to_address_an_object_agree() {
-    let (bucket, key) = (bucket_name(b"my.b").unwrap(), Key::parse(b"a+ b").unwrap());
+    let bucket = bucket_name(b"my.b").unwrap();
+    let key = Key::parse(b"a+ b").unwrap();
     for (host, path) in [
         ("[::1]:9000", "/my.b/a+%20b"),
         ("s3.localhost", "/my.b/a%2B%20b"),
@@ -513,7 +514,8 @@ fn form_obeys_its_policy() {
     const CONDITIONS: &str = r#"{"bucket": "b"}, ["starts-with", "$key", "up/"], ["starts-with", "$Content-Type", "image/"],
         ["content-length-range", 2, "4"]"#;
     const FILE: &str = "\r\n--\r\n--x--\r\n";
-    let (key, kind) = (("key", "up/${filename}"), ("Content-Type", "image/png"));
+    let key = ("key", "up/${filename}");
+    let kind = ("Content-Type", "image/png");
     let stored = upload_form(CONDITIONS, &[key, kind, ("x-ignore-a", "")], FILE, 60);
     assert_eq!(stored, Ok(("up/a; name=b".into(), b"\r\n--".to_vec())));
     assert_eq!(

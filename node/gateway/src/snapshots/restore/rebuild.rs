@@ -151,7 +151,8 @@ impl Rebuild {
         inode: InodeNumber,
         saved: &Snapshot,
     ) -> Result<(), CallError> {
-        let (mut pairs, parent) = (Pairs::of(wanted.inode, Some(inode)), Target::Inode(inode));
+        let mut pairs = Pairs::of(wanted.inode, Some(inode));
+        let parent = Target::Inode(inode);
         let mut names = Vec::new();
         while let Some(pair) = self.spared.next(&mut pairs, self.access()).await? {
             if let (None, Some(added)) = (&pair.wanted, &pair.other)
@@ -219,7 +220,8 @@ impl Rebuild {
         let Some(wanted) = pair.wanted else {
             return Ok(());
         };
-        let (source, replaces) = (wanted.inode, pair.other.is_some());
+        let source = wanted.inode;
+        let replaces = pair.other.is_some();
         let mut linked = if is_hard_linked(&wanted) {
             Some(self.linked.lock().await)
         } else {
@@ -328,8 +330,10 @@ impl Rebuild {
             return Ok(None);
         }
         self.build_files(batch).await?;
-        let (parent, existing) = (Target::Inode(parent), IfExists::Refuse);
-        let (mut operations, mut named_at) = (Vec::new(), Vec::new());
+        let parent = Target::Inode(parent);
+        let existing = IfExists::Refuse;
+        let mut operations = Vec::new();
+        let mut named_at = Vec::new();
         for entry in &batch.entries {
             let name = entry.name.clone();
             operations.extend(entry.replaces.then(|| Operation::Remove {
@@ -430,7 +434,8 @@ impl Rebuild {
 
     /// Replaces the extended attributes of `present` with those of `wanted`, except for kept guards.
     async fn replace_xattrs(&self, wanted: &Attributes, present: &Attributes) -> Result<(), CallError> {
-        let (inode, values) = (Target::Inode(present.inode), self.access().xattrs(wanted).await?);
+        let inode = Target::Inode(present.inode);
+        let values = self.access().xattrs(wanted).await?;
         let guards = self.protection.for_existing(wanted, present).await?;
         self.set_guards(&guards, present.inode).await?;
         if present.xattr_count > 0 {
@@ -462,7 +467,8 @@ impl Copier for Rebuild {
             wanted,
             other: present,
         } = directory;
-        let (mut batch, mut has_changed) = (Batch::default(), !is_unchanged(&wanted, present.as_ref()));
+        let mut batch = Batch::default();
+        let mut has_changed = !is_unchanged(&wanted, present.as_ref());
         if let Some(present) = present
             && has_changed
         {

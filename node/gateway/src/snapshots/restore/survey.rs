@@ -55,7 +55,8 @@ impl Survey {
         top: &Pair,
         tally: &mut impl Tally,
     ) -> Result<Survey, CallError> {
-        let (mut survey, mut comparison) = (Survey::default(), Comparison::default());
+        let mut survey = Survey::default();
+        let mut comparison = Comparison::default();
         if let Some((wanted, present)) = top.directories() {
             comparison.enter(joined(path), wanted, Some(present));
         } else if !top.is_unchanged() {
@@ -172,7 +173,8 @@ impl QuotaForecast {
 
     /// Counts one name.
     fn count(&mut self, quotas: &Arc<[Quota]>, entry: &Attributes) {
-        let (inode, bytes) = (entry.inode, entry.allocated_bytes);
+        let inode = entry.inode;
+        let bytes = entry.allocated_bytes;
         if !is_hard_linked(entry) {
             self.charge(quotas, inode, bytes);
         } else if inode.is_past() {

@@ -77,7 +77,8 @@ impl Move {
     }
 
     fn relocation(&self) -> Relocation {
-        let (mut pieces, mut places) = (Vec::<Extent>::new(), Vec::<Place>::new());
+        let mut pieces = Vec::<Extent>::new();
+        let mut places = Vec::<Place>::new();
         for part in &self.parts {
             let file_offset = pieces.last().map_or(0, Extent::file_end);
             pieces.push(Extent {

@@ -93,7 +93,8 @@ pub(super) fn keep_worthwhile(extents: &mut Vec<Extent>) {
             (one.chunk, one.chunk_offset + one.length) == (next.chunk, next.chunk_offset)
                 && one.file_end() < next.file_offset
         };
-        let (fragments, bytes) = (extents.chunk_by(is_settled).count(), bytes_of(extents));
+        let fragments = extents.chunk_by(is_settled).count();
+        let bytes = bytes_of(extents);
         let is_scattered = fragments >= SCATTERED_FRAGMENTS_MIN
             && bytes >= SCATTERED_BYTES_MIN
             && !extents.is_sorted_by_key(|extent| extent.chunk);

@@ -29,11 +29,9 @@ pub(crate) fn set_object(
 ) -> Result<OperationResult, Failure> {
     let inode = transaction.resolve(target)?;
     let loaded = transaction.load(inode)?;
-    let (kind, version, is_new) = (
-        loaded.kind(),
-        loaded.record.attributes.content_version,
-        loaded.is_new(),
-    );
+    let kind = loaded.kind();
+    let version = loaded.record.attributes.content_version;
+    let is_new = loaded.is_new();
     let result = OperationResult::found(inode);
     let restored;
     let (change, origin) = if let ObjectChange::Restore { from } = change {

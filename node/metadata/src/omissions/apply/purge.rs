@@ -55,7 +55,8 @@ impl RowWriter {
         let index = self.index;
         for (directory, snapshots) in places {
             let key = DirentKey::new(directory, name);
-            let (mut entries, mut subdirectories) = (SnapshotSet::default(), SnapshotSet::default());
+            let mut entries = SnapshotSet::default();
+            let mut subdirectories = SnapshotSet::default();
             for (inode, set) in self.occupants(&key, &snapshots)? {
                 entries.add(&set);
                 if self.unlink_in_past(inode, &set)?.is_directory {
@@ -133,7 +134,8 @@ impl RowWriter {
         set: &SnapshotSet,
         mut edit: impl FnMut(SnapshotId, R::Value) -> Option<R::Value>,
     ) -> Result<(), StorageFault> {
-        let (row, level) = (R::key(key), self.summary.feature_level);
+        let row = R::key(key);
+        let level = self.summary.feature_level;
         let before = self.versions_of(R::TABLE, &row)?;
         let mut after: Vec<(SnapshotId, Option<Bytes>)> = Vec::new();
         for id in self.summary.snapshots.ids() {

@@ -65,7 +65,8 @@ pub(crate) fn put_boundary(
     limits: Option<QuotaLimits>,
 ) -> Result<(), Failure> {
     let record = transaction.inode(directory)?;
-    let (parent, around) = (record.attributes.parent, record.quota_directory);
+    let parent = record.attributes.parent;
+    let around = record.quota_directory;
     let known = transaction.writer.summary.quotas.get(directory);
     if known.is_none() && transaction.writer.summary.quotas.records.len() >= QUOTAS_MAX {
         return Err(FsError::NoSpace.into());
@@ -110,8 +111,11 @@ pub(crate) fn count_in(
     let towards = quota_within(transaction, directory)?;
     let record = transaction.inode(inode)?;
     let attributes = &record.attributes;
-    let (before, is_known) = (record.quota_directory, record.quota_directory == towards);
-    let (kind, parent, has_entries) = (attributes.kind, attributes.parent, attributes.size > 0);
+    let before = record.quota_directory;
+    let is_known = record.quota_directory == towards;
+    let kind = attributes.kind;
+    let parent = attributes.parent;
+    let has_entries = attributes.size > 0;
     let has_stale_names = kind == FileKind::Directory && may_have_stale_names(transaction, inode)?;
     let summary = &transaction.writer.summary;
     // Until a recount ends, the inodes that record a directory need not be the ones below it, so they cannot
@@ -269,7 +273,9 @@ fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -
         Some((key, _)) if rows.len() == entries_max => Some(Bytes::from(key.to_key())),
         _ => None,
     };
-    let (mut previous, mut known, mut reads) = (None, BTreeMap::new(), 0u32);
+    let mut previous = None;
+    let mut known = BTreeMap::new();
+    let mut reads = 0u32;
     let is_bounded = transaction.writer.summary.feature_level >= level::MOUNT_TOKENS;
     // A step moves no directory and no boundary, so it needs to read each ancestor only once. That changes
     // where the step ends.
@@ -279,7 +285,8 @@ fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -
             last = Some(Bytes::from(rows[at - 1].0.to_key()));
             break;
         }
-        let (summary, mut passed) = (&transaction.writer.summary, Vec::new());
+        let summary = &transaction.writer.summary;
+        let mut passed = Vec::new();
         let towards = match previous {
             Some((directory, towards)) if directory == key.directory => towards,
             _ => summary.quota_within_known(key.directory, &known, |inode| {

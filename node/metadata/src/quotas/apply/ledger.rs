@@ -47,7 +47,8 @@ impl Ledger<'_> {
             quota.limits = None;
             return;
         };
-        let (used, before) = (quota.used, std::mem::replace(&mut quota.around, around));
+        let used = quota.used;
+        let before = std::mem::replace(&mut quota.around, around);
         if before != around {
             self.count(before, u64::saturating_sub, used);
             self.count(around, u64::saturating_add, used);

@@ -94,7 +94,8 @@ pub(crate) fn record_write_leases(
         .iter()
         .filter(|(_, loaded)| loaded.is_new() && new_kinds.contains(&loaded.kind()));
     recorded.extend(created.map(|(inode, _)| *inode));
-    let (session, index) = (transaction.session()?, transaction.writer.index);
+    let session = transaction.session()?;
+    let index = transaction.writer.index;
     transaction.writer.record_write_leases(session, index, &recorded);
     Ok(())
 }

@@ -96,7 +96,8 @@ impl View {
         count_max: usize,
     ) -> Result<Vec<RetainingDirectory>, Failure> {
         let snapshot = self.summary.snapshots.get(id).ok_or(FsError::NotFound)?;
-        let (mut sums, mut outcome) = (Sums::default(), Ok(()));
+        let mut sums = Sums::default();
+        let mut outcome = Ok(());
         Scan::new(self).data_of(id, |file, bytes, holders| {
             if outcome.is_err() {
                 return;
@@ -113,7 +114,8 @@ impl View {
         outcome?;
         sums.move_files_to_directories(self, snapshot)?;
 
-        let (mut found, mut budget) = (Vec::new(), Budget { rows: u64::MAX });
+        let mut found = Vec::new();
+        let mut budget = Budget { rows: u64::MAX };
         let mut known = BTreeMap::from([(InodeNumber::ROOT, b"/".to_vec())]);
         for (directory, sizes) in sums.take_largest(count_max) {
             match self.path_of_directory(Some(snapshot), directory, &mut known, &mut budget)? {

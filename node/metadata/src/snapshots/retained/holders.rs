@@ -35,8 +35,11 @@ impl HolderSearch<'_> {
 
     /// Returns the holders of each entry of a row.
     pub(super) fn holders(&mut self, history: &RowHistory) -> Result<Vec<Ranges>, StorageFault> {
-        let (view, entries) = (self.view, &history.entries);
-        let (mut all, mut garbage, mut readers) = (Vec::new(), None, 0..0);
+        let view = self.view;
+        let entries = &history.entries;
+        let mut all = Vec::new();
+        let mut garbage = None;
+        let mut readers = 0..0;
         for (at, (until, value)) in entries.iter().enumerate() {
             readers = readers.end..self.count_through(*until);
             let deciding = match (value, entries.get(at + 1)) {

@@ -72,7 +72,8 @@ impl Scan<'_> {
 
     /// Reports the entries in a range of the history, and their data.
     pub(super) fn run(mut self, range: KeyRange, report: Report<'_>) -> Result<(), StorageFault> {
-        let (view, mut open_file) = (self.view, None::<InodeNumber>);
+        let view = self.view;
+        let mut open_file = None::<InodeNumber>;
         let mut search = HolderSearch::new(view);
         for history in view.histories(range)? {
             let history = history?;

@@ -98,7 +98,8 @@ impl Tally {
 
     /// Reports each part that only snapshots retain, with its holders.
     pub(super) fn report(&self, mut report: impl FnMut(&Ranges, Retained)) {
-        let (mut of_chunk, mut is_live) = (Ranges::default(), false);
+        let mut of_chunk = Ranges::default();
+        let mut is_live = false;
         for (_, users) in &self.parts {
             match users {
                 Users::Nobody => {}

@@ -3,7 +3,8 @@
 use super::*;
 
 fn remove(node: &mut Node, text: &str) {
-    let (parent, name) = (Target::Inode(ROOT), name(text));
+    let parent = Target::Inode(ROOT);
+    let name = name(text);
     node.operate(Operation::Remove { parent, name }).unwrap();
 }
 
@@ -36,7 +37,8 @@ fn history_outlives_the_last_token() {
 #[test]
 fn tokens_and_quota_follow_restores() {
     let (mut node, [a, b, ..]) = projects();
-    let (original, quota) = (directory(&mut node, a, "inner"), limits(Some(7), None));
+    let original = directory(&mut node, a, "inner");
+    let quota = limits(Some(7), None);
     node.operate(set_quota(original, quota)).unwrap();
     mount(&mut node, 2, writable(original));
     assert_eq!(rebind(&mut node, original, b), original);

@@ -14,7 +14,9 @@ proptest! {
 fn check_rights(steps: &[(u8, usize, usize)]) {
     let (mut node, [a, b, one, two]) = projects();
     let nested = directory(&mut node, a, "nested");
-    let (directories, files, texts) = ([ROOT, a, b, nested], [one, two], ["f", "g", "h"]);
+    let directories = [ROOT, a, b, nested];
+    let files = [one, two];
+    let texts = ["f", "g", "h"];
     for (file, parent) in [(one, b), (one, nested), (two, ROOT), (two, a)] {
         node.operate(link(file, (parent, "g"))).unwrap();
     }

@@ -147,7 +147,8 @@ fn used_reservations_do_not_count() {
 fn late_sessions_keep_only_their_files() {
     let (mut node, [a, b, own, other]) = projects();
     mount(&mut node, 2, writable(a));
-    let (session, before) = (SessionId(2), node.index);
+    let session = SessionId(2);
+    let before = node.index;
     node.apply(LogBody::Audit);
     for parent in [a, b] {
         node.operate(unlink(parent, "f", Held::NotOpen)).unwrap();

@@ -94,7 +94,8 @@ fn only_current_configuration_is_measured() {
 #[test]
 fn more_nodes_tolerate_more_and_cost_more() {
     let tradeoffs = analyse(&inputs());
-    let (five, seven) = (find(&tradeoffs, "5 nodes"), find(&tradeoffs, "7 nodes"));
+    let five = find(&tradeoffs, "5 nodes");
+    let seven = find(&tradeoffs, "7 nodes");
     assert_eq!((five.quorum, five.tolerates.down_for_writes), (3, 2));
     assert_eq!((seven.quorum, seven.tolerates.lost_permanently), (4, 3));
     assert_eq!(

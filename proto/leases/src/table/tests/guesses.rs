@@ -53,7 +53,8 @@ fn each_reader_yields_with_one_recall() {
 
 #[test]
 fn silent_reader_delays_one_batch() {
-    let (mut table, patience) = (leading(), ms(250));
+    let mut table = leading();
+    let patience = ms(250);
     assert!(table.grant(B, &[FILE, DIRECTORY], 0, ms(1)));
     assert_eq!(holders(&ask(&mut table, 1, ms(10))), [B]);
     assert_eq!(table.awaits_yield(B, FIRST, patience, ms(10)), Some(ms(260)));

@@ -34,7 +34,8 @@ fn silence_of(table: &LeaseTable, session: SessionId) -> Option<Time> {
 }
 
 fn room(bytes: u64) -> [QuotaSpace; 1] {
-    let (directory, inodes) = (QUOTA, u64::MAX);
+    let directory = QUOTA;
+    let inodes = u64::MAX;
     [QuotaSpace {
         directory,
         left: Allowance { bytes, inodes },

@@ -23,7 +23,8 @@ impl State {
     }
 
     fn send(&mut self, client: usize, recall: Recall) {
-        let (holder, message) = (&mut self.clients[client], Message::Recall(recall));
+        let holder = &mut self.clients[client];
+        let message = Message::Recall(recall);
         if holder.node == self.leader && !holder.stream.contains(&message) {
             holder.stream.push(message);
         }
@@ -31,7 +32,8 @@ impl State {
 
     /// Recalls what a call of `client` needs; returns whether it must wait.
     pub(super) fn must_wait(&mut self, client: usize) -> bool {
-        let (now, needed) = (self.now(), ShownInodes::These(vec![DIRECTORY]));
+        let now = self.now();
+        let needed = ShownInodes::These(vec![DIRECTORY]);
         let mut recalls = Vec::new();
         let wait = self
             .table()
@@ -44,7 +46,8 @@ impl State {
 
     pub(super) fn commit(&mut self, client: usize, name: usize) {
         self.log.push(name);
-        let (index, now) = (self.index(), self.now());
+        let index = self.index();
+        let now = self.now();
         let table = self.table();
         table.changed(index, session(client), &[], now);
         if table.begin_work(session(client)) {
@@ -73,7 +76,8 @@ impl State {
 
     pub(super) fn grant(&mut self, without: Rule, client: usize) -> Option<()> {
         let now = self.now();
-        let (own, session) = (&mut self.clients[client], session(client));
+        let own = &mut self.clients[client];
+        let session = session(client);
         let Creation {
             sent_at,
             index,
@@ -214,7 +218,9 @@ impl State {
     }
 
     pub(super) fn evict(&mut self, without: Rule, client: usize) -> Option<()> {
-        let (index, now, session) = (self.index(), self.now(), session(client));
+        let index = self.index();
+        let now = self.now();
+        let session = session(client);
         let table = self.table();
         let (_, silence) = table.write_holders().find(|(holder, _)| *holder == session)?;
         if !table.has_write_leases(session) || (silence < EVICTION_TIME && without != Rule::EvictionWaits) {
@@ -249,7 +255,8 @@ impl State {
     }
 
     pub(super) fn elect(&mut self, without: Rule) {
-        let (index, now) = (self.index(), self.now());
+        let index = self.index();
+        let now = self.now();
         self.leader = 1;
         self.nodes[1].begin_term(2, std::iter::empty(), index, now);
         if without != Rule::LeasesAreInherited {

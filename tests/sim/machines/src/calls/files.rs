@@ -180,7 +180,8 @@ fn whole_path(call: &mut Call, at: c_int, name: &Path) -> PathBuf {
 }
 
 fn list(call: &mut Call, at: c_int, name: &Path) -> Reply {
-    let (host, path) = (call.caller.host, whole_path(call, at, name));
+    let host = call.caller.host;
+    let path = whole_path(call, at, name);
     let (disk, within) = locate(call, &path)?;
     let number = call.disks[disk].find(&within)?;
     if !call.disks[disk].inode(number).is_directory() {
@@ -220,7 +221,8 @@ unsafe fn tell_space(world: &World, disk: usize, space: *mut libc::statvfs) -> R
         &mut *space
     };
     space.f_fsid = disk as u64 + 1;
-    let (disk, page) = (&world.disks[disk], PAGE_BYTES as u64);
+    let disk = &world.disks[disk];
+    let page = PAGE_BYTES as u64;
     (space.f_bsize, space.f_frsize, space.f_blocks) = (page, page, disk.capacity_bytes / page);
     space.f_bfree = disk.free_bytes() / page;
     space.f_bavail = space.f_bfree;
@@ -318,10 +320,8 @@ fn begin_flush(
     };
     let end = (call.now + call.about(longest.max(stall))).max(call.disks[disk].inode(number).busy_until);
     call.disks[disk].inode(number).busy_until = end;
-    let (flush, outages) = (
-        call.disks[disk].begin_flush(number, &bytes),
-        call.disks[disk].outages,
-    );
+    let flush = call.disks[disk].begin_flush(number, &bytes);
+    let outages = call.disks[disk].outages;
     call.at(end, move |world| {
         if world.disks[disk].outages == outages {
             world.disks[disk].end_flush(flush);
@@ -333,11 +333,9 @@ fn begin_flush(
 
 /// io_submit(2) of one write; it is flushed if the file was opened with O_DSYNC.
 pub unsafe fn submit(call: &mut Call, context: c_int, request: &libc::iocb) -> Reply {
-    let (to, waker, offset) = (
-        request.aio_fildes as c_int,
-        request.aio_resfd as c_int,
-        request.aio_offset as u64,
-    );
+    let to = request.aio_fildes as c_int;
+    let waker = request.aio_resfd as c_int;
+    let offset = request.aio_offset as u64;
     // SAFETY: as for io_submit(2).
     let bytes = unsafe { from_raw_parts(request.aio_buf as *const u8, request.aio_nbytes as usize) };
     let result =

@@ -27,7 +27,8 @@ replace! {
         }
     };
     fn bind(socket: c_int, address: *const sockaddr_in, length: socklen_t) -> c_int where is_simulated(socket) => |call| {
-        let (local, wanted) = (&mut call.socket(socket)?.local, address_in(&*address));
+        let local = &mut call.socket(socket)?.local;
+        let wanted = address_in(&*address);
         *local = SocketAddrV4::new(*wanted.ip(), if wanted.port() == 0 { local.port() } else { wanted.port() });
         Ok(0)
     };

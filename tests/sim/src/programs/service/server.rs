@@ -206,8 +206,10 @@ impl Server<'_> {
     /// Makes one change, and sometimes syncs it.
     fn act(&self, action: Action) -> Work<'_> {
         Box::pin(async move {
-            let (block, length) = (random_range(0..BLOCKS), self.service.script.block_bytes as u64);
-            let (heap, offset) = (&self.files[HEAP], block as u64 * length);
+            let block = random_range(0..BLOCKS);
+            let length = self.service.script.block_bytes as u64;
+            let heap = &self.files[HEAP];
+            let offset = block as u64 * length;
             let (path, change): (_, Work<'_>) = match action {
                 Action::Overwrite => (TABLE, self.write(TABLE, block)),
                 Action::WriteDirectly => (DIRECT, self.write(DIRECT, block)),
@@ -264,8 +266,11 @@ impl Server<'_> {
     }
 
     fn write(&self, path: &'static str, block: usize) -> Work<'_> {
-        let (value, length) = (unique(), self.service.script.block_bytes);
-        let (file, offset, bytes) = (&self.files[path], block * length, content::of(value, length));
+        let value = unique();
+        let length = self.service.script.block_bytes;
+        let file = &self.files[path];
+        let offset = block * length;
+        let bytes = content::of(value, length);
         let writing = async move {
             tell(format_args!("block {block} of {path} gets {value}"));
             match path {
@@ -308,7 +313,8 @@ impl Server<'_> {
 
     /// Makes the lookups apart from the rename, which must not begin if this server is replaced during them.
     async fn replace_manifest(&self) -> Outcome {
-        let (mount, value) = (self.mount, unique());
+        let mount = self.mount;
+        let value = unique();
         let new = format!("{MANIFEST}.{value}");
         let fill = async |file: &File<'_>| {
             file.write(value, RECORD_BYTES).await?;

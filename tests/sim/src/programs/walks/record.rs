@@ -157,7 +157,8 @@ mod tests {
     /// `OLD` is written from second 0 to 2, and `NEW` from `began_s` to 5 on a mount with `risk`. Another
     /// mount reads at `read_s`.
     fn allows(risk: &'static Risk, began_s: u64, read_s: u64, values: &[u32]) -> bool {
-        let (mut record, at) = (Record::new(1), Duration::from_secs);
+        let mut record = Record::new(1);
+        let at = Duration::from_secs;
         for (value, began_s, returned_s, risk) in [(OLD, 0, 2, Risk::new(false)), (NEW, began_s, 5, risk)] {
             let change = Change {
                 mount: value,
