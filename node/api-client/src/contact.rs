@@ -95,8 +95,7 @@ pub fn random_text() -> String {
 
 /// Returns a client that trusts the CAs of the node at `address`, if they come from the cluster of `token`.
 fn with_new_authority(address: &str, token: Option<&str>, secrets: &[&str]) -> Option<Node> {
-    // The text of a token is `qfs_ID_SECRET`.
-    let id = token.filter(|_| !secrets.is_empty())?.split('_').nth(1)?;
+    let id = crate::tokens::id_of(token.filter(|_| !secrets.is_empty())?)?;
     let mut client = Client::builder()
         .tls_danger_accept_invalid_certs(true)
         .redirect(reqwest::redirect::Policy::none())

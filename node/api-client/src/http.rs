@@ -290,9 +290,7 @@ impl Node {
 
     /// Whether this client uses the token with this ID.
     pub fn has_token(&self, id: &str) -> bool {
-        self.token
-            .as_ref()
-            .is_some_and(|token| token.starts_with(&format!("qfs_{id}_")))
+        self.token.as_deref().and_then(crate::tokens::id_of) == Some(id)
     }
 
     /// The HTTP addresses, in the order in which they are tried.

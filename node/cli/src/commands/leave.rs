@@ -165,7 +165,9 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
         .all(|other| other.token_file != mount.token_file)
     {
         let string = MountString::read(mount.token_file.as_ref()).ok();
-        let id = string.as_ref().and_then(|string| string.token.split('_').nth(1));
+        let id = string
+            .as_ref()
+            .and_then(|string| quorumfs_api_client::tokens::id_of(&string.token));
         message += &format!(
             "\nUnless another machine uses its token, run `quorumfs token revoke {}` on a node.",
             id.unwrap_or("NAME")

@@ -109,9 +109,8 @@ fn connect(addresses: &[String], identity: &Identity) -> anyhow::Result<Node> {
     Node::new(addresses, identity, is_local)?.first_ready()
 }
 
-/// The text of a token is `qfs_ID_SECRET`.
 fn id_of(token: &str) -> &str {
-    token.split('_').nth(1).unwrap_or_default()
+    quorumfs_api_client::tokens::id_of(token).unwrap_or_default()
 }
 
 fn revoke(node: &Node, token: &str) -> anyhow::Result<()> {
