@@ -82,9 +82,9 @@ class Replacement:
         self.nodes.remove(node)
 
     def diagnose(self) -> None:
-        """Root can read the file of the webhook, but the user of the service cannot."""
-        node, settings, file = self.c, "/etc/quorumfs/node.toml", "/etc/quorumfs/webhook"
-        node.run(f"quorumfs doctor; cp {settings} /run/before; umask 077; echo http://127.0.0.1:9/ >{file}")
+        """The user of the service can read /home, but not in its sandbox."""
+        node, settings, file = self.c, "/etc/quorumfs/node.toml", "/home/webhook"
+        node.run(f"quorumfs doctor; cp {settings} /run/before; echo http://127.0.0.1:9/ >{file}")
         node.run(f"echo 'webhook = \"{file}\"' >>{settings}; {{ ! quorumfs doctor; }} | grep 'cannot start.*{file}'")
         node.run("! systemctl restart quorumfs-node")
         node.run(f"cp /run/before {settings}; {{ ! quorumfs doctor; }} | grep 'node is stopped'")
