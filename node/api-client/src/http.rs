@@ -155,7 +155,7 @@ impl Node {
             identity.tls_ca = identity.tls_ca.or(own.tls_ca);
         }
         if connection.needs_tls && identity.tls_ca.is_none() {
-            bail!("an https URL needs the cluster's CA certificate; pass it with --tls-ca FILE");
+            bail!("an https URL needs the CA of that address's certificate; pass it with --tls-ca FILE");
         }
         // Only an administrator of this node who names no credential acts as the node.
         let is_readable = |file: &PathBuf| std::fs::File::open(file).is_ok();
@@ -191,15 +191,22 @@ impl Node {
     /// Returns a client for another member, if the local node does not respond. The settings have only the
     /// gRPC addresses of the `peers`, so this tries the local node's HTTP port and the default one.
     fn stand_in(&self, peers: &[String]) -> Option<Node> {
-        let responds = |node: &Node| node.with_timeout(Some(CONNECT_TIMEOUT)).json("/healthz").is_ok();
-        if peers.is_empty() || responds(self) {
+        if peers.is_empty() || self.with_timeout(Some(CONNECT_TIMEOUT)).json("/healthz").is_ok() {
             return None;
         }
         let ports = [&self.addresses[0], DEFAULT_ADDRESS].map(|address| Some(address.rsplit_once(':')?.1));
         let hosts = peers.iter().filter_map(|peer| Some(peer.rsplit_once(':')?.0));
         let guesses = ports.into_iter().flatten().unique().cartesian_product(hosts);
-        let mut others = guesses.flat_map(|(port, host)| self.member(&format!("{host}:{port}")));
-        let other = others.find(responds)?;
+        let others = guesses.flat_map(|(port, host)| self.member(&format!("{host}:{port}")));
+        let members = others.filter_map(|other| {
+            let status: StatusReport = other.with_timeout(Some(CONNECT_TIMEOUT)).get("/status").ok()?;
+            // The settings may list a removed node, whose advice would be taken to concern this machine.
+            let mut problems = status.health.into_iter().flat_map(|health| health.problems);
+            problems
+                .all(|problem| problem.code != "removed")
+                .then_some((other, status.writable))
+        });
+        let (other, _) = members.find_or_first(|(_, is_writable)| *is_writable)?;
         let address = &other.addresses[0];
         complain!("this machine's node does not respond (see `quorumfs doctor`); asking {address} instead");
         Some(other)

@@ -185,7 +185,7 @@ fn a_stopped_node_asks_its_peers() {
         r#"echo "\"$(cat invitation)\"" | quorumfs join; quorumfs doctor
         quorumfs join --s3-port 9000 <invitation 2>&1 | grep -e '--s3-port was ignored'
         quorumfs --node https://a:8081/dashboard members; fails 'requires a token' quorumfs --node a:8081 rm file
-        fails 'needs the cluster' quorumfs --node https://c:8081 members
+        fails 'needs the CA' quorumfs --node https://c:8081 members
         kill -STOP $(cat $pid); fails 'PROBLEM *service' quorumfs doctor; kill -CONT $(cat $pid)
         stop TERM; fails 'node is stopped' quorumfs doctor
         quorumfs get file | cmp ../../a/home/hosts; quorumfs members 2>&1 | grep 'asking a:8081'
@@ -200,5 +200,28 @@ fn a_stopped_node_asks_its_peers() {
     eventually(
         a,
         "! quorumfs doctor >said && grep 'PROBLEM.*b:3030: belongs to another cluster' said",
+    );
+}
+
+#[test]
+fn a_removed_peer_is_ignored() {
+    let sandbox = Sandbox::light("doctor-removed");
+    let [a, b] = &installed(&sandbox, ["a", "b"]);
+    run(a, "quorumfs init a; quorumfs invite b >../../b/home/invitation");
+    act(b, "quorumfs join <invitation");
+    eventually(b, "quorumfs members remove a");
+    eventually(a, "! quorumfs status >said && grep 'was removed' said");
+    act(
+        b,
+        "stop TERM; fails 'no node can be reached' quorumfs status; start",
+    );
+
+    act(
+        a,
+        "stop TERM; rm -r $etc/* $data/*; cp node.toml $etc; quorumfs init a",
+    );
+    eventually(
+        b,
+        "quorumfs doctor >said && grep 'notice.*a:3030: now belongs to another cluster' said",
     );
 }

@@ -239,11 +239,14 @@ fn node(found: &mut Examination, file: &Path, settings: &Settings) {
     let own = own.map(|node| node.with_timeout(Some(REPORTS_TIMEOUT)));
     let status = own.map(|node| node.get::<StatusReport>("/status"));
     let ports = examine(found, file, settings);
+    let mut members = Vec::new();
     match status {
         Some(Ok(status)) => {
+            members.extend(status.members.into_iter().map(|member| member.grpc_address));
             found.note(Good, "service", "the node is running");
             for problem in status.health.into_iter().flat_map(|health| health.problems) {
-                let is_foreign = problem.text.contains("belongs to cluster");
+                let is_foreign =
+                    problem.text.contains("belongs to cluster") && !problem.code.starts_with("backup");
                 if is_foreign || ["membership_conflict", "removed"].contains(&problem.code.as_str()) {
                     found.note(Problem, "cluster", problem.text);
                 } else if problem.code == "starting" || problem.disk.is_some() {
@@ -277,11 +280,17 @@ fn node(found: &mut Examination, file: &Path, settings: &Settings) {
         if let Err(error) = connect(&addresses) {
             let text = format!("cannot be reached: {error}; if that node is running, check the firewall");
             found.note(Notice, peer, text);
-        } else if settings.tls_ca.as_deref().is_some_and(is_foreign) {
+        } else if !settings.tls_ca.as_deref().is_some_and(is_foreign) {
+            found.note(Good, peer, "reachable");
+        } else if members.is_empty() || members.contains(peer) {
             let text = "belongs to another cluster, or this node has missed a `tls rotate`: its CA differs";
             found.note(Problem, peer, text);
         } else {
-            found.note(Good, peer, "reachable");
+            found.note(
+                Notice,
+                peer,
+                "now belongs to another cluster; remove it from this node's settings",
+            );
         }
     }
 }
@@ -306,7 +315,7 @@ fn examine(found: &mut Examination, file: &Path, settings: &Settings) -> Vec<Por
         }
     };
     if said.is_none() {
-        found.note(Notice, "start", "not checked, because quorumfs-node is missing");
+        found.note(Notice, "start", "not checked, which needs root and quorumfs-node");
     }
     tls(found, settings);
     let parse = |line: &str| match Vec::from_iter(line.split(' '))[..] {
