@@ -6,7 +6,7 @@ import { FormDialog } from './widgets.js';
 import { call, explained, get, post } from './node.js';
 
 /** @param {{ host: string, slot: number }} test */
-const accepted = ({ host, slot }) => `${host} has accepted a test message from node ${slot}.`;
+const accepted = ({ host, slot }) => `${host} accepted a test message from node ${slot}.`;
 
 export function Alerts() {
   const [webhook, setWebhook] = useState(null), [asks, setAsks] = useState(''), [note, setNote] = useState('');

@@ -191,7 +191,8 @@ impl Notifier {
         if source == Source::Cluster && std::mem::take(&mut self.cluster.lock().is_unsaved) {
             let data = self.data.clone();
             let url = self.cluster_url();
-            write(move || save_url(&data, url.as_deref())).await;
+            let is_saved = write(move || save_url(&data, url.as_deref())).await;
+            self.cluster.lock().is_unsaved |= !is_saved;
         }
         let webhook = self.webhook(source);
         if webhook.as_ref() == progress.as_ref().map(|progress| &progress.webhook) {
@@ -349,19 +350,20 @@ fn save_url(data: &Path, url: Option<&str>) -> std::io::Result<()> {
             url.as_bytes(),
             PRIVATE,
             Flush::ContentsAndName,
-        ),
-        None => std::fs::remove_file(data.join(URL_FILE)),
+        )
+        // The former receiver may no longer be trusted.
+        .inspect_err(|_| drop(std::fs::remove_file(data.join(URL_FILE)))),
+        None if data.join(URL_FILE).exists() => std::fs::remove_file(data.join(URL_FILE)),
+        None => Ok(()),
     }
 }
 
-/// Runs `change` if the disk permits.
-async fn write(change: impl FnOnce() -> std::io::Result<()> + Send + 'static) {
+/// Runs `change` if the disk permits. Returns false if it has failed, and not if it is merely slow.
+async fn write(change: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> bool {
     let writing = quorumfs_runtime::blocking(move || {
-        if let Err(error) = change() {
-            debug!(%error, "cannot save the state of the notifications");
-        }
+        change().inspect_err(|error| debug!(%error, "cannot save the state of the notifications"))
     });
-    let _ = tokio::time::timeout(SAVE_TIMEOUT, writing).await;
+    !matches!(tokio::time::timeout(SAVE_TIMEOUT, writing).await, Ok(Ok(Err(_))))
 }
 
 fn encode(value: &impl serde::Serialize) -> Bytes {

@@ -250,7 +250,7 @@ fn only_administrators_see_the_url() {
         url={}; echo $url >url
         fails 'expected one http' quorumfs webhook set $PWD/url
         echo 404 >status; fails 'is stored, but' quorumfs webhook set $url
-        echo 200 >status; quorumfs webhook set <url | grep 'localhost has accepted'
+        echo 200 >status; quorumfs webhook set <url | grep 'localhost accepted'
         test "$(quorumfs webhook show)" = $url
         quorumfs token create colleague --scope write | grep ^qfs >token
         for action in show test remove "set $url"; do QUORUMFS_TOKEN_FILE=token fails admin quorumfs webhook $action; done
@@ -380,7 +380,7 @@ fn ntfy_over_https_and_test_command() {
     );
     let script = format!(
         r#"export QUORUMFS_TLS_CA=ca.pem QUORUMFS_TOKEN_FILE='{}/admin-token'
-        quorumfs webhook test | grep 'localhost has accepted'
+        quorumfs webhook test | grep 'localhost accepted'
         echo 302 >status; fails 'responded with 302' quorumfs webhook test
         quorumfs tls --dir other init; cp other/ca.pem trusted.pem; fails 'invalid peer certificate' quorumfs webhook test
         test -z "$(quorumfs webhook test 2>&1 | grep s3cret)""#,

@@ -62,7 +62,7 @@ fn set(node: &Node, url: Option<&str>, json: bool) -> anyhow::Result<()> {
 
 fn tested(response: reqwest::blocking::Response, preface: &str, json: bool) -> anyhow::Result<()> {
     present(&json_of(response)?, json, |WebhookTest { slot, host }| {
-        say!("{preface}{host} has accepted a test message from node {slot}")
+        say!("{preface}{host} accepted a test message from node {slot}")
     })
 }
 
