@@ -9,6 +9,7 @@ use crate::sightings::Sightings;
 use parking_lot::Mutex;
 use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::ClusterHealth;
+use quorumfs_api::membership::check_spelling;
 use quorumfs_api::metrics::{ClusterIndicators, MetricsReport};
 use quorumfs_api::status::TaskReport;
 use quorumfs_api::time::rfc3339;
@@ -228,12 +229,24 @@ impl Node {
         let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());
         let tls = parts.context.transport.certificates();
         let stuck = tls.and_then(|tls| crate::identities::own_files::why_irreplaceable(&tls));
-        Vec::from_iter(
-            [parts.relocations.outdated_settings(), ignored, stuck]
-                .into_iter()
-                .flatten(),
-        )
-        .join("; ")
+        let spelling = table.and_then(|table| {
+            // Earlier releases accepted both spellings. The node with the higher slot reports them.
+            let earlier = table.members.range(..self.own.id.slot);
+            let earlier = Vec::from_iter(earlier.filter_map(|(_, record)| record.zone.as_deref()));
+            check_spelling(table.members.get(&self.own.id.slot)?.zone.as_deref()?, &earlier).err()
+        });
+        let mut tasks = self.tasks.report().into_iter();
+        let public = tasks
+            .find(|task| task.name == "http-certificate")
+            .and_then(|task| task.retry_reason);
+        let all = [
+            parts.relocations.outdated_settings(),
+            ignored,
+            stuck,
+            spelling,
+            public,
+        ];
+        Vec::from_iter(all.into_iter().flatten()).join("; ")
     }
 
     /// Installs the components, which lets the services handle requests. Only the first call has an effect.

@@ -252,6 +252,9 @@ fn the_second_certificate_is_chosen_and_reloaded() {
     ] {
         run(&sandbox, change);
         cluster.wait_log(1, reason, HANG);
+        wait_for("the status has a notice", HANG, || {
+            administer(&sandbox, &cluster, "quorumfs status || true").contains(reason)
+        });
         assert_eq!(shown(node, "files.example.org"), "first");
     }
     run(&sandbox, "cp second.key privkey.pem");
