@@ -163,10 +163,9 @@ pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiEr
 pub(crate) async fn set_schedule(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let new: ScheduleView = json_body(body, r#"{"minutes": 60, "hours": 24, "days": 30}"#)?;
     if let Some(unknown) = new.time_zone.as_ref().filter(|name| TimeZone::get(name).is_err()) {
-        return Err(ErrorCode::InvalidSchedule.because(
-            format!("unknown time zone '{unknown}'"),
-        )
-        .hint("use a name from the node's /usr/share/zoneinfo, such as Europe/Berlin; the tzdata package provides them"));
+        return Err(ErrorCode::InvalidSchedule
+            .because(format!("unknown time zone '{unknown}'"))
+            .hint("use a name from the IANA database, such as Europe/Berlin"));
     }
     let action = SnapshotAction::SetSchedule(Schedule {
         minutes: new.minutes,
