@@ -32,6 +32,11 @@ pub fn read() -> io::Result<String> {
     read_until(is_invitation)
 }
 
+/// In JSON, a comma follows the closing quote.
+fn unquoted(text: &str) -> String {
+    text.replace("\",", "").replace(QUOTES, "")
+}
+
 fn is_invitation(text: &str) -> bool {
     Pasted::decode(text).is_ok()
 }
@@ -40,7 +45,7 @@ fn is_invitation(text: &str) -> bool {
 pub fn read_until(is_complete: fn(&str) -> bool) -> io::Result<String> {
     let input = io::stdin();
     if !input.is_terminal() {
-        return Ok(io::read_to_string(input.take(BYTES_MAX))?.replace(QUOTES, ""));
+        return Ok(unquoted(&io::read_to_string(input.take(BYTES_MAX))?));
     }
     let before = tcgetattr(&input)?;
     let mut silent = before.clone();
@@ -74,7 +79,7 @@ fn collect(
     mut next_burst: impl FnMut() -> io::Result<Vec<u8>>,
 ) -> io::Result<String> {
     let mut typed = Vec::new();
-    let text = |typed: &[u8]| String::from_utf8_lossy(typed).replace(QUOTES, "");
+    let text = |typed: &[u8]| unquoted(&String::from_utf8_lossy(typed));
     loop {
         let burst = next_burst()?;
         for byte in &burst {
