@@ -21,7 +21,7 @@ use super::upload_body::UploadBody;
 use crate::connections::{ClientProgress, ClientTimeouts};
 
 /// Such a body counts as memory of its connection, so that an administrator never waits behind large ones.
-const UNRESERVED_BYTES_MAX: usize = 4 << 10;
+const UNRESERVED_BYTES_MAX: usize = super::SMALL_BYTES_MAX;
 /// A sender counts as stalled while it sends less than this.
 const STEP_BYTES: usize = 1 << 20;
 

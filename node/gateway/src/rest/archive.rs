@@ -110,6 +110,9 @@ pub(crate) async fn archive(caller: Caller, uri: Uri) -> Result<Response, ApiErr
     )
 )]
 pub(crate) async fn selection(caller: Caller, uri: Uri, body: ReceivedBody) -> Result<Response, ApiError> {
+    if uri.query().is_some_and(|query| !query.is_empty()) {
+        return Err(ErrorCode::InvalidParameter.because("POST takes its parameters in the body, as `query`"));
+    }
     let options = options_in_body(&caller, body)?;
     archive_of(caller, names_of(&uri)?, options, &|_, _| true).await
 }
@@ -121,12 +124,20 @@ fn options_in_body(caller: &Caller, body: ReceivedBody) -> Result<Options, ApiEr
         .iter()
         .map(|separator| query.matches(separator).count())
         .sum();
-    let memory = caller
-        .service
-        .memory
-        .empty(Purpose::Transfer, Some(&caller.progress));
-    memory.grow_to(STREAMED_LISTING_BYTES + 2 * query.len() + names * ENTRY_BYTES)?;
+    let reservation = || {
+        caller
+            .service
+            .memory
+            .empty(Purpose::Transfer, Some(&caller.progress))
+    };
+    let parsing = reservation();
+    parsing.cover_traversal(2 * query.len() + names * ENTRY_BYTES)?;
     let mut options = options_in(&query)?;
+    drop(parsing);
+    // Repeated and empty parameters must not hold memory during the download.
+    let bytes = |path: &FilePath| 2 * path.to_bytes().len() + path.names().len() * ENTRY_BYTES;
+    let memory = reservation();
+    memory.cover_traversal(STREAMED_LISTING_BYTES + options.chosen.iter().map(bytes).sum::<usize>())?;
     options.memory = Some(memory);
     Ok(options)
 }
