@@ -282,11 +282,12 @@ fn p7_a_cluster_is_recovered_from_a_member_that_never_voted() {
 fn rejoining_nodes_keep_their_replicas() {
     let sandbox = Sandbox::light("rejoin-keeps");
     let cluster = Cluster::start_for_faults(&sandbox);
+    // With 16 corrupt replicas, the status would rightly keep reporting the disk.
     let files = upload(
         &cluster,
         1,
         "f",
-        (0..20).map(|_| 200_000),
+        (0..12).map(|_| 200_000),
         &mut Random::announced(),
     );
     cluster.wait_at_rest();
