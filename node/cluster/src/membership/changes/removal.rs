@@ -232,7 +232,15 @@ impl MembershipChanges {
     /// Describes how the removal of `slots` would lower the replica count or the fault tolerance.
     pub fn removal_warning(&self, slots: &BTreeSet<Slot>) -> Option<String> {
         let table = self.context.metadata.layout()?;
-        let after = with_leaving(&table, &(slots | &self.departing()));
+        let departing = slots | &self.departing();
+        // The removal does not begin before such a member has a record, so it would not be overlooked.
+        if !(&self.member_slots() - &departing)
+            .iter()
+            .all(|slot| table.members.contains_key(slot))
+        {
+            return None;
+        }
+        let after = with_leaving(&table, &departing);
         let current = slots_of(&self.context.consensus.voters());
         let next = Vec::from_iter(voters::wanted(&after, &self.voter_slots()));
         let tolerated = |voters: &[Slot]| voters.len().saturating_sub(1) / 2;
