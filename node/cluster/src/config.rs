@@ -123,7 +123,7 @@ pub struct Settings {
     /// Serve S3 at this address, with the same TLS settings as HTTP (default: off)
     #[arg(long, env = "QUORUMFS_S3", value_name = "HOST:PORT")]
     s3: Option<String>,
-    /// Address to listen on for S3 (default: where HTTP listens if --s3 names the same host, or else --s3)
+    /// Address to listen on for S3, if not that of --s3. S3 follows --listen-http if both name the same host.
     #[arg(long, env = "QUORUMFS_LISTEN_S3", value_name = "HOST:PORT")]
     listen_s3: Option<String>,
     /// Also serve each bucket under the host name BUCKET.NAME (virtual-host addressing); may be repeated
