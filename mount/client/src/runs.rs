@@ -11,9 +11,9 @@ use quorumfs_proto::ChunkId;
 
 use crate::interface::ChunkPart;
 
-/// The length of a run. A hard disk reads it in about three times the time of the seek to it. The readahead
-/// of one reader spans three runs: with longer ones, readers queue at one node while another one is idle.
-const RUN_BYTES: u64 = 5 << 20;
+/// The length of a run. A hard disk reads it in about six times the time of the seek to it. Shorter runs
+/// spread simultaneous readers better over the nodes' links, but 5 MiB cost a hard disk a fifth more time.
+const RUN_BYTES: u64 = 8 << 20;
 /// Maximum distance between the counters of neighbouring chunks. A writer skips counters
 /// ([`crate::balance`]), and concurrent requests begin in any order.
 const COUNTER_GAP_MAX: u64 = 48;
@@ -92,7 +92,7 @@ mod tests {
     fn readers_keep_their_holders() {
         let mut runs = Runs::default();
         for counter in 0..16 {
-            let first_of_run = (counter / 5 * 5).to_string();
+            let first_of_run = (counter / 8 * 8).to_string();
             let best = counter.to_string();
             assert_eq!(read(&mut runs, (1, counter), 0, &best), Some(first_of_run));
             let other = read(&mut runs, (2, counter), 0, "other");
