@@ -95,7 +95,7 @@ pub fn random_text() -> String {
 
 /// Returns a client that trusts the CAs of the node at `address`, if they come from the cluster of `token`.
 fn with_new_authority(address: &str, token: Option<&str>, secrets: &[&str]) -> Option<Node> {
-    let id = crate::tokens::id_of(token.filter(|_| !secrets.is_empty())?)?;
+    let id = crate::http::token_id(token.filter(|_| !secrets.is_empty())?)?;
     let mut client = Client::builder()
         .tls_danger_accept_invalid_certs(true)
         .redirect(reqwest::redirect::Policy::none())

@@ -297,7 +297,7 @@ impl Node {
 
     /// Whether this client uses the token with this ID.
     pub fn has_token(&self, id: &str) -> bool {
-        self.token.as_deref().and_then(crate::tokens::id_of) == Some(id)
+        self.token.as_deref().and_then(token_id) == Some(id)
     }
 
     /// The HTTP addresses, in the order in which they are tried.
@@ -538,4 +538,9 @@ impl Resolve for Names {
             Ok(Box::new(found.into_iter().map(|ip| SocketAddr::new(ip, 0))) as Addrs)
         })
     }
+}
+
+/// Returns the ID in the text of a token, which is `qfs_ID_SECRET`.
+pub fn token_id(token: &str) -> Option<&str> {
+    token.split('_').nth(1)
 }

@@ -13,11 +13,6 @@ use crate::older_nodes::explain_token_error;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the ID in the text of a token, which is `qfs_ID_SECRET`.
-pub fn id_of(token: &str) -> Option<&str> {
-    token.split('_').nth(1)
-}
-
 /// Sends `request` to `POST /tokens`, prints any warning, and returns the response once the token works.
 pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
     let mut made = node

@@ -167,7 +167,7 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
         let string = MountString::read(mount.token_file.as_ref()).ok();
         let id = string
             .as_ref()
-            .and_then(|string| quorumfs_api_client::tokens::id_of(&string.token));
+            .and_then(|string| quorumfs_api_client::token_id(&string.token));
         message += &format!(
             "\nUnless another machine uses its token, run `quorumfs token revoke {}` on a node.",
             id.unwrap_or("NAME")

@@ -110,7 +110,7 @@ fn connect(addresses: &[String], identity: &Identity) -> anyhow::Result<Node> {
 }
 
 fn id_of(token: &str) -> &str {
-    quorumfs_api_client::tokens::id_of(token).unwrap_or_default()
+    quorumfs_api_client::token_id(token).unwrap_or_default()
 }
 
 fn revoke(node: &Node, token: &str) -> anyhow::Result<()> {

@@ -270,7 +270,7 @@ impl Catalog {
     pub fn token_status(&self, name: &VolumeName, string: &MountString) -> anyhow::Result<TokenStatus> {
         // As in `remove`, this request commits a deferred rename.
         self.exists(name)?;
-        let id = quorumfs_api_client::tokens::id_of(&string.token);
+        let id = quorumfs_api_client::token_id(&string.token);
         let mut tokens = self.cluster.tokens()?.into_iter();
         Ok(
             match tokens.find(|(token, _)| Some(token.id.as_str()) == id && !token.missing) {
