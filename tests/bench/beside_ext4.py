@@ -288,7 +288,8 @@ def start_samba(cluster: Launcher, tops: dict[str, Path]) -> Callable[[str, str]
     text += f"log file = {state}/log\nvfs objects = fruit streams_xattr\n" + "".join(f"{place} = {state}\n" for place in places)
     [section] = re.findall(r"```ini\n(.*?)```", (HERE / "../../node/docs/nas.md").read_text(), re.DOTALL)
     for share, top in tops.items():
-        text += section.replace("[office]", f"[{share}]").replace("/mnt/shared", str(top)).replace("@office", f"@{GROUP}")
+        own = section.replace("[office]", f"[{share}]").replace("/mnt/shared", str(top))
+        text += re.sub(r"(?<=[@ ])office$", GROUP, own, flags=re.MULTILINE)
         run("install", "--directory", "--group", GROUP, "--mode", "2770", top / "office")
         run("setfacl", "-m", f"g:{GROUP}:rwX,d:g:{GROUP}:rwX", top / "office")
     config.write_text(text)
