@@ -425,6 +425,11 @@ impl<'a> Cluster<'a> {
             self.wait_first_layout();
         }
         self.wait_at_rest();
+        // A node that polled a peer during that peer's start calls it unreachable until its next poll. This
+        // route polls at once.
+        for slot in self.running() {
+            self.http(slot).get("/nodes");
+        }
     }
 
     /// Waits until a new cluster has spread its groups over all initial members, so that no data moves during
