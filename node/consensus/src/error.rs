@@ -1,5 +1,7 @@
 //! Errors from starting Raft, proposing commands, confirming leadership and changing the membership.
 
+use std::error::Error;
+
 use openraft::errors::{Fatal, InitializeError};
 use quorumfs_content::ContentError;
 use quorumfs_metadata::StorageFault;
@@ -120,6 +122,27 @@ impl FatalError {
             || self.source.is::<WalError>()
             || self.source.is::<std::io::Error>()
     }
+
+    /// Whether the process or the machine has too many open files.
+    pub(super) fn lacks_descriptors(&self) -> bool {
+        matches!(errno_of(&*self.source), Some(libc::EMFILE | libc::ENFILE))
+    }
+}
+
+/// Returns the errno of the system call behind `error`. The stores' errors have no [`Error::source`], because
+/// their messages include the cause.
+fn errno_of(error: &(dyn Error + 'static)) -> Option<i32> {
+    if let Some(error) = error.downcast_ref::<std::io::Error>() {
+        error.raw_os_error().or_else(|| errno_of(error.get_ref()?))
+    } else if let Some(WalError::Io { error, .. }) = error.downcast_ref() {
+        errno_of(error)
+    } else if let Some(ContentError::Io { error, .. }) = error.downcast_ref() {
+        errno_of(error)
+    } else if let Some(fault) = error.downcast_ref::<StorageFault>() {
+        errno_of(fault.io_error()?)
+    } else {
+        errno_of(error.source()?)
+    }
 }
 
 /// Why a proposed command, a membership change or a barrier has no result on this node.
@@ -153,6 +176,50 @@ impl From<ProposeError> for Refusal {
         match error {
             ProposeError::NotLeader { leader } => Refusal::not_leader(leader),
             error => Refusal::unavailable(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+    use crate::fatal::FatalSignal;
+    use crate::rescue::RescueError;
+
+    #[test]
+    fn only_exhausted_descriptors_allow_restart() {
+        for (errno, restarts) in [(libc::EMFILE, true), (libc::ENFILE, true), (libc::EIO, false)] {
+            let cause = || io::Error::from_raw_os_error(errno);
+            // The text of another error must not matter.
+            let path = || io::Error::from_raw_os_error(libc::EMFILE).to_string().into();
+            let content = || ContentError::Io {
+                action: "open",
+                path: path(),
+                error: cause(),
+            };
+            let errors: [Box<dyn Error + Send + Sync>; 6] = [
+                cause().into(),
+                content().into(),
+                RescueError::Content(content()).into(),
+                WalError::Io {
+                    doing: "open",
+                    path: path(),
+                    error: io::Error::other(cause()),
+                }
+                .into(),
+                StorageFault::Io {
+                    doing: "open",
+                    error: cause(),
+                }
+                .into(),
+                StorageFault::Database(Box::new(cause().into())).into(),
+            ];
+            for error in errors {
+                let fatal = FatalSignal::default().raise("work", error);
+                assert_eq!(fatal.is_over_after_start(), restarts, "{fatal}");
+            }
         }
     }
 }

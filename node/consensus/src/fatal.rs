@@ -36,15 +36,6 @@ impl FatalError {
     pub fn is_over_after_start(&self) -> bool {
         self.source.is::<Rebuild>() || self.lacks_descriptors()
     }
-
-    /// Whether the process or the machine has too many open files. The stores and openraft pass on the cause
-    /// only as text.
-    fn lacks_descriptors(&self) -> bool {
-        let text = self.source.to_string();
-        [libc::EMFILE, libc::ENFILE]
-            .into_iter()
-            .any(|errno| text.contains(&std::io::Error::from_raw_os_error(errno).to_string()))
-    }
 }
 
 /// A fatal error that a restart resolves: the data on disk is intact.

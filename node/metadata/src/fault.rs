@@ -92,6 +92,18 @@ impl StorageFault {
         }
     }
 
+    /// Returns the I/O error that caused this fault, if there is one.
+    pub fn io_error(&self) -> Option<&std::io::Error> {
+        match self {
+            StorageFault::Io { error, .. } => Some(error),
+            StorageFault::Database(error) => match &**error {
+                redb::Error::Io(error) => Some(error),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Whether a newer version of QuorumFS could read this data.
     pub(super) fn needs_newer_version(&self) -> bool {
         match self {
