@@ -188,11 +188,6 @@ impl Cluster {
     }
 }
 
-pub fn host_name() -> anyhow::Result<String> {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").context("cannot read the host name")?;
-    Ok(host.trim().to_string())
-}
-
 /// Turns the error response with this code into `None`.
 pub fn unless<T>(code: &str, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match result {

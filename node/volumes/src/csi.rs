@@ -22,6 +22,7 @@ use quorumfs_csi::identity_server::IdentityServer;
 use quorumfs_csi::node_server::NodeServer;
 use quorumfs_csi::*;
 use quorumfs_local::output::complain;
+use quorumfs_runtime::this_machine::host_name;
 use tokio::net::UnixListener;
 use tonic::{Code, Request, Response, Status};
 
@@ -29,7 +30,6 @@ use self::controller::Controller;
 use self::drafts::Drafts;
 use self::readiness::Readiness;
 use self::worker::Worker;
-use super::cluster::host_name;
 use super::contact::Contact;
 use super::host::Host;
 

@@ -87,10 +87,16 @@ fn in_directory(directory: &Path) -> Option<ThisMachine> {
     read(&path).or_else(|| create(directory, &path).ok().and_then(|()| read(&path)))
 }
 
+/// Returns this machine's host name.
+pub fn host_name() -> io::Result<String> {
+    let name = fs::read_to_string("/proc/sys/kernel/hostname")
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot read the host name: {error}")))?;
+    Ok(name.trim().to_string())
+}
+
 fn read(path: &Path) -> Option<ThisMachine> {
-    let host = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
-    let host = host
-        .trim()
+    let host = host_name()
+        .ok()?
         .replace(|letter: char| !letter.is_ascii_graphic(), "?");
     let header = format!("{} {host}", fs::read_to_string(path).ok()?.trim());
     let machine = Machine::of_header(header.as_bytes())?;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, ToSocketAddrs as _, UdpSocket};
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_local::system;
+use quorumfs_runtime::this_machine::host_name;
 
 /// Returns `HOST:PORT`.
 pub fn address(host: &str, port: u16) -> String {
@@ -58,8 +59,7 @@ pub fn own_name(other: Option<&str>) -> anyhow::Result<String> {
             .with_context(|| format!("there is no route to {other}"))?
             .to_string());
     }
-    let name = system::read("/proc/sys/kernel/hostname")?;
-    let name = name.trim();
+    let name = &*host_name()?;
     let in_domain = other
         .and_then(|other| other.split_once('.'))
         .map(|(_, domain)| format!("{name}.{domain}"));

@@ -12,6 +12,7 @@ use quorumfs_api::files::QuotaRequest;
 use quorumfs_api::machines::MachineView;
 use quorumfs_csi::content_source::Type as Source;
 use quorumfs_csi::*;
+use quorumfs_runtime::this_machine::host_name;
 use tonic::Status;
 
 use super::attachments::{Attachment, token_name, token_suffix};
@@ -22,7 +23,7 @@ use super::drafts::{Draft, Drafts};
 use super::ids::{FILES, Handle, SNAPSHOTS, VOLUMES, VolumeId, directory_name};
 use super::store::{self, Description};
 use super::topology;
-use crate::cluster::{Cluster, QUORUM_TIMEOUT, SESSION_TIMEOUT, host_name, retry, unless};
+use crate::cluster::{Cluster, QUORUM_TIMEOUT, SESSION_TIMEOUT, retry, unless};
 use crate::contact::Contact;
 use crate::request::VolumeName;
 use crate::turns::Turns;

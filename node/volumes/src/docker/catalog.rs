@@ -13,11 +13,12 @@ use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
 use quorumfs_api_client::{encoded, files};
 use quorumfs_local::output::operands;
 use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::this_machine::host_name;
 use serde_json::{Value, json};
 
 use super::known::Names;
 use super::single::{Single, name_mark};
-use crate::cluster::{Cluster, SESSION_TIMEOUT, host_name, retry, unless};
+use crate::cluster::{Cluster, SESSION_TIMEOUT, retry, unless};
 use crate::csi::attachments::token_suffix;
 use crate::csi::checks::Parameters;
 use crate::csi::drafts::Drafts;

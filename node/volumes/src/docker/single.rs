@@ -12,8 +12,9 @@ use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_local::output::complain;
 use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::this_machine::host_name;
 
-use crate::cluster::{Cluster, host_name};
+use crate::cluster::Cluster;
 use crate::csi::attachments::{Attachment, token_name};
 use crate::csi::drafts::Drafts;
 use crate::csi::ids::{Handle, VolumeId};
