@@ -28,6 +28,15 @@ fn stored(node: &Node) -> (u64, u64) {
     (bytes, rows as u64)
 }
 
+/// Returns the number of history entries that say that their row was absent.
+fn absences(view: &View) -> u64 {
+    let entries = view.layers.scan::<History>(KeyRange::ALL).unwrap();
+    entries
+        .map(Result::unwrap)
+        .filter(|(_, value)| value.is_none())
+        .count() as u64
+}
+
 /// Returns the offsets in each chunk that any row references.
 fn referenced(view: &View) -> BTreeMap<ChunkId, BTreeSet<u32>> {
     let live = view
@@ -133,9 +142,13 @@ fn check_deletion(node: &mut Node, is_deleted: impl Fn(SnapshotId) -> bool) {
         .sum();
     assert!(predicted.bytes <= freed);
     assert_eq!(predicted.data_bytes(), freed + dead, "{predicted:?}");
+    // An entry that says "absent" is also pruned with the later value that it hides, while its holders stay.
+    let freed_rows = before.1 - after.1;
+    let freed_absences = absences(&view) - absences(&node.view());
+    let tolerance = 3 + before.1 / 8;
     assert!(
-        (before.1 - after.1).abs_diff(predicted.rows) <= 3 + before.1 / 8,
-        "{before:?} {after:?} {predicted:?}"
+        predicted.rows <= freed_rows + tolerance && freed_rows - freed_absences <= predicted.rows + tolerance,
+        "{before:?} {after:?} {predicted:?}, {freed_absences} absences"
     );
     assert_eq!(
         node.view().snapshot_space().unwrap().unpruned(),
