@@ -135,8 +135,9 @@ impl JoinedMount {
                 bail!("this user may not enter a directory above the mount; repeat the command as root")
             }
             Err(Errno::EACCES) => bail!(
-                "access is denied, so its token was probably revoked or has expired; as root, run `quorumfs leave {path}`, and \
-                 join with a new invitation. {SEE_LOG}"
+                "access is denied. If this machine or mount was fenced, stop its applications, run `quorumfs machines unfence` \
+                 on a node, and then unmount it and mount it again. If its token was revoked or has expired, run \
+                 `quorumfs leave {path}` as root, and join with a new invitation. {SEE_LOG}, which has the cause"
             ),
             Err(Errno::ESTALE | Errno::ENOENT) => {
                 bail!("its directory was deleted; ask an administrator to restore it, and mount it again")

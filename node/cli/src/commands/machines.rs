@@ -82,7 +82,9 @@ pub fn run(connection: &Connection, action: Option<&MachinesAction>, json: bool)
         for machine in report.machines.iter().filter(|machine| machine.id.is_some()) {
             let state = match (&method, &machine.fenced) {
                 (&Method::POST, _) => "is fenced until `quorumfs machines unfence`",
-                (_, Some(_)) => "can mount again. Its earlier mounts stay fenced, so unmount those first",
+                (_, Some(_)) => {
+                    "can mount again. Its earlier mounts stay fenced, so unmount those first, and stop and start its containers"
+                }
                 (_, None) => "was not fenced",
             };
             say!("{} {state}.", printable(&machine.title()));
