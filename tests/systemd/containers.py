@@ -102,6 +102,16 @@ class Containers:
         self.one.run(f"systemctl restart quorumfs-volumes; {self.engine} exec app grep other /data/file")
         assert self.started_at("app") == restarted, "the container ended with the plugin"
 
+    def fence(self) -> None:
+        """A volume stays fenced after its machine's fence has ended. `doctor` says so, and its remedy works."""
+        engine = self.engine
+        self.node.run("quorumfs machines fence w1 --yes")
+        self.one.wait_for(f"! ls {MOUNT}/")
+        self.node.run("quorumfs machines unfence w1")
+        self.one.wait_for("{ quorumfs doctor || true; } | grep 'PROBLEM.* data: .*fenced'")
+        self.one.run(f"{engine} stop app; {engine} start app; {engine} exec app grep other /data/file")
+        assert "data: " not in self.one.attempt("quorumfs doctor")[1]
+
     def cut_power(self) -> None:
         self.other.run(f"{self.engine} run -d --name idle {BOX} sleep 9999")
         self.one.run(f"{self.engine} run -d --name inside --restart always -w /data {BOX} sleep 9999")

@@ -164,6 +164,7 @@ def test_containers(options: argparse.Namespace, machines: list[Machine]) -> Non
     step("installation", volumes.set_up)
     step("shared volume", volumes.share)
     step("killed mount", volumes.kill_mount)
+    step("fence", volumes.fence)
     step("outage and power cut", volumes.cut_power)
     step("removal", volumes.remove)
     if options.moves:

@@ -32,17 +32,21 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use nix::sys::stat::{Mode, umask};
 use quorumfs_api_client::{Connection, Node};
+use quorumfs_local::joined_mounts::FILESYSTEM_TYPE;
 use quorumfs_local::output::complain;
 use quorumfs_local::progress::poll;
+use quorumfs_runtime::mount_table;
 use tokio::signal::unix::{SignalKind, signal};
 
 use contact::Contact;
 use docker::restarts::{Restarts, start_deferred};
 use docker::{Plugin, REPLY_TIMEOUT};
 use host::Host;
+use probes::Probes;
 
 pub use csi::readiness::problem_of_plugin;
 pub use host::durable_location;
+pub use probes::Condition;
 
 /// The time within which a running plugin learns a new CA.
 pub const LEARNING_TIME: Duration = REFRESH_INTERVAL.saturating_add(REPLY_TIMEOUT);
@@ -59,6 +63,19 @@ pub const CSI_SOCKET: &str = ".csi/csi.sock";
 const CSI_STATE: &str = ".csi-volumes";
 /// Exit code for a failure that may end by itself. The usual code 2 tells systemd not to restart the plugin.
 const EXIT_TEMPORARY: i32 = 1;
+
+/// Returns the name and condition of each volume that is mounted below the state directory `state`.
+pub fn mounted_volumes(state: &Path) -> Vec<(String, Condition)> {
+    let probes = Probes::default();
+    let table = mount_table::read().unwrap_or_default();
+    let volumes = table
+        .iter()
+        .filter(|mount| mount.kind == FILESYSTEM_TYPE && mount.path.starts_with(state));
+    Vec::from_iter(volumes.filter_map(|mount| {
+        let name = mount.path.parent()?.file_name()?.to_string_lossy().into();
+        Some((name, probes.condition(&mount.device, &mount.path)))
+    }))
+}
 
 /// The settings of the plugin.
 pub struct Options {

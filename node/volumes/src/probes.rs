@@ -18,12 +18,16 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// the cluster.
 const ABSENT_ATTRIBUTE: &str = "system.quorumfs.absent";
 
+/// What a volume's mount has replied.
 #[derive(Clone, derive_more::Display)]
 pub enum Condition {
+    /// The cluster has responded, with this space.
     #[display("it works")]
     Working(Statvfs),
+    /// No reply has come in time, which is not a failure.
     #[display("it is waiting for the cluster")]
     Silent,
+    /// The kernel has lost its connection to the mount.
     #[display("its mount process has died")]
     Dead,
     /// The mount runs, and will never work again.
@@ -32,6 +36,7 @@ pub enum Condition {
 }
 
 impl Condition {
+    /// Whether only a new mount can help.
     pub fn is_broken(&self) -> bool {
         matches!(self, Condition::Dead | Condition::Refused)
     }

@@ -6,7 +6,9 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use quorumfs_local::output::option;
-use quorumfs_volumes::{CSI_SOCKET, DEFAULT_STATE, durable_location, problem_of_plugin};
+use quorumfs_volumes::{
+    CSI_SOCKET, Condition, DEFAULT_STATE, durable_location, mounted_volumes, problem_of_plugin,
+};
 
 use super::CheckResult::{Good, Notice, Problem};
 use super::Examination;
@@ -25,7 +27,10 @@ pub(super) fn check(found: &mut Examination) {
     let state = Path::new(DEFAULT_STATE);
     match UnixStream::connect(state.join(CSI_SOCKET)) {
         Ok(_) => match problem_of_plugin(&state.join(CSI_SOCKET)) {
-            Ok(None) => found.note(Good, "volumes", "the plugin is running"),
+            Ok(None) => {
+                found.note(Good, "volumes", "the plugin is running");
+                check_mounts(found, state);
+            }
             Ok(Some(problem)) => found.note(Problem, "volumes", format!("the plugin cannot work: {problem}")),
             Err(error) => found.note(
                 Problem,
@@ -64,6 +69,20 @@ pub(super) fn check(found: &mut Examination) {
             "kubelet",
             format!("the driver is not registered in {shown}; {remedy}"),
         );
+    }
+}
+
+/// A mount from before a fence, or of an earlier cluster, does not recover when the plugin does.
+fn check_mounts(found: &mut Examination, state: &Path) {
+    for (name, condition) in mounted_volumes(state) {
+        let verdict = match condition {
+            Condition::Working(_) => continue,
+            Condition::Silent => Notice,
+            Condition::Dead | Condition::Refused => Problem,
+        };
+        let text =
+            format!("{name}: {condition}; if that lasts, stop all its containers, and start them again");
+        found.note(verdict, "volumes", text);
     }
 }
 
