@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::transfer::Details;
+use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_local::tree::{Directory, Draft, Entry, Place, split};
 
 use super::sharing::{Origins, Space};
@@ -292,10 +293,13 @@ impl<'a> Plan<'a> {
     }
 
     fn skip(&mut self, target: &Target, path: &[u8]) -> State {
-        self.progress.warn(&format!(
-            "skipped {}, which is excluded from snapshots, so nothing could bring back what a restore replaces; use --to for a copy",
-            target.shown(path)
-        ));
+        let reason = if path == ATTACHMENTS.as_bytes() {
+            "has none of your files: it only records which worker uses a volume"
+        } else {
+            "is excluded from snapshots, so nothing could bring back what a restore replaces; use --to for a copy"
+        };
+        self.progress
+            .warn(&format!("skipped {}, which {reason}", target.shown(path)));
         self.skipped.push(path.to_vec());
         State::Skipped
     }

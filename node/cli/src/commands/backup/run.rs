@@ -19,6 +19,7 @@ use percent_encoding::percent_decode_str;
 use quorumfs_api::backups::{BackupBegin, BackupContact, BackupFinish, BackupJobView};
 use quorumfs_api::transfer::{FRAME_BYTES_MAX, Listed, Overview};
 use quorumfs_api_client::contact::random_text;
+use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::{Node, decode};
 use quorumfs_backup::job::contact;
 use quorumfs_backup::job::corruption::Corruption;
@@ -257,7 +258,8 @@ impl Run<'_> {
         let snapshot = self.begin(true)?;
         // An excluded directory looks empty. The node refuses this request if that is the job's entire
         // directory.
-        for path in overview(&self.node, &snapshot)?.settings.exclusions {
+        let exclusions = overview(&self.node, &snapshot)?.settings.exclusions;
+        for path in exclusions.into_iter().filter(|path| path != ATTACHMENTS) {
             let path = printable(&percent_decode_str(&path).decode_utf8_lossy());
             complain!("./{path} is excluded from snapshots, so its contents are not backed up");
         }
