@@ -115,7 +115,7 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
             may_remove = is_too_old(&error) || has_error_code(&error, "no_authority");
             failures.push(explain(&plan, &error));
         }
-        for name in plan.machines.iter().filter_map(|own| own.id.clone()) {
+        for name in plan.other_names() {
             let by_id = TheftRequest {
                 name,
                 slot: None,

@@ -58,6 +58,8 @@ pub struct Plan {
     pub warnings: Vec<String>,
     /// The ways in which the machine may keep its access, although the plan is carried out.
     pub doubts: Vec<String>,
+    /// The IDs of other machines that may be the stolen one.
+    suspects: Vec<String>,
 }
 
 impl Inventory {
@@ -167,6 +169,7 @@ impl Inventory {
                 doubts: Vec::from_iter(slots.iter().skip(1).map(|other| {
                     format!("it also has the key of node {other}; run `quorumfs stolen {other}`")
                 })),
+                suspects: Vec::new(),
                 machines: chosen.into_iter().cloned().collect(),
             };
         self.warn_of_others(&mut plan, &mounts);
@@ -293,7 +296,18 @@ impl Inventory {
                     && other.credentials.iter().any(|held| plan.revokes(held))
             };
             let has_more = |other: &&MachineView| !other.credentials.iter().all(|held| plan.revokes(held));
-            let users = Vec::from_iter(self.machines.iter().filter(is_user).filter(has_more));
+            // A revoked credential is no longer listed, so a repetition relies on the earlier record.
+            let is_recorded = |name: Option<String>| name.is_some_and(|name| self.thefts.contains(&name));
+            let was_user = |other: &&MachineView| is_recorded(other.id.as_ref().map(|id| plan.suspicion(id)));
+            let is_settled = self
+                .machines
+                .iter()
+                .filter(was_user)
+                .any(|other| is_recorded(other.id.clone()));
+            let is_suspect = |other: &&MachineView| is_user(other) || (was_user(other) && !is_settled);
+            let users = Vec::from_iter(self.machines.iter().filter(is_suspect).filter(has_more));
+            plan.suspects
+                .extend(users.iter().filter_map(|other| other.id.clone()));
             plan.doubts.extend(users.iter().map(|other| {
                 format!("{} has used its credential and has other credentials; if that is the stolen machine, give its ID", other.title())
             }));
@@ -355,6 +369,17 @@ impl Inventory {
 }
 
 impl Plan {
+    /// Returns the further names under which the theft is recorded, so that a repetition comes to the same
+    /// result after the credentials are gone.
+    pub fn other_names(&self) -> impl Iterator<Item = String> {
+        let ids = self.machines.iter().filter_map(|own| own.id.clone());
+        ids.chain(self.suspects.iter().map(|id| self.suspicion(id)))
+    }
+
+    fn suspicion(&self, id: &str) -> String {
+        format!("{} (perhaps {id})", self.name)
+    }
+
     fn revokes(&self, held: &CredentialView) -> bool {
         self.tokens.iter().any(|token| token.id == held.id)
             || self.certificates.iter().any(|found| found.key == held.id)
@@ -435,5 +460,35 @@ mod tests {
             );
         }
         assert!(!inventory.plan("anna").unwrap().is_node);
+    }
+
+    #[test]
+    fn doubt_outlasts_revoked_token() {
+        let machine = |id: &str, tokens: &[&str]| MachineView {
+            id: Some(id.into()),
+            credentials: Vec::from_iter(tokens.iter().map(|id| CredentialView {
+                kind: "token".into(),
+                id: id.to_string(),
+                name: id.to_string(),
+            })),
+            ..MachineView::default()
+        };
+        let token =
+            json!({"id": "shared", "name": "photos", "scope": "write", "directory": "", "created": ""});
+        let first = Inventory {
+            machines: vec![machine("a", &["shared", "1"]), machine("b", &["shared", "2"])],
+            tokens: vec![from_value(token).unwrap()],
+            ..Inventory::default()
+        };
+        let plan = first.plan("photos").unwrap();
+        assert_eq!(plan.doubts.len(), 2);
+        let mut later = Inventory {
+            machines: vec![machine("a", &["1"]), machine("b", &["2"])],
+            thefts: plan.other_names().collect(),
+            ..Inventory::default()
+        };
+        assert_eq!(later.plan("photos").unwrap().doubts, plan.doubts);
+        later.thefts.push("a".into());
+        assert!(later.plan("photos").unwrap().doubts.is_empty());
     }
 }
