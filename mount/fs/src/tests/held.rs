@@ -108,6 +108,20 @@ async fn removal_works_on_full_disks() {
 }
 
 #[tokio::test]
+async fn uncreated_file_awaits_no_space() {
+    let cluster = MemoryCluster::new();
+    let fs = mount(&cluster, 1);
+    let directory = directory_of(&fs, "d").await;
+    let (inode, handle) = create(&fs, directory, "new").await;
+    write(&fs, handle, b"data").await;
+    assert!(is_held(&fs, inode));
+    cluster.is_full.store(true, std::sync::atomic::Ordering::SeqCst);
+    assert_eq!(close(&fs, handle).await, Err(FsError::NoSpace));
+    cluster.is_full.store(false, std::sync::atomic::Ordering::SeqCst);
+    assert_eq!((fs.flush_all().await, fs.dirty_bytes()), (Ok(()), 0));
+}
+
+#[tokio::test]
 async fn an_extracted_file_takes_one_command() {
     let cluster = MemoryCluster::new();
     let fs = mount(&cluster, 1);

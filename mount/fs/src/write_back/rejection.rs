@@ -363,9 +363,12 @@ impl<C: Cluster> WriteBack<C> {
                 Ok(()) => return FsError::Io,
                 Err(unsaved) => error = unsaved,
             }
-        } else if tenure.is_none() || !matches!(error, FsError::NoSpace | FsError::QuotaExceeded) {
+        } else if tenure.is_none()
+            || !matches!(error, FsError::NoSpace | FsError::QuotaExceeded)
+            || file.state.lock().lost_with.is_some()
+        {
             // Without the leader's reports, nothing would stop further writes. That suits an upload, which
-            // fails as a whole.
+            // fails as a whole. No amount of space helps a file that was never created.
             self.mount.discard_failed(file, packs, error);
             return error;
         }
