@@ -238,13 +238,19 @@ impl Judge<'_> {
             );
         }
         if reaches_cluster {
-            let mut has_moved = false;
+            // The engine restarts a container that has lost the volume, which may then get it while it is free.
+            let moves_max = if may_be_held {
+                volume.containers.len().max(1)
+            } else {
+                0
+            };
+            let mut moves = 0;
             self.soon(HANG, || {
                 let Err(refusal) = &result else { return true };
-                if let Some(command) = moving_command(refusal, at).filter(|_| may_be_held && !has_moved) {
+                if let Some(command) = moving_command(refusal, at).filter(|_| moves < moves_max) {
                     let output = site.node.run(&format!("{command} 2>&1"));
                     site.note(&format!("{command}: {}", String::from_utf8_lossy(&output.stdout)));
-                    has_moved = output.status.success();
+                    moves += usize::from(output.status.success());
                 }
                 result = start();
                 result.is_ok()
