@@ -238,7 +238,7 @@ impl Judge<'_> {
             );
         }
         if reaches_cluster {
-            // The engine restarts a container that has lost the volume, which may then get it while it is free.
+            // The engine restarts a container that has lost the volume, which it gets if that is still free.
             let moves_max = if may_be_held {
                 volume.containers.len().max(1)
             } else {

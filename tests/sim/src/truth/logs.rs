@@ -27,7 +27,7 @@ impl LogFile {
             let length = u32::from_le_bytes(header.as_chunks().0[6]);
             let start = self.end + HEADER_BYTES as u64;
             let end = start + u64::from(length);
-            // An empty batch is a seal. The next batch overwrites it, or follows it after a start on a full disk.
+            // An empty batch is a seal. The next batch overwrites it or, on a full disk, may follow it.
             let is_last = file.read(end, &mut header) < HEADER_BYTES || !header.starts_with(b"QFSWALB");
             if (length == 0 && is_last) || !file.is_durable(self.end..end) {
                 return;
