@@ -109,7 +109,8 @@ impl Guard {
         // SAFETY: the mapping is aligned and never removed, and `Shared` consists of atomics, for which zero
         // is valid.
         let shared = unsafe { &*memory.cast::<Shared>() };
-        let (parent, (ours, theirs)) = (Pid::this(), UnixStream::pair()?);
+        let parent = Pid::this();
+        let (ours, theirs) = UnixStream::pair()?;
         Ok(match daemon::fork()? {
             ForkResult::Parent { child } => Role::Mount(Guard {
                 process: child,

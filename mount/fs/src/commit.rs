@@ -74,7 +74,8 @@ impl<C: Cluster> Committer<C> {
             return Box::pin(self.commit_directly(open_inode, scope, None)).await;
         }
         let committer = Arc::clone(self);
-        let (file, (behind_queue, passed)) = (Arc::clone(open_inode), oneshot::channel());
+        let file = Arc::clone(open_inode);
+        let (behind_queue, passed) = oneshot::channel();
         let committed =
             spawn_commit(async move { committer.commit_directly(&file, scope, Some(behind_queue)).await });
         // The commit first waits for the queue, and from then on depends only on the puts of its own file.

@@ -351,7 +351,8 @@ impl Survey<'_> {
     }
 
     fn is_intact(&self, record: &Record, place: &Path, found: &fs::Metadata, out: &mut Output) -> bool {
-        let (inode, Verification { run, corrupt, .. }) = (record.version.inode, self.verification);
+        let inode = record.version.inode;
+        let Verification { run, corrupt, .. } = self.verification;
         let is_due = inode % VERIFICATION_RUNS == run % VERIFICATION_RUNS || corrupt.contains(&inode);
         if !record.matches(found) {
             return false;

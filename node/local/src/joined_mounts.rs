@@ -109,7 +109,8 @@ impl JoinedMount {
     /// Asks the cluster through the mount, which also starts an automount. Fails with the cause and the
     /// remedy.
     pub fn check(&self) -> anyhow::Result<Space> {
-        let (directory, (sender, reply)) = (self.directory.clone(), mpsc::channel());
+        let directory = self.directory.clone();
+        let (sender, reply) = mpsc::channel();
         std::thread::spawn(move || {
             let _ = sender.send(contact::ask(&directory));
         });

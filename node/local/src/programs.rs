@@ -61,7 +61,8 @@ pub fn run_within(command: &mut Command, timeout: Duration) -> anyhow::Result<Op
         .stderr(Stdio::piped())
         .spawn()
         .or_cannot("run", command.get_program().as_ref())?;
-    let (id, (sender, ended)) = (Pid::from_raw(child.id().try_into()?), mpsc::channel());
+    let id = Pid::from_raw(child.id().try_into()?);
+    let (sender, ended) = mpsc::channel();
     std::thread::Builder::new().spawn(move || sender.send(child.wait_with_output()))?;
     let Ok(output) = ended.recv_timeout(timeout) else {
         // This fails only if the program has just ended.

@@ -231,7 +231,8 @@ impl Plugin {
         timeout: Duration,
         query: impl FnOnce(&Plugin, &Catalog) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
-        let (plugin, (sender, receiver)) = (self.clone(), mpsc::channel());
+        let plugin = self.clone();
+        let (sender, receiver) = mpsc::channel();
         // An outage that is longer than an election gets one attempt, because Docker's local volumes wait for
         // this too.
         let retry_for =

@@ -12,7 +12,8 @@ use super::support::{MIB, close, create, mount_with, without_commits_by_age, wri
 async fn large_copy_does_not_starve_others() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
-    let ((_, copy), (_, small)) = (create(&fs, "copy").await, create(&fs, "small").await);
+    let (_, copy) = create(&fs, "copy").await;
+    let (_, small) = create(&fs, "small").await;
     let closed_gate = cluster.put_gate.write().await;
     let writer = tokio::spawn({
         let fs = Arc::clone(&fs);

@@ -17,7 +17,8 @@ const CHUNKS: usize = 12;
 
 /// Writes a file whose blocks are dealt out to its chunks in turn.
 async fn interleaved(fs: &Arc<Filesystem<Connection>>) -> (Handle, Vec<u8>) {
-    let ((_, handle), content) = (create(fs, "image").await, pattern(CHUNKS << 20, 1));
+    let (_, handle) = create(fs, "image").await;
+    let content = pattern(CHUNKS << 20, 1);
     for chunk in 0..CHUNKS {
         for at in (chunk * BLOCK..content.len()).step_by(CHUNKS * BLOCK) {
             write(fs, handle, at as u64, &content[at..at + BLOCK]).await;

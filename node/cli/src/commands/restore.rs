@@ -113,7 +113,8 @@ pub fn run(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result<()>
         }
         _ => (path.to_string(), None),
     };
-    let (path, (named, depth)) = (path.as_str(), seen.unzip());
+    let path = path.as_str();
+    let (named, depth) = seen.unzip();
     let is_root = to.is_none() && path.split('/').all(|name| matches!(name, "" | "."));
     ensure!(
         is_absolute || !is_root,

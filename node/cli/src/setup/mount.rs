@@ -159,7 +159,8 @@ fn mount(directory: &str) -> anyhow::Result<()> {
 
 /// Waits until the mount has reached its cluster. The root can be opened without it, but not listed.
 fn check_usable(path: &Path) -> anyhow::Result<()> {
-    let (path, (sender, listed)) = (path.to_owned(), mpsc::channel());
+    let path = path.to_owned();
+    let (sender, listed) = mpsc::channel();
     std::thread::spawn(move || {
         sender.send(
             fs::read_dir(path)

@@ -235,7 +235,8 @@ async fn revoke(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json
         key,
         undo,
     } = json_body(body, r#"{"certificate": "PEM"}"#)?;
-    let ((context, tls), parts) = (with_tls(&node)?, parts(&node)?);
+    let (context, tls) = with_tls(&node)?;
+    let parts = parts(&node)?;
     let (key, holder) = match (certificate, key) {
         (Some(certificate), None) => key_in(&certificate, &tls)?,
         (None, Some(key)) => find_key(&listed(parts).await?, &key)?,

@@ -74,7 +74,8 @@ async fn report(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json
     if !(1..=NAME_BYTES_MAX).contains(&request.name.len()) {
         return Err(invalid(format!("name must have 1 to {NAME_BYTES_MAX} bytes")));
     }
-    let ((context, tls), parts) = (with_tls(&node)?, parts(&node)?);
+    let (context, tls) = with_tls(&node)?;
+    let parts = parts(&node)?;
     if confirmed_view(parts).await?.feature_level() < level::THEFT {
         return Err(unsupported("shutting out a stolen machine in one step"));
     }

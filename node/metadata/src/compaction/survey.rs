@@ -145,7 +145,8 @@ impl Survey {
 
     /// Does a bounded amount of work. Returns the plan when the survey is complete.
     pub fn step(&mut self) -> Result<Option<Plan>, StorageFault> {
-        let (layers, (table, range)) = (self.view.layers.clone(), self.scan.clone());
+        let layers = self.view.layers.clone();
+        let (table, range) = self.scan.clone();
         let rows_max = step_limit(STEP_ROWS, 32);
         if table == Table::Extents {
             for (count, row) in layers.scan::<Extents>(range.clone())?.enumerate() {

@@ -111,7 +111,8 @@ impl Message {
     }
 
     fn fill(&self, request: RequestBuilder, format: WebhookFormat) -> RequestBuilder {
-        let ((title, priority), text) = (self.title(), self.text());
+        let (title, priority) = self.title();
+        let text = self.text();
         match format {
             WebhookFormat::Json => {
                 let mut body = json!(self);

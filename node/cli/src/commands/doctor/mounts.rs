@@ -32,7 +32,8 @@ pub(super) fn check(found: &mut Examination) {
         found.note(Notice, "locate", updatedb::advice());
     }
     let replies = Vec::from_iter(writable(&table).into_iter().map(|path| {
-        let (root, (sender, reply)) = (path.to_owned(), mpsc::channel());
+        let root = path.to_owned();
+        let (sender, reply) = mpsc::channel();
         std::thread::spawn(move || sender.send(why_sync_is_ignored(&root)));
         (path, reply)
     }));

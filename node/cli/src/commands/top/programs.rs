@@ -109,7 +109,8 @@ impl Watcher {
 
     fn read_all(&mut self) -> Vec<anyhow::Result<Activity>> {
         for mount in self.0.iter_mut().filter(|mount| mount.reading.is_none()) {
-            let (directory, (sender, reply)) = (mount.directory.clone(), mpsc::channel());
+            let directory = mount.directory.clone();
+            let (sender, reply) = mpsc::channel();
             std::thread::spawn(move || drop(sender.send(read(&directory))));
             mount.reading = Some(reply);
         }
