@@ -268,11 +268,13 @@ impl Run {
                 behind: end..end,
             };
         }
-        // Fetch only when half of the window is consumed, so that fetches are batched.
+        // Fetches are batched. A doubled window keeps the batch of a normal one, so that it still reaches a
+        // second holder before a refill. Otherwise, readers queue at one node while another node is idle.
+        let batch_bytes = self.window_chunks.min(limits.chunks) * CHUNK / 2;
         let wanted_to = (self.read_to / CHUNK + 1 + self.window_chunks) * CHUNK;
         let from = self.fetched_to.max(self.read_to);
         let mut ahead = from..from;
-        if from + self.window_chunks * CHUNK / 2 <= wanted_to {
+        if from + batch_bytes <= wanted_to {
             self.fetched_to = wanted_to;
             self.window_chunks = (self.window_chunks * 2).min(chunks_max);
             ahead.end = wanted_to.min(limits.end.unwrap_or(u64::MAX)).max(from);
@@ -382,6 +384,19 @@ mod tests {
         assert_eq!(chunks_ahead_max(30, true), 17);
         chunks_ahead_max(30, false);
         assert_eq!(chunks_ahead_max(30, false), 9);
+    }
+
+    #[test]
+    fn doubled_window_stays_filled() {
+        let mut readahead = Readahead::default();
+        let mut fetched_to = 0;
+        for chunk in 0..100 {
+            let ahead = fetched_to / CHUNK - chunk;
+            assert!(chunk < 30 || ahead > 12, "{ahead} chunks ahead of {chunk}");
+            let seen = readahead.alone(chunk * CHUNK, CHUNK, ReadaheadLimits::default());
+            readahead.note_wait();
+            fetched_to = seen.ahead.end;
+        }
     }
 
     #[test]
