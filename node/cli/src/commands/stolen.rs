@@ -90,7 +90,8 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
     if must_rotate {
         rotation::require_token(connection)?;
     }
-    if is_new || !credentials.is_empty() {
+    let has_work = is_new || !credentials.is_empty();
+    if has_work {
         let successor = earlier.filter(|earlier| has_successor(&credentials, earlier, since));
         agree(wanted, &plan, is_new, successor)?;
     }
@@ -115,6 +116,8 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
             may_remove = is_too_old(&error) || has_error_code(&error, "no_authority");
             failures.push(explain(&plan, &error));
         }
+    }
+    if has_work {
         for name in plan.other_names() {
             let by_id = TheftRequest {
                 name,
@@ -123,7 +126,7 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
                 node: false,
                 stolen_unix_s,
             };
-            // This only helps a repetition, and the first request has reported any lasting cause.
+            // This only helps a repetition, and the other requests report any lasting cause.
             let _ = node.post("/thefts", &by_id);
         }
     }

@@ -6,6 +6,8 @@
 //! Invariant: a credential that is known to be on the machine is in the plan, even if other machines use it
 //! too.
 
+use std::collections::BTreeMap;
+
 use itertools::Itertools as _;
 use quorumfs_api::access::{CredentialView, MountView, TokenView};
 use quorumfs_api::identities::{CertificateView, InvitationView};
@@ -25,8 +27,8 @@ pub struct Inventory {
     machines: Vec<MachineView>,
     /// The ID of the machine on which this command runs, which has not been stolen.
     own: Option<String>,
-    /// The names and IDs under which thefts are recorded.
-    thefts: Vec<String>,
+    /// The names and IDs under which thefts are recorded, each with the time in RFC 3339.
+    thefts: BTreeMap<String, String>,
     members: Vec<MemberView>,
     certificates: Vec<CertificateView>,
     tokens: Vec<TokenView>,
@@ -69,7 +71,7 @@ impl Inventory {
             own: this_machine::identify().map(|this| this.machine.id.to_string()),
             thefts: credentials::thefts(node)?
                 .into_iter()
-                .flat_map(|all| all.machines.into_keys())
+                .flat_map(|all| all.machines)
                 .collect(),
             members: node.get::<MembershipView>("/membership")?.members,
             certificates: optional_list(node, "/certificates")?,
@@ -278,7 +280,7 @@ impl Inventory {
         }
         // A name ends with its token, so a repetition finds the machine by the ID of an earlier theft.
         let is_earlier = |other: &&MachineView| {
-            plan.machines.is_empty() && other.id.as_ref().is_some_and(|id| self.thefts.contains(id))
+            plan.machines.is_empty() && other.id.as_ref().is_some_and(|id| self.thefts.contains_key(id))
         };
         let held = plan
             .machines
@@ -296,15 +298,10 @@ impl Inventory {
                     && other.credentials.iter().any(|held| plan.revokes(held))
             };
             let has_more = |other: &&MachineView| !other.credentials.iter().all(|held| plan.revokes(held));
-            // A revoked credential is no longer listed, so a repetition relies on the earlier record.
-            let is_recorded = |name: Option<String>| name.is_some_and(|name| self.thefts.contains(&name));
-            let was_user = |other: &&MachineView| is_recorded(other.id.as_ref().map(|id| plan.suspicion(id)));
-            let is_settled = self
-                .machines
-                .iter()
-                .filter(was_user)
-                .any(|other| is_recorded(other.id.clone()));
-            let is_suspect = |other: &&MachineView| is_user(other) || (was_user(other) && !is_settled);
+            let earlier = self.open_suspicions(plan);
+            let is_suspect = |other: &&MachineView| {
+                is_user(other) || other.id.as_deref().is_some_and(|id| earlier.contains(&id))
+            };
             let users = Vec::from_iter(self.machines.iter().filter(is_suspect).filter(has_more));
             plan.suspects
                 .extend(users.iter().filter_map(|other| other.id.clone()));
@@ -365,6 +362,23 @@ impl Inventory {
             .iter()
             .filter(|found| is_same_host(&found.name, machine));
         Ok(named.into_iter().find_map(|found| found.slot))
+    }
+
+    /// Returns the IDs that were suspected under the name of `plan`, unless one of the suspects has been
+    /// reported since. A revoked credential is no longer listed, so a repetition relies on these records.
+    fn open_suspicions(&self, plan: &Plan) -> Vec<&str> {
+        let suspects = Vec::from_iter(self.thefts.iter().filter_map(|(name, time)| {
+            let id = name.strip_suffix(')')?.rsplit(' ').next()?;
+            (*name == plan.suspicion(id)).then_some((id, time))
+        }));
+        let reports = suspects
+            .iter()
+            .filter_map(|(id, suspected)| self.thefts.get(*id).filter(|reported| reported >= suspected));
+        let settled = reports.max();
+        let open = suspects
+            .iter()
+            .filter(|(_, suspected)| Some(*suspected) > settled);
+        open.map(|(id, _)| *id).collect()
     }
 }
 
@@ -482,13 +496,23 @@ mod tests {
         };
         let plan = first.plan("photos").unwrap();
         assert_eq!(plan.doubts.len(), 2);
+        let at = |hour: u8| format!("2027-01-01T{hour:02}:00:00Z");
         let mut later = Inventory {
             machines: vec![machine("a", &["1"]), machine("b", &["2"])],
-            thefts: plan.other_names().collect(),
+            thefts: plan.other_names().map(|name| (name, at(2))).collect(),
             ..Inventory::default()
         };
         assert_eq!(later.plan("photos").unwrap().doubts, plan.doubts);
-        later.thefts.push("a".into());
+        later.thefts.insert("a".into(), at(1));
+        assert_eq!(
+            later.plan("photos").unwrap().doubts,
+            plan.doubts,
+            "an older theft"
+        );
+        later.thefts.insert("a".into(), at(3));
+        later.machines.remove(0);
         assert!(later.plan("photos").unwrap().doubts.is_empty());
+        later.thefts.insert(plan.suspicion("b"), at(4));
+        assert_eq!(later.plan("photos").unwrap().doubts.len(), 1, "a second theft");
     }
 }
