@@ -96,7 +96,9 @@ class Containers:
         self.one.wait_for(f"{self.engine} exec app grep other /data/file")
         assert self.started_at("app") != before[0], "a running process got the new mount"
         assert self.started_at("once") == before[1], "a container without a restart policy was restarted"
-        self.one.run(f"! {self.engine} exec once ls /data/; {self.engine} rm -f once")
+        self.one.run(f"! {self.engine} exec once ls /data/")
+        assert "data: its mount process has died" in self.one.attempt("quorumfs doctor")[1]
+        self.one.run(f"{self.engine} rm -f once")
         # The plugin has started this container, which must not end with it.
         restarted = self.started_at("app")
         self.one.run(f"systemctl restart quorumfs-volumes; {self.engine} exec app grep other /data/file")

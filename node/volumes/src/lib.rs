@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use itertools::Itertools as _;
 use nix::sys::stat::{Mode, umask};
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::joined_mounts::FILESYSTEM_TYPE;
@@ -64,16 +65,24 @@ const CSI_STATE: &str = ".csi-volumes";
 /// Exit code for a failure that may end by itself. The usual code 2 tells systemd not to restart the plugin.
 const EXIT_TEMPORARY: i32 = 1;
 
-/// Returns the name and condition of each volume that is mounted below the state directory `state`.
+/// Returns the name and condition of each volume's mount below the state directory `state`, and of each
+/// replaced mount that a container still uses.
 pub fn mounted_volumes(state: &Path) -> Vec<(String, Condition)> {
-    let probes = Probes::default();
     let table = mount_table::read().unwrap_or_default();
-    let volumes = table
+    let current = table
         .iter()
-        .filter(|mount| mount.kind == FILESYSTEM_TYPE && mount.path.starts_with(state));
-    Vec::from_iter(volumes.filter_map(|mount| {
-        let name = mount.path.parent()?.file_name()?.to_string_lossy().into();
-        Some((name, probes.condition(&mount.device, &mount.path)))
+        .filter(|mount| mount.kind == FILESYSTEM_TYPE && mount.path.starts_with(state))
+        .filter_map(|mount| Some((mount.path.parent()?, &mount.device, mount.path.clone())));
+    let binds = binds::outside(state).unwrap_or_default();
+    let bound = binds
+        .iter()
+        .map(|bind| (Path::new(&bind.source), &bind.device, bind.path()))
+        .filter(|(source, ..)| source.starts_with(state));
+    let probes = Probes::default();
+    let mounts = current.chain(bound).unique_by(|(_, device, _)| *device);
+    Vec::from_iter(mounts.filter_map(|(directory, device, path)| {
+        let name = directory.file_name()?.to_string_lossy().into();
+        Some((name, probes.condition(device, &path)))
     }))
 }
 
