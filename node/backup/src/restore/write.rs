@@ -179,7 +179,12 @@ impl<'a, 'b> Writer<'a, 'b> {
                         None => opened.insert(writer.target.root.below(&group.path)?),
                     };
                     if pass == Pass::Later {
-                        item.state = writer.plan.compare(writer.source, writer.target, live, record)?;
+                        let is_link = writer.plan.origins.link_for(record).is_some();
+                        item.state = match writer.plan.compare(writer.source, writer.target, live, record)? {
+                            // Its file was written in place, through another name.
+                            State::Equal if is_link && item.state == State::Replace => State::Replaced,
+                            state => state,
+                        };
                     }
                     if !item.state.is_pending() {
                         return Ok(item.state);
