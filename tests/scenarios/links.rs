@@ -258,10 +258,13 @@ fn a_reader_leaves_a_slow_node_for_a_fast_one() {
     let lan = Lan::new(&cluster, 1);
     lan.write(0, "file", 1, 12 * MIB).wait();
     cluster.wait_at_rest();
-    lan.shape(100, 0);
-    machine_of(&cluster, cluster.followers()[0]).set_bandwidth(Some(2_000_000));
-    let took = lan.read(0, "file", 1).wait();
-    assert!(took < link_time(2, MIB), "{took:?}");
+    // The reader begins with one of them.
+    for slow in cluster.slots() {
+        lan.shape(100, 0);
+        machine_of(&cluster, slow).set_bandwidth(Some(2_000_000));
+        let took = lan.read(0, "file", 1).wait();
+        assert!(took < link_time(2, MIB), "node {slow} is slow: {took:?}");
+    }
 }
 
 #[test]

@@ -271,18 +271,18 @@ impl ChunkReader {
         readers
     }
 
-    /// Returns all nodes in the order of the run that `parts` continue.
+    /// Returns all nodes in the order of the run that `parts` continue. A node on trial comes last: it may be
+    /// slow, and it is left only once another node is known to be faster.
     fn readers_for_run(&self, parts: &[ChunkPart]) -> Vec<Arc<NodeReader>> {
         let mut readers = self.readers_by_health();
         let mut runs = self.runs.lock();
         let order = runs.order(parts, || {
             readers.iter().map(|reader| reader.address.clone()).collect()
         });
-        readers.sort_by_key(|reader| {
-            order
-                .iter()
-                .take_while(|address| **address != reader.address)
-                .count()
+        let now = Instant::now();
+        readers.sort_by_cached_key(|reader| {
+            let before = order.iter().take_while(|address| **address != reader.address);
+            (reader.health.lock().is_on_trial(now), before.count())
         });
         readers
     }
