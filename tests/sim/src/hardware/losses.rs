@@ -38,8 +38,10 @@ pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
         sleep_ms(10).await;
     }
     let host = site.victim(cues::some_steps().await);
-    // In a swap, the removal may have overtaken the join meanwhile, and left a single voter.
-    if site.view.borrow().f == 0 {
+    // In a swap, the removal may have overtaken the join meanwhile. That leaves a single voter, which the
+    // view shows only later.
+    let staying = (&site.view.borrow().members - &site.leaving.borrow()).len();
+    if (round.change == Change::Swap && staying < 3) || site.view.borrow().f == 0 {
         return;
     }
     match loss {
