@@ -10,6 +10,7 @@
 //! boundary. A payload that consists of whole pages therefore begins on one too. Only speed depends on that.
 
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -36,6 +37,8 @@ const PUT_PAYLOAD_FIELD: u32 = 4;
 const GET_PAYLOAD_FIELD: u32 = 5;
 /// A shorter payload of a response is copied, which costs less than a frame of its own.
 const COPIED_BYTES_MAX: usize = 16 << 10;
+/// A frame takes no further responses once it has this size.
+const JOINED_BYTES_MAX: usize = 32 << 10;
 /// gRPC's prefix of a message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
 const PAGE_BYTES: usize = 4096;
@@ -119,8 +122,31 @@ pub fn response(responses: ReplyStream<GetChunkResponse>) -> Response<ReplyStrea
             })
         });
     let mut response = Response::new(stream::empty().boxed());
-    detach(response.extensions_mut(), Body::new(StreamBody::new(frames)));
+    let body = Body::new(StreamBody::new(join_short(frames)));
+    detach(response.extensions_mut(), body);
     response
+}
+
+/// Joins short frames that are ready together, as tonic's codec does. Each frame costs both sides a system
+/// call.
+fn join_short(
+    frames: impl Stream<Item = Result<Frame<Bytes>, Status>>,
+) -> impl Stream<Item = Result<Frame<Bytes>, Status>> {
+    let mut frames = Box::pin(frames.peekable());
+    stream::poll_fn(move |context| {
+        let mut joined = Vec::new();
+        while joined.len() < JOINED_BYTES_MAX
+            && let Poll::Ready(Some(Ok(frame))) = frames.as_mut().poll_peek(context)
+            && let Some(data) = frame.data_ref().filter(|data| data.len() <= COPIED_BYTES_MAX)
+        {
+            joined.extend_from_slice(data);
+            let _peeked = frames.poll_next_unpin(context);
+        }
+        if joined.is_empty() {
+            return frames.poll_next_unpin(context);
+        }
+        Poll::Ready(Some(Ok(Frame::data(joined.into()))))
+    })
 }
 
 /// Returns the server layer that sends the body of a [`response`].
@@ -280,8 +306,8 @@ pub fn endpoint(address: &str, ping_interval: Duration, is_bulk: bool) -> Result
 
 #[cfg(test)]
 mod tests {
-    use futures::TryStreamExt as _;
     use futures::executor::block_on;
+    use futures::{FutureExt as _, TryStreamExt as _};
     use quorumfs_proto::{Chunk, ChunkId, SessionId};
 
     use super::*;
@@ -351,6 +377,27 @@ mod tests {
             encoded(chunk.clone()).last().unwrap().as_ptr(),
             chunk.payload.as_ptr()
         );
+    }
+
+    #[test]
+    fn ready_responses_share_a_frame() {
+        let mut lengths = vec![PAGE_BYTES; 14];
+        lengths[10] = 1 << 20;
+        let sent = Vec::from_iter(lengths.iter().map(|length| GetChunkResponse {
+            payload: chunk(*length).payload,
+            ..GetChunkResponse::default()
+        }));
+        // The last frame must not wait for a further response.
+        let responses = stream::iter(sent.clone()).map(Ok).chain(stream::pending());
+        let mut body = take_detached(response(responses.boxed()).extensions_mut()).unwrap();
+        let ready = std::iter::from_fn(|| body.frame().now_or_never()?);
+        let frames = Vec::from_iter(ready.map(|frame| frame.unwrap().into_data().unwrap()));
+        let pages = Vec::from_iter(frames.iter().map(|frame| frame.len() / PAGE_BYTES));
+        assert_eq!(pages, [8, 2, 256, 3]);
+        assert_eq!(frames[2].as_ptr(), sent[10].payload.as_ptr());
+        let decoder = tonic_prost::ProstDecoder::<GetChunkResponse>::default();
+        let received = Streaming::new_request(decoder, body_of(stream::iter(frames)), None, None);
+        assert_eq!(block_on(received.try_collect::<Vec<_>>()).unwrap(), sent);
     }
 
     #[test]
