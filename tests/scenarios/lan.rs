@@ -107,6 +107,27 @@ impl<'a> Lan<'a> {
         })
     }
 
+    /// Reads the first `bytes` of a file with calls of `step` bytes.
+    pub fn read_in_steps(
+        &self,
+        client: usize,
+        path: &'static str,
+        bytes: usize,
+        step: usize,
+    ) -> Job<Duration> {
+        self.start(client, async move |mount| {
+            let began = Instant::now();
+            let reading = mount.with_file(path, libc::O_RDONLY, async |file| {
+                for offset in (0..bytes).step_by(step) {
+                    assert_eq!(file.read_at(offset, step).await?.len(), step);
+                }
+                Ok(())
+            });
+            reading.await.expect("read");
+            began.elapsed()
+        })
+    }
+
     fn for_each_file(
         &self,
         client: usize,

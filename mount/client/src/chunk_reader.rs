@@ -21,7 +21,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -271,18 +271,18 @@ impl ChunkReader {
         readers
     }
 
-    /// Returns all nodes in the order of the run that `parts` continue. A node on trial comes last: it may be
-    /// slow, and it is left only once another node is known to be faster.
+    /// Returns all nodes in the order of the run that `parts` continue. A slow node is left only once another
+    /// is known to be faster, so while one may be slow, the untried nodes come first.
     fn readers_for_run(&self, parts: &[ChunkPart]) -> Vec<Arc<NodeReader>> {
         let mut readers = self.readers_by_health();
         let mut runs = self.runs.lock();
         let order = runs.order(parts, || {
             readers.iter().map(|reader| reader.address.clone()).collect()
         });
-        let now = Instant::now();
+        let needs_trial = readers.iter().any(|reader| reader.may_be_slow());
         readers.sort_by_cached_key(|reader| {
             let before = order.iter().take_while(|address| **address != reader.address);
-            (reader.health.lock().is_on_trial(now), before.count())
+            (!(needs_trial && reader.meter.is_untried()), before.count())
         });
         readers
     }
@@ -514,6 +514,8 @@ struct NodeReader {
     calls: NodeCalls<GetChunkRequest, GetChunkResponse>,
     health: Mutex<Health>,
     meter: LinkMeter,
+    /// Whether its latest response had locations instead of data. The meter cannot measure those.
+    sends_places: AtomicBool,
     /// The number of requests so far, and the number of the latest one that got a response.
     asked: AtomicU64,
     answered: AtomicU64,
@@ -555,6 +557,7 @@ impl NodeReader {
             calls,
             health: Mutex::default(),
             meter: LinkMeter::default(),
+            sends_places: AtomicBool::new(false),
             asked: AtomicU64::new(0),
             answered: AtomicU64::new(0),
             without_files: Mutex::default(),
@@ -624,6 +627,10 @@ impl NodeReader {
                     .count()
                     == parts
         };
+        if let Ok(answer) = &result {
+            let has_places = answer.place.is_some() || answer.parts.iter().any(|part| part.place.is_some());
+            self.sends_places.store(has_places, Ordering::Relaxed);
+        }
         match &result {
             Ok(answer) if has_all_data(answer) => transfer.complete(),
             Err(ReadError::Failed(_)) => drop(transfer),
@@ -637,6 +644,10 @@ impl NodeReader {
             Err(_) => {}
         }
         result
+    }
+
+    fn may_be_slow(&self) -> bool {
+        !self.sends_places.load(Ordering::Relaxed) && self.meter.may_be_slow()
     }
 
     fn is_outpaced(&self, others: &[Arc<NodeReader>]) -> bool {

@@ -55,12 +55,6 @@ impl Health {
         self.failures > 0
     }
 
-    /// Whether the node has requests, but no recent response shows its speed.
-    pub(crate) fn is_on_trial(&self, now: Instant) -> bool {
-        let is_old = |at| now.duration_since(at).as_secs_f64() > HALF_LIFE_S;
-        self.in_flight > 0 && self.measured_at.is_none_or(is_old)
-    }
-
     fn recovered(&mut self) {
         self.failures = 0;
         self.probe_after = None;

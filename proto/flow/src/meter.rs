@@ -140,6 +140,12 @@ impl LinkMeter {
         state.recent().is_none() && state.bulk_in_flight == 0
     }
 
+    /// Whether the link is slow, or is in use although its speed is unknown.
+    pub fn may_be_slow(&self) -> bool {
+        let state = self.0.lock();
+        state.s_per_mib() >= OUTPACED_S_PER_MIB || (state.recent().is_none() && state.bulk_in_flight > 0)
+    }
+
     /// Whether no bulk transfer is in flight.
     pub fn is_idle(&self) -> bool {
         self.0.lock().bulk_in_flight == 0
