@@ -60,7 +60,7 @@ pub struct Plan {
     pub warnings: Vec<String>,
     /// The ways in which the machine may keep its access, although the plan is carried out.
     pub doubts: Vec<String>,
-    /// The IDs of other machines that may be the stolen one.
+    /// The IDs of other machines that have used one of these credentials, and may be the stolen one.
     suspects: Vec<String>,
 }
 
@@ -303,8 +303,8 @@ impl Inventory {
                 is_user(other) || other.id.as_deref().is_some_and(|id| earlier.contains(&id))
             };
             let users = Vec::from_iter(self.machines.iter().filter(is_suspect).filter(has_more));
-            plan.suspects
-                .extend(users.iter().filter_map(|other| other.id.clone()));
+            let current = users.iter().copied().filter(is_user);
+            plan.suspects = Vec::from_iter(current.filter_map(|other| other.id.clone()));
             plan.doubts.extend(users.iter().map(|other| {
                 format!("{} has used its credential and has other credentials; if that is the stolen machine, give its ID", other.title())
             }));
@@ -364,21 +364,18 @@ impl Inventory {
         Ok(named.into_iter().find_map(|found| found.slot))
     }
 
-    /// Returns the IDs that were suspected under the name of `plan`, unless one of the suspects has been
-    /// reported since. A revoked credential is no longer listed, so a repetition relies on these records.
+    /// Returns the IDs that were suspected under the name of `plan`, unless a suspect of the same theft has
+    /// been reported since. A revoked credential is no longer listed, so a repetition relies on these records.
     fn open_suspicions(&self, plan: &Plan) -> Vec<&str> {
-        let suspects = Vec::from_iter(self.thefts.iter().filter_map(|(name, time)| {
-            let id = name.strip_suffix(')')?.rsplit(' ').next()?;
-            (*name == plan.suspicion(id)).then_some((id, time))
-        }));
-        let reports = suspects
-            .iter()
-            .filter_map(|(id, suspected)| self.thefts.get(*id).filter(|reported| reported >= suspected));
-        let settled = reports.max();
-        let open = suspects
-            .iter()
-            .filter(|(_, suspected)| Some(*suspected) > settled);
-        open.map(|(id, _)| *id).collect()
+        let by_credential = self.thefts.iter().filter_map(|(name, time)| {
+            let rest = name.strip_prefix(&plan.name)?.strip_prefix(" (perhaps ")?;
+            let (id, credential) = rest.split_once(", with ")?;
+            Some((credential, (id, time)))
+        });
+        let is_reported = |(id, suspected): &(&str, &String)| self.thefts.get(*id) >= Some(*suspected);
+        let thefts = by_credential.into_group_map().into_values();
+        let open = thefts.filter(|suspects| !suspects.iter().any(is_reported));
+        open.flatten().map(|(id, _)| id).collect()
     }
 }
 
@@ -390,8 +387,16 @@ impl Plan {
         ids.chain(self.suspects.iter().map(|id| self.suspicion(id)))
     }
 
+    /// A name can be used again, so a credential tells its thefts apart.
     fn suspicion(&self, id: &str) -> String {
-        format!("{} (perhaps {id})", self.name)
+        let tokens = self.tokens.iter().map(|token| token.id.as_str());
+        let valid = self.certificates.iter().filter(|found| !found.revoked);
+        let credential = tokens.chain(valid.map(|found| found.key.as_str())).next();
+        format!(
+            "{} (perhaps {id}, with {:.16})",
+            self.name,
+            credential.unwrap_or_default()
+        )
     }
 
     fn revokes(&self, held: &CredentialView) -> bool {
@@ -487,11 +492,13 @@ mod tests {
             })),
             ..MachineView::default()
         };
-        let token =
-            json!({"id": "shared", "name": "photos", "scope": "write", "directory": "", "created": ""});
+        let token = |id: &str| {
+            from_value(json!({"id": id, "name": "photos", "scope": "write", "directory": "", "created": ""}))
+                .unwrap()
+        };
         let first = Inventory {
             machines: vec![machine("a", &["shared", "1"]), machine("b", &["shared", "2"])],
-            tokens: vec![from_value(token).unwrap()],
+            tokens: vec![token("shared")],
             ..Inventory::default()
         };
         let plan = first.plan("photos").unwrap();
@@ -509,10 +516,25 @@ mod tests {
             plan.doubts,
             "an older theft"
         );
-        later.thefts.insert("a".into(), at(3));
+
+        later.tokens.push(token("new"));
+        later.machines.push(machine("c", &["new", "3"]));
+        let second = later.plan("photos").unwrap();
+        later
+            .thefts
+            .extend(second.other_names().map(|name| (name, at(3))));
+        later.tokens.clear();
+        assert_eq!(later.plan("photos").unwrap().doubts.len(), 3, "a second theft");
+        later.thefts.insert("c".into(), at(4));
+        later.machines.pop();
+        assert_eq!(
+            later.plan("photos").unwrap().doubts,
+            plan.doubts,
+            "only that is settled"
+        );
+
+        later.thefts.insert("a".into(), at(5));
         later.machines.remove(0);
         assert!(later.plan("photos").unwrap().doubts.is_empty());
-        later.thefts.insert(plan.suspicion("b"), at(4));
-        assert_eq!(later.plan("photos").unwrap().doubts.len(), 1, "a second theft");
     }
 }
