@@ -24,6 +24,8 @@ pub struct Bind {
     pub process: PathBuf,
     /// The mount point in that namespace.
     pub point: PathBuf,
+    /// Whether another filesystem is mounted on top, so that [`Bind::path`] leads to that one.
+    pub is_covered: bool,
     root: Arc<OwnedFd>,
 }
 
@@ -72,6 +74,8 @@ pub fn outside(state: &Path) -> anyhow::Result<Vec<Bind>> {
                     source: mount.source.clone(),
                     process: process.clone(),
                     point: mount.path.clone(),
+                    is_covered: mount_table::topmost(&table, &mount.path)
+                        .is_some_and(|top| top.device != mount.device),
                     root: root.clone(),
                 });
             }
