@@ -365,7 +365,7 @@ impl Inventory {
     }
 
     /// Returns the IDs that were suspected under the name of `plan`, unless a suspect of the same theft has
-    /// been reported since. A revoked credential is no longer listed, so a repetition relies on these records.
+    /// been reported since. A repetition relies on these records, because a revoked credential is gone.
     fn open_suspicions(&self, plan: &Plan) -> Vec<&str> {
         let by_credential = self.thefts.iter().filter_map(|(name, time)| {
             let rest = name.strip_prefix(&plan.name)?.strip_prefix(" (perhaps ")?;
