@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn ready_responses_share_a_frame() {
-        let mut lengths = vec![PAGE_BYTES; 14];
+        let mut lengths = [PAGE_BYTES; 14];
         lengths[10] = 1 << 20;
         let sent = Vec::from_iter(lengths.iter().map(|length| GetChunkResponse {
             payload: chunk(*length).payload,
