@@ -15,8 +15,11 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_runtime::{Step, Tasks};
 
 use crate::fuse::FuseAdapter;
+use crate::guard::Guard;
 use crate::mountpoint::MountPoint;
 use crate::options::{CACHE_BYTES_MAX, MountRequest};
+
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A filesystem that is ready to be served.
 pub(super) struct Connected {
@@ -38,7 +41,7 @@ pub(super) fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> anyho
 pub(super) async fn connect(
     request: &MountRequest,
     options: ClientOptions,
-    at_risk: &'static AtRisk,
+    guard: &Guard,
 ) -> anyhow::Result<Connected> {
     let tasks = options.tasks.clone();
     if let Some(tls) = &options.tls {
@@ -53,12 +56,33 @@ pub(super) async fn connect(
         ),
         (connected, _) => connected.context("cannot mount")?,
     };
-    let built = build(request, client.clone(), tasks, at_risk).await;
+    let building = async {
+        let connected = build(request, client.clone(), tasks, guard.at_risk()).await?;
+        guard.learn_settings(&client).await;
+        Ok(connected)
+    };
+    let built = unless_silent(&client, request, building).await;
     if built.is_err() {
         // Otherwise the cluster would list this attempt as a mount that may return.
         client.close().await;
     }
     built
+}
+
+/// Runs a step of the startup, but fails if the cluster is silent for the mount timeout. Without the option
+/// `timeout`, the step's calls would wait forever.
+pub(super) async fn unless_silent<T>(
+    client: &Client,
+    request: &MountRequest,
+    step: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let mut step = Box::pin(step);
+    while !client.is_silent(request.mount_timeout) {
+        if let Ok(result) = tokio::time::timeout(SILENCE_CHECK_INTERVAL, &mut step).await {
+            return result;
+        }
+    }
+    bail!("cannot mount: the cluster has stopped responding; check the network and `quorumfs status`")
 }
 
 async fn build(

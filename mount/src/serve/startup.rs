@@ -18,7 +18,7 @@ use quorumfs_fs::AccessTime;
 use tokio::sync::mpsc;
 
 use super::Service;
-use super::connect::{Connected, claim_root, connect, description, open_disk_cache};
+use super::connect::{Connected, claim_root, connect, description, open_disk_cache, unless_silent};
 use crate::contact::Contact;
 use crate::daemon::Readiness;
 use crate::fuse::KernelSession;
@@ -142,12 +142,7 @@ impl Startup<'_> {
             disk_cache,
             ..ClientOptions::default()
         };
-        let guard = self.guard;
-        let connecting = async move {
-            let connected = connect(request, options, guard.at_risk()).await?;
-            guard.learn_settings(connected.filesystem.cluster()).await;
-            anyhow::Ok(connected)
-        };
+        let connecting = connect(request, options, self.guard);
         let (connected, mounted, session);
         if is_permanent || mount_point.has_dead_mount() {
             (mounted, session) = self.mount(request.options.flags)?;
@@ -167,7 +162,8 @@ impl Startup<'_> {
         }
         // The root is claimed before the kernel can cache its owner.
         if request.options.claims_root && !request.options.flags.contains(MsFlags::MS_RDONLY) {
-            claim_root(&connected.filesystem)
+            let claiming = claim_root(&connected.filesystem).err_into();
+            unless_silent(connected.filesystem.cluster(), request, claiming)
                 .await
                 .context("cannot take ownership of the root directory")?;
         }

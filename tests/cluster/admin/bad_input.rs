@@ -7,7 +7,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
 
-use quorumfs_tests::environment::{HANG, binary};
+use nix::sys::signal::Signal;
+use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::mount::is_mounted;
 use quorumfs_tests::process::{ManagedProcess, read_log};
 use quorumfs_tests::{Cluster, Sandbox};
@@ -198,4 +199,31 @@ fn a_sigterm_ends_a_node_in_order() {
     }
     drop(file);
     mount.unmount();
+}
+
+#[test]
+fn mount_gives_up_on_outage_during_startup() {
+    let sandbox = Sandbox::light("outage-during-startup");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    // The write lease of a stopped mount delays the first queries of the next one.
+    let holder = cluster.mount_by_default();
+    for number in 0..20 {
+        fs::create_dir(holder.path(number.to_string())).expect("mkdir");
+    }
+    holder.signal(Signal::SIGSTOP);
+    let place = sandbox.make_directory("late");
+    let mut command = Command::new(binary("quorumfs-mount"));
+    command.arg(cluster.members()).arg(&place);
+    command.args(["--foreground", "-o", "mount-timeout=10"]);
+    let mut late = ManagedProcess::start("late mount", command, &sandbox.log_path("late"));
+    wait_for("its session is open", HANG, || {
+        late.log().contains("opened a session")
+    });
+    cluster.kill_all();
+    assert!(!is_mounted(&place), "the lease has not delayed the mount");
+    assert!(!late.wait(HANG).expect("the mount gives up").success());
+    assert_says(&late.log(), &["the cluster has stopped responding"]);
+    assert!(!is_mounted(&place));
+    cluster.start_all();
+    holder.signal(Signal::SIGCONT);
 }
