@@ -262,6 +262,8 @@ fn a_reader_leaves_a_slow_node_for_a_fast_one() {
     for slow in cluster.slots() {
         lan.shape(100, 0);
         machine_of(&cluster, slow).set_bandwidth(Some(2_000_000));
+        let took = lan.read(0, "file", 1).wait();
+        assert!(took < link_time(2, MIB), "node {slow} is slow: {took:?}");
         // `cat` begins with a short read, whose response says nothing about the bandwidth.
         for step in [MIB, 128 << 10] {
             let took = lan.read_in_steps(0, "/file-0", 12 * MIB, step).wait();
