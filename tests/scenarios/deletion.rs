@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 const HISTORY: [(&str, usize); 4] = [("a", 0), ("b", 6), ("c", 6), ("d", 6)];
 
 /// Gives each node a disk of its own, and starts the first three.
-fn start_on_disks(cluster: &Cluster, mib: &[u64]) -> Vec<Volume> {
+pub fn start_on_disks(cluster: &Cluster, mib: &[u64]) -> Vec<Volume> {
     let add = |(slot, mib): (usize, &u64)| {
         machine_of(cluster, slot).add_volume(cluster.data_directory(slot), mib << 20)
     };

@@ -597,7 +597,7 @@ impl Peer for PeerService {
 
     async fn node_status(&self, request: Request<wire::NodeStatusRequest>) -> Rpc<wire::NodeStatusResponse> {
         let parts = self.admit_to_read(&request)?;
-        let space = parts.space.own();
+        let space = parts.space.report();
         let disks = || Vec::from_iter(parts.context.content.list().into_iter().map(encode_disk));
         // Omit the field `node`: no version reads it, and it would make up a third of this frequent message.
         let brief = wire::NodeStatusResponse {

@@ -226,7 +226,7 @@ impl Disks {
     /// tried.
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
         if self.is_single() {
-            return self.home.content.put(chunk).await;
+            return self.home.put(chunk).await;
         }
         self.put_on_any(chunk).await
     }
@@ -543,10 +543,16 @@ impl Disks {
         files
     }
 
-    /// Returns the space of the disks that accept chunks, less what the draining disks will need of it.
-    /// Blocks on the home disk.
+    /// Measures the home disk, and returns [`Self::known_space`]. Blocks on that disk.
     pub fn space(&self) -> Result<Space, ContentError> {
-        let mut all = self.home.measure()?;
+        self.home.measure()?;
+        Ok(self.known_space())
+    }
+
+    /// Returns the space of the disks that accept chunks, less what the draining disks will need of it. The
+    /// chunks that were stored since a disk's last measurement are deducted.
+    pub fn known_space(&self) -> Space {
+        let mut all = self.home.observed.lock().space;
         let mut draining_bytes = 0;
         for store in &self.stores()[1..] {
             if store.is_draining() {
@@ -561,7 +567,12 @@ impl Disks {
             all.space_bytes += store.free_bytes();
         }
         all.space_bytes = all.space_bytes.saturating_sub(draining_bytes);
-        Ok(all)
+        all
+    }
+
+    /// Returns the part of [`Self::known_space`] that is free on the home disk.
+    pub fn home_free_bytes(&self) -> u64 {
+        self.home.free_bytes()
     }
 
     /// Returns the status of each disk: home first, and the others by path.

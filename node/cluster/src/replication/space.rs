@@ -166,6 +166,19 @@ impl SpaceMonitor {
         *self.own.lock()
     }
 
+    /// Like [`Self::own`], but counts the chunks that were stored since the last check. A leader deducts from
+    /// a report only the data that it has accepted since its request.
+    pub fn report(&self) -> NodeSpace {
+        let content = &self.context.content;
+        let available_bytes = content.known_space().space_bytes;
+        NodeSpace {
+            available_bytes,
+            added_available_bytes: available_bytes.saturating_sub(content.home_free_bytes()),
+            stored_bytes: content.counts().1,
+            ..self.own()
+        }
+    }
+
     /// Returns how much file data this node's disks could hold if they were empty.
     pub fn own_usable_bytes(&self) -> u64 {
         let active = self
@@ -376,8 +389,7 @@ impl SpaceMonitor {
         let needed = |had_space| if had_space { FULL_BYTES } else { RESUME_BYTES };
         let has_content_space = available_bytes >= needed(before.has_content_space);
         let disks = self.context.content.list();
-        let home = disks.iter().find(|disk| disk.is_home);
-        let home_bytes = home.map_or(available_bytes, |home| home.free_bytes);
+        let home_bytes = self.context.content.home_free_bytes();
         let added_available_bytes = available_bytes.saturating_sub(home_bytes);
         // Inline data must leave the log for the home store, however much space the other disks have.
         let is_only_home_full =
