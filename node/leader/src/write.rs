@@ -245,7 +245,7 @@ impl WritePath {
         let reserved_bytes = self.space.newly_reserved_bytes(command);
         // Snapshots must not give way to a reservation that would then fail.
         if reserved_bytes > 0
-            && reserved_bytes > self.space.cluster_bytes().1
+            && !self.space.can_reserve(reserved_bytes)
             && self.space.exceeds_quota(command, reserved_bytes)
         {
             return Ok(self.reject(request, FsError::QuotaExceeded).await);
@@ -260,6 +260,10 @@ impl WritePath {
         let result = if grant == Grant::Nothing {
             self.reject(request, FsError::NoSpace).await
         } else {
+            let reservation = (reserved_bytes > 0).then(|| self.space.begin_reservation(reserved_bytes));
+            if matches!(reservation, Some(None)) {
+                return Ok(Refusal::unavailable("another call has just taken the space").into());
+            }
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {
                 return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
@@ -600,7 +604,7 @@ impl WritePath {
             if reserved_bytes == 0 {
                 self.has_space(session, &has_reserved)
             } else {
-                reserved_bytes <= self.space.cluster_bytes().1
+                self.space.can_reserve(reserved_bytes)
             }
         };
         if fits() {

@@ -26,6 +26,8 @@ pub struct NodeSpace {
     pub added_available_bytes: u64,
     /// Bytes of the node's replicas.
     pub stored_bytes: u64,
+    /// Bytes of the replicas that the node has yet to fetch.
+    pub missing_bytes: u64,
     /// Whether the node accepts file data.
     pub has_content_space: bool,
     /// Whether the node accepts log entries.
@@ -122,8 +124,19 @@ impl Reports {
         // free too.
         let fit_in_total = self.awaits_more || self.forecast.data_bytes >= with_headroom(reserved_bytes);
         self.decide(|id, space| {
-            fit_in_total && space.keeps_free(with_headroom(self.share_of(id, reserved_bytes)), accepted_bytes)
+            let kept_bytes = match self.share_of(id, reserved_bytes) {
+                0 => 0,
+                // Recovery will take its space whatever is reserved.
+                share => with_headroom(share).saturating_add(space.missing_bytes),
+            };
+            fit_in_total && space.keeps_free(kept_bytes, accepted_bytes)
         })
+    }
+
+    /// Returns the part of the leader's `accepted_bytes` that the forecast may not include yet.
+    pub fn unreported_bytes(&self, accepted_bytes: u64) -> u64 {
+        let oldest = self.nodes.values().map(|space| space.accepted_before).min();
+        oldest.map_or(0, |before| accepted_bytes.saturating_sub(before))
     }
 
     /// Decides on a write that must leave `bytes` free on each node that it needs.

@@ -56,6 +56,8 @@ impl SpaceView {
                 .filter(|space| !space.has_lost_disk && !present.is_witness(id));
             let mut space = *known.unwrap_or(&unlimited);
             space.has_log_space |= space.available_bytes >= AMPLE_BYTES;
+            // A node that is catching up may list chunks that were deleted later.
+            space.missing_bytes = 0;
             (*id, space)
         };
         let members = present

@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 use itertools::Itertools as _;
 use parking_lot::Mutex;
 use quorumfs_api::status::ClusterSpace;
+use quorumfs_proto::command::FileRange;
 use quorumfs_proto::limits::QUEUE_BYTES_MAX;
 use quorumfs_proto::{Command, InodeNumber, Member, NodeId, Operation};
 use quorumfs_runtime::{Step, StepResult};
@@ -77,6 +78,9 @@ pub struct SpaceMonitor {
     own: Mutex<NodeSpace>,
     /// Bytes of data that this node has accepted as leader since its start.
     accepted_bytes: AtomicU64,
+    /// Bytes of the reservations that this node has admitted as leader, and that are not decided yet. It is
+    /// locked before `evaluation`.
+    reserving_bytes: Mutex<u64>,
     /// The last evaluation of `own` and the peers' reports. It is locked before them, and cleared after they
     /// change.
     evaluation: Mutex<Option<(Instant, Arc<SpaceView>)>>,
@@ -103,6 +107,7 @@ impl SpaceMonitor {
             reclaimable_bytes: AtomicU64::new(0),
             recovery: recovery.clone(),
             accepted_bytes: AtomicU64::new(0),
+            reserving_bytes: Mutex::new(0),
             own,
             evaluation: Mutex::new(None),
             spread: Mutex::new(None),
@@ -175,6 +180,7 @@ impl SpaceMonitor {
             available_bytes,
             added_available_bytes: available_bytes.saturating_sub(content.home_free_bytes()),
             stored_bytes: content.counts().1,
+            missing_bytes: self.recovery.missing_bytes(),
             ..self.own()
         }
     }
@@ -400,6 +406,7 @@ impl SpaceMonitor {
             available_bytes,
             added_available_bytes,
             stored_bytes: self.context.content.counts().1,
+            missing_bytes: self.recovery.missing_bytes(),
             has_content_space,
             has_log_space: self.context.consensus.has_room() && !is_only_home_full,
             has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
@@ -499,6 +506,7 @@ impl SpaceMonitor {
             available_bytes: status.available_bytes,
             added_available_bytes: status.added_available_bytes,
             stored_bytes: status.chunk_bytes_held,
+            missing_bytes: status.bytes_missing,
             has_content_space: status.has_room || status.has_only_content_space,
             has_log_space: status.has_room || status.has_only_log_space,
             has_metadata_reserve: status.has_metadata_reserve,
@@ -517,22 +525,48 @@ impl SpaceMonitor {
         Ok((status, space))
     }
 
-    /// Returns the bytes that `command` reserves at least, assuming that all space of its files lies within
-    /// the reserved ranges.
+    /// Returns the bytes that `command` reserves at least.
     pub fn newly_reserved_bytes(&self, command: &Command) -> u64 {
-        let occupied = |inode| Some(self.context.view().attributes(inode).ok()?.allocated_bytes);
+        let holes = |inode, range: &FileRange| {
+            let bytes = range.offset..range.end().ok()?;
+            self.context.view().hole_bytes(inode, bytes).ok()
+        };
         let reserved = command.operations.iter().map(|operation| match operation {
             Operation::Allocate {
                 inode,
                 range,
                 clears: false,
                 ..
-            } => range
-                .length
-                .saturating_sub(inode.number().and_then(occupied).unwrap_or(0)),
+            } => inode
+                .number()
+                .and_then(|inode| holes(inode, range))
+                .unwrap_or(range.length),
             _ => 0,
         });
         reserved.fold(0, u64::saturating_add)
+    }
+
+    /// Whether a new reservation of `bytes` fits beside those that are admitted but not applied yet.
+    pub fn can_reserve(&self, bytes: u64) -> bool {
+        self.fits_beside(bytes, *self.reserving_bytes.lock())
+    }
+
+    /// Admits a reservation of `bytes` if it fits. Its space is taken until the result is dropped, which must
+    /// wait until the command is decided.
+    pub fn begin_reservation(&self, bytes: u64) -> Option<impl Drop + Send + '_> {
+        let mut reserving_bytes = self.reserving_bytes.lock();
+        self.fits_beside(bytes, *reserving_bytes).then(|| {
+            *reserving_bytes += bytes;
+            scopeguard::guard((), move |()| *self.reserving_bytes.lock() -= bytes)
+        })
+    }
+
+    fn fits_beside(&self, bytes: u64, reserving_bytes: u64) -> bool {
+        let reports = &self.view().present;
+        let available_bytes = reports
+            .forecast
+            .available_bytes(self.reserved_bytes() + reserving_bytes);
+        bytes <= available_bytes.saturating_sub(reports.unreported_bytes(self.accepted_bytes()))
     }
 
     /// Whether `command` is a reservation of `reserved_bytes` for which a quota has no room.

@@ -107,4 +107,23 @@ impl View {
         }
         Ok(at >= range.end && known_to >= range.end)
     }
+
+    /// Returns the bytes of `range` in the file that are neither written nor reserved. If the range has many
+    /// extents, the result may be too low.
+    pub fn hole_bytes(&self, inode: InodeNumber, range: Range<u64>) -> Result<u64, Failure> {
+        const EXTENTS_MAX: usize = 1024;
+        let record = self.inode(inode)?;
+        let end = range.end.min(record.attributes.size).max(range.start);
+        let (extents, known_to) = self.extents_within(&record, range.start..end, EXTENTS_MAX)?;
+        let overlap = |extent: &Extent| {
+            extent
+                .file_end()
+                .min(end)
+                .saturating_sub(extent.file_offset.max(range.start))
+        };
+        let seen_bytes: u64 = extents.iter().map(overlap).sum();
+        let occupied_bytes =
+            (seen_bytes + end.saturating_sub(known_to)).min(record.attributes.allocated_bytes);
+        Ok((range.end - range.start).saturating_sub(occupied_bytes))
+    }
 }

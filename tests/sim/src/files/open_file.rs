@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -239,7 +240,14 @@ impl<'a> File<'a> {
     }
 
     pub async fn reserve(&self, length: u64) -> Outcome {
-        let range = FileRange { offset: 0, length };
+        self.reserve_range(0..length).await
+    }
+
+    pub async fn reserve_range(&self, bytes: Range<u64>) -> Outcome {
+        let range = FileRange {
+            offset: bytes.start,
+            length: bytes.end - bytes.start,
+        };
         let how = quorumfs_fs::Allocation {
             clears: false,
             extends: true,

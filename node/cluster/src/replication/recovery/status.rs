@@ -41,6 +41,11 @@ impl Recovery {
         self.ledger.lock().named(now).map_or(0, |named| named.bytes)
     }
 
+    /// Returns the bytes of the replicas that this node knows it lacks.
+    pub fn missing_bytes(&self) -> u64 {
+        self.ledger.lock().missing().bytes
+    }
+
     /// Returns the status. The cost does not depend on the amount of data.
     pub fn status(&self) -> RecoveryStatus {
         let (held_chunks, held_bytes) = self.context.content.counts();
