@@ -14,7 +14,7 @@ use quorumfs_tests::{Cluster, Sandbox};
 
 use super::deletion::{start_on_disks, wait_slowly};
 use super::mount::Mount;
-use super::stage::stage;
+use super::stage::{set_distance, stage};
 
 #[test]
 fn new_leader_keeps_quota_of_paused_mount() {
@@ -218,4 +218,32 @@ fn returning_node_keeps_reservation() {
         number(&ask(&cluster, 3, "/recovery/status"), "missing_bytes") == 0
     });
     assert_writable(&mount, "kept", 100 * MIB);
+}
+
+#[test]
+fn dead_node_does_not_fail_reservation() {
+    let sandbox = stage("space-dead");
+    let cluster = start_small(&sandbox);
+    let mount = Mount::new(&cluster);
+    cluster.kill(cluster.followers()[0]);
+    mount.write("new", vec![1; 60 << 20]).expect("write");
+    sleep(Duration::from_secs(1));
+    reserve(&mount, "kept", libc::O_EXCL, 0..130 * MIB).expect("fallocate");
+    assert_writable(&mount, "kept", 130 * MIB);
+}
+
+#[test]
+fn same_range_is_reserved_once() {
+    let sandbox = stage("space-same");
+    let cluster = start_small(&sandbox);
+    let mounts = [Mount::new(&cluster), Mount::new(&cluster)];
+    mounts[0].write("kept", "").expect("create");
+    for slot in cluster.followers() {
+        set_distance(&cluster, slot, 50);
+    }
+    std::thread::scope(|scope| {
+        for mount in &mounts {
+            scope.spawn(|| reserve(mount, "kept", 0, 0..150 * MIB).expect("fallocate"));
+        }
+    });
 }

@@ -238,14 +238,18 @@ impl WritePath {
             Support::None => return Ok(self.reject(request, FsError::NotSupported).await),
         }
         let stored = stored_chunks(&mutation);
+        let reserved_bytes = self.space.newly_reserved_bytes(command);
         let has_reserved = || {
+            if reserved_bytes > 0 {
+                // Another call has reserved part of the range meanwhile.
+                return self.space.newly_reserved_bytes(command) < reserved_bytes;
+            }
             let written = command.written_ranges();
             written.is_some_and(|written| self.space.has_reserved(&written))
         };
-        let reserved_bytes = self.space.newly_reserved_bytes(command);
         // Snapshots must not give way to a reservation that would then fail.
         if reserved_bytes > 0
-            && !self.space.can_reserve(reserved_bytes)
+            && reserved_bytes > self.space.cluster_bytes().1
             && self.space.exceeds_quota(command, reserved_bytes)
         {
             return Ok(self.reject(request, FsError::QuotaExceeded).await);
@@ -262,7 +266,7 @@ impl WritePath {
         } else {
             let reservation = (reserved_bytes > 0).then(|| self.space.begin_reservation(reserved_bytes));
             if matches!(reservation, Some(None)) {
-                return Ok(Refusal::unavailable("another call has just taken the space").into());
+                return Ok(Refusal::unavailable("recent calls may have taken the space").into());
             }
             let unconfirmed = self.unconfirmed(&stored).await;
             if !unconfirmed.is_empty() {
@@ -584,7 +588,7 @@ impl WritePath {
     }
 
     /// Returns `false` if a write of `session` that reserves `reserved_bytes` must fail with ENOSPC.
-    /// `has_reserved` tells whether it fills an earlier reservation. A node that no longer leads returns
+    /// `has_reserved` tells whether an earlier reservation covers it. A node that no longer leads returns
     /// `true`, and leaves the decision to its successor.
     async fn gets_space(
         &self,
@@ -604,7 +608,7 @@ impl WritePath {
             if reserved_bytes == 0 {
                 self.has_space(session, &has_reserved)
             } else {
-                self.space.can_reserve(reserved_bytes)
+                reserved_bytes <= self.space.cluster_bytes().1 || has_reserved()
             }
         };
         if fits() {

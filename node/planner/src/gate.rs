@@ -68,10 +68,9 @@ pub fn shortage(view: &SpaceView, claims: &Claims, waiting: Option<u64>) -> Opti
     let permit = expiry(view, claims)?;
     let lasting = &view.lasting;
     let is_short = view.is_short(claims);
-    let available_bytes = lasting.forecast.available_bytes(claims.reserved_bytes);
     let would_still_wait = |bytes: &u64| {
         is_short
-            || *bytes > available_bytes.saturating_sub(view.present.unreported_bytes(claims.accepted_bytes))
+            || *bytes > lasting.forecast.available_bytes(claims.reserved_bytes)
             || lasting.keeping_free(claims.queue_bytes, claims.accepted_bytes) == QuorumSpace::Full
     };
     let margin_bytes = permit.capacity_bytes / 100 * SNAPSHOTS_PERCENT;

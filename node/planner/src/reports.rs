@@ -27,7 +27,7 @@ pub struct NodeSpace {
     /// Bytes of the node's replicas.
     pub stored_bytes: u64,
     /// Bytes of the replicas that the node has yet to fetch.
-    pub missing_bytes: u64,
+    pub bytes_to_fetch: u64,
     /// Whether the node accepts file data.
     pub has_content_space: bool,
     /// Whether the node accepts log entries.
@@ -127,7 +127,7 @@ impl Reports {
             let kept_bytes = match self.share_of(id, reserved_bytes) {
                 0 => 0,
                 // Recovery will take its space whatever is reserved.
-                share => with_headroom(share).saturating_add(space.missing_bytes),
+                share => with_headroom(share).saturating_add(space.bytes_to_fetch),
             };
             fit_in_total && space.keeps_free(kept_bytes, accepted_bytes)
         })

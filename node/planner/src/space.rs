@@ -57,7 +57,7 @@ impl SpaceView {
             let mut space = *known.unwrap_or(&unlimited);
             space.has_log_space |= space.available_bytes >= AMPLE_BYTES;
             // A node that is catching up may list chunks that were deleted later.
-            space.missing_bytes = 0;
+            space.bytes_to_fetch = 0;
             (*id, space)
         };
         let members = present

@@ -608,7 +608,7 @@ impl Peer for PeerService {
             has_only_content_space: space.has_content_space && !space.has_log_space,
             has_only_log_space: space.has_log_space && !space.has_content_space,
             chunk_bytes_held: space.stored_bytes,
-            bytes_missing: space.missing_bytes,
+            bytes_to_fetch: space.bytes_to_fetch,
             has_metadata_reserve: space.has_metadata_reserve,
             disks: if space.has_lost_disk { disks() } else { Vec::new() },
             available_bytes_of_all: parts.space.available_bytes_of_all(),

@@ -180,7 +180,7 @@ impl SpaceMonitor {
             available_bytes,
             added_available_bytes: available_bytes.saturating_sub(content.home_free_bytes()),
             stored_bytes: content.counts().1,
-            missing_bytes: self.recovery.missing_bytes(),
+            bytes_to_fetch: self.recovery.bytes_to_fetch(),
             ..self.own()
         }
     }
@@ -406,7 +406,7 @@ impl SpaceMonitor {
             available_bytes,
             added_available_bytes,
             stored_bytes: self.context.content.counts().1,
-            missing_bytes: self.recovery.missing_bytes(),
+            bytes_to_fetch: self.recovery.bytes_to_fetch(),
             has_content_space,
             has_log_space: self.context.consensus.has_room() && !is_only_home_full,
             has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
@@ -506,7 +506,7 @@ impl SpaceMonitor {
             available_bytes: status.available_bytes,
             added_available_bytes: status.added_available_bytes,
             stored_bytes: status.chunk_bytes_held,
-            missing_bytes: status.bytes_missing,
+            bytes_to_fetch: status.bytes_to_fetch,
             has_content_space: status.has_room || status.has_only_content_space,
             has_log_space: status.has_room || status.has_only_log_space,
             has_metadata_reserve: status.has_metadata_reserve,
@@ -527,46 +527,40 @@ impl SpaceMonitor {
 
     /// Returns the bytes that `command` reserves at least.
     pub fn newly_reserved_bytes(&self, command: &Command) -> u64 {
-        let holes = |inode, range: &FileRange| {
+        let holes = |inode, range: &FileRange, extends| {
             let bytes = range.offset..range.end().ok()?;
-            self.context.view().hole_bytes(inode, bytes).ok()
+            self.context.view().bytes_to_allocate(inode, bytes, extends).ok()
         };
         let reserved = command.operations.iter().map(|operation| match operation {
             Operation::Allocate {
                 inode,
                 range,
                 clears: false,
+                extends,
                 ..
             } => inode
                 .number()
-                .and_then(|inode| holes(inode, range))
+                .and_then(|inode| holes(inode, range, *extends))
                 .unwrap_or(range.length),
             _ => 0,
         });
         reserved.fold(0, u64::saturating_add)
     }
 
-    /// Whether a new reservation of `bytes` fits beside those that are admitted but not applied yet.
-    pub fn can_reserve(&self, bytes: u64) -> bool {
-        self.fits_beside(bytes, *self.reserving_bytes.lock())
-    }
-
-    /// Admits a reservation of `bytes` if it fits. Its space is taken until the result is dropped, which must
-    /// wait until the command is decided.
+    /// Admits a reservation of `bytes` if it also fits beside the reservations that are not applied yet, and
+    /// the data that is not reported yet. Both may be counted twice, so a refusal only means that it is too
+    /// early to tell. The caller keeps the result until its command is decided.
     pub fn begin_reservation(&self, bytes: u64) -> Option<impl Drop + Send + '_> {
         let mut reserving_bytes = self.reserving_bytes.lock();
-        self.fits_beside(bytes, *reserving_bytes).then(|| {
-            *reserving_bytes += bytes;
-            scopeguard::guard((), move |()| *self.reserving_bytes.lock() -= bytes)
-        })
-    }
-
-    fn fits_beside(&self, bytes: u64, reserving_bytes: u64) -> bool {
         let reports = &self.view().present;
         let available_bytes = reports
             .forecast
-            .available_bytes(self.reserved_bytes() + reserving_bytes);
-        bytes <= available_bytes.saturating_sub(reports.unreported_bytes(self.accepted_bytes()))
+            .available_bytes(self.reserved_bytes() + *reserving_bytes);
+        let unreported_bytes = reports.unreported_bytes(self.accepted_bytes());
+        (bytes <= available_bytes.saturating_sub(unreported_bytes)).then(|| {
+            *reserving_bytes += bytes;
+            scopeguard::guard((), move |()| *self.reserving_bytes.lock() -= bytes)
+        })
     }
 
     /// Whether `command` is a reservation of `reserved_bytes` for which a quota has no room.

@@ -108,22 +108,26 @@ impl View {
         Ok(at >= range.end && known_to >= range.end)
     }
 
-    /// Returns the bytes of `range` in the file that are neither written nor reserved. If the range has many
-    /// extents, the result may be too low.
-    pub fn hole_bytes(&self, inode: InodeNumber, range: Range<u64>) -> Result<u64, Failure> {
+    /// Returns a lower bound of the space that fallocate(2) of `range` needs. It is exact if the call
+    /// `extends` the file, unless the range has many extents.
+    pub fn bytes_to_allocate(
+        &self,
+        inode: InodeNumber,
+        range: Range<u64>,
+        extends: bool,
+    ) -> Result<u64, Failure> {
         const EXTENTS_MAX: usize = 1024;
         let record = self.inode(inode)?;
-        let end = range.end.min(record.attributes.size).max(range.start);
-        let (extents, known_to) = self.extents_within(&record, range.start..end, EXTENTS_MAX)?;
+        let within = range.start..record.attributes.size.clamp(range.start, range.end);
+        let (extents, known_to) = self.extents_within(&record, within.clone(), EXTENTS_MAX)?;
         let overlap = |extent: &Extent| {
-            extent
-                .file_end()
-                .min(end)
-                .saturating_sub(extent.file_offset.max(range.start))
+            let start = extent.file_offset.max(within.start);
+            extent.file_end().min(within.end).saturating_sub(start)
         };
         let seen_bytes: u64 = extents.iter().map(overlap).sum();
-        let occupied_bytes =
-            (seen_bytes + end.saturating_sub(known_to)).min(record.attributes.allocated_bytes);
-        Ok((range.end - range.start).saturating_sub(occupied_bytes))
+        let hole_bytes = known_to.saturating_sub(within.start).saturating_sub(seen_bytes);
+        let added_bytes = if extends { range.end - within.end } else { 0 };
+        let excess_bytes = (range.end - range.start).saturating_sub(record.attributes.allocated_bytes);
+        Ok(excess_bytes.max(hole_bytes + added_bytes))
     }
 }

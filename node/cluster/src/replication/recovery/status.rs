@@ -41,9 +41,15 @@ impl Recovery {
         self.ledger.lock().named(now).map_or(0, |named| named.bytes)
     }
 
-    /// Returns the bytes of the replicas that this node knows it lacks.
-    pub fn missing_bytes(&self) -> u64 {
-        self.ledger.lock().missing().bytes
+    /// Returns the bytes that recovery expects to store. While chunks are lost, there is no telling how many
+    /// of the others can be fetched, and none are counted.
+    pub fn bytes_to_fetch(&self) -> u64 {
+        let ledger = self.ledger.lock();
+        if ledger.lost().is_empty() {
+            ledger.missing().bytes
+        } else {
+            0
+        }
     }
 
     /// Returns the status. The cost does not depend on the amount of data.
