@@ -147,7 +147,9 @@ impl Plugin {
                     if !is_used && !token.name.ends_with(&static_suffix(&token.directory)) {
                         catalog.cluster.revoke(token)?;
                     }
-                } else if *is_used || self.host.mounted(&name)?.is_some() {
+                } else if self.host.mounted(&name)?.is_some()
+                    || (*is_used && !self.host.has_exited(&name, &token.id))
+                {
                     // After a rename, the mount has another name.
                     single.fence_intruders(&tokens)?;
                 } else {

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use nix::mount::{MntFlags, umount2};
+use quorumfs_api_client::token_id;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
 use quorumfs_local::programs::{mount_program, outside_service, run, run_within};
@@ -163,6 +164,25 @@ impl Host {
                 atomic_file::replace(&file, string.encode().as_bytes(), PRIVATE, Flush::ContentsAndName)
             })
             .or_cannot("write", &file)
+    }
+
+    /// Whether the volume's last mount had the token `id`, and its process has exited. The cluster learns
+    /// that only when the session expires, if the mount has ended during an outage or with the machine.
+    pub fn has_exited(&self, name: &VolumeName, id: &str) -> bool {
+        let option = self.token_option(name) + ",";
+        let is_mount = |process: fs::DirEntry| {
+            let arguments = fs::read(process.path().join("cmdline")).unwrap_or_default();
+            String::from_utf8_lossy(&arguments)
+                .replace('\0', ",")
+                .contains(&option)
+        };
+        self.mount_string(name)
+            .is_some_and(|string| token_id(&string.token) == Some(id))
+            && fs::read_dir("/proc").is_ok_and(|processes| !processes.flatten().any(is_mount))
+    }
+
+    fn token_option(&self, name: &VolumeName) -> String {
+        format!("token-file={}", self.durable_file(TOKENS, name).display())
     }
 
     /// Gives the mount strings the present nodes and CAs. A mount does that for its own, unless it has missed
@@ -319,9 +339,9 @@ impl Host {
         let mut command = outside_service(&self.program, &format!("QuorumFS volume {name}"), &MOUNT_ORDER);
         let further = self.mount_options.as_deref().unwrap_or("defaults");
         let mut options = format!(
-            "nosuid,nodev,{further},{options},fsname={},token-file={}",
+            "nosuid,nodev,{further},{options},fsname={},{}",
             self.source(name).display(),
-            self.durable_file(TOKENS, name).display()
+            self.token_option(name)
         );
         // The program comes in another package, and may be older. The cluster then refuses to fence its
         // mounts.

@@ -1,8 +1,10 @@
 //! Drives the volume plugin on two machines, with Podman and with requests as Docker sends them.
 //! `tests/systemd/containers.py` runs real containers.
 
+use std::time::Duration;
+
 use quorumfs_tests::Sandbox;
-use quorumfs_tests::environment::{HANG, binary, tool, wait_until, workspace_directory};
+use quorumfs_tests::environment::{HANG, binary, tool, wait_until, wait_within, workspace_directory};
 use quorumfs_tests::machines::{Machine, machines};
 use quorumfs_tests::shell::FAILS;
 
@@ -236,6 +238,39 @@ fn single_volume_has_one_worker() {
         kill $(cat plugin.pid); flock /run/quorumfs-volumes true; test ! -e /run/docker/plugins/quorumfs.sock",
     );
     run(a, "call Remove asked");
+}
+
+#[test]
+fn volume_stopped_in_outage_is_released() {
+    /// Less than the minute for which the cluster keeps the session of the ended mount.
+    const LIMIT: Duration = Duration::from_secs(50);
+    let sandbox = Sandbox::light("volumes-released");
+    let program = binary("quorumfs");
+    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
+    start_node(&sandbox, a);
+    for machine in [a, b] {
+        machine.run_checked(ISOLATE);
+        start_plugin(&sandbox, machine);
+    }
+    // `busy` has left the state directory too, but its mount still serves a container.
+    run(
+        a,
+        r#"for name in data busy; do call Create $name '' '"access": "single"'; call Mount $name one; done
+        mkdir /run/container; mount --bind /run/quorumfs-volumes/busy/mount /run/container
+        umount --internal-only --lazy /run/quorumfs-volumes/busy/mount"#,
+    );
+    a.kill("quorumfs-node");
+    run(a, "call Unmount data one; test ! -e $data");
+    wait_until("the mount gives up closing its session", HANG, || {
+        (!a.run("pgrep -f 'tokens/dat[a]'").status.success()).then_some(())
+    });
+    start_node(&sandbox, a);
+    wait_within("the other worker gets the volume", LIMIT, || {
+        let start = b.run(&format!("{CALL}; call Mount data one"));
+        start.status.success().then_some(())
+    });
+    run(b, "fails 'held by a' call Mount busy one");
+    run(a, "echo kept >/run/container/file; sync /run/container/file");
 }
 
 #[test]
