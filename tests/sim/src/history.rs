@@ -71,6 +71,8 @@ pub struct Record {
     pub ended: Duration,
     /// Whether the call has failed in a way that rules out any effect.
     pub is_void: bool,
+    /// Whether an `fsync` or a `close` of the file has failed with ENOSPC while the record lasted.
+    pub awaits_space: bool,
 }
 
 impl Record {
@@ -123,6 +125,7 @@ pub fn begin(risk: &'static Risk, act: Act, path: &str) -> Entry {
         returned: NEVER,
         ended: NEVER,
         is_void: false,
+        awaits_space: false,
     });
     Entry(history.records.len() - 1)
 }
@@ -182,6 +185,17 @@ pub fn note_sync(risk: &'static Risk, file: Option<InodeNumber>, began: Duration
             && record.returned <= began
             && (!record.act.changes_data() || record.inode == file)
     });
+}
+
+/// Records that the accepted data of `file` has found no space, and stays on its mount.
+pub fn note_no_space(risk: &Risk, file: InodeNumber) {
+    let Some(mut history) = get() else { return };
+    for record in &mut history.records {
+        record.awaits_space |= record.ended == NEVER
+            && record.is_of(risk)
+            && record.act == Act::Write
+            && record.inode == Some(file);
+    }
 }
 
 pub fn note_unmount(risk: &Risk) {

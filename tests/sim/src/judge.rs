@@ -10,6 +10,9 @@
 //! of its files or of their directories may report the conflict, and so may the unmount. A rejection that no
 //! other call reports is therefore judged there.
 //!
+//! Without an absence, a conflict arises only if another client changes a file whose data is awaiting space.
+//! The handles of that file may then fail with EIO, and so may the unmount.
+//!
 //! Two errors need no conflict. A call by name gets ESTALE if it races with a removal, and the handle of a
 //! file without a name ends with the session.
 
@@ -98,12 +101,35 @@ pub fn check_recovered(path: &str) {
         risk.absences().iter().any(|absence| {
             let verdict = Verdict::of(&history, risk, absence);
             verdict.affected.iter().any(|record| is_meant(record))
-        })
+        }) || overtaken(&history, risk).any(is_meant)
     };
     assert!(
         risks.into_iter().any(has_cause),
         "P6: false alarm: {path} was recovered without a conflict"
     );
+}
+
+/// Whether another client has changed a file while its data was awaiting space on this mount.
+pub fn was_overtaken(risk: &Risk) -> bool {
+    history::get().is_some_and(|history| overtaken(&history, risk).next().is_some())
+}
+
+/// Returns the writes of a mount that were awaiting space when another client changed their file.
+fn overtaken<'a>(history: &'a History, risk: &'a Risk) -> impl Iterator<Item = &'a Record> {
+    let is_overtaken = move |own: &&Record| {
+        history.records.iter().any(|other| {
+            !other.is_of(risk)
+                && other.act.changes_data()
+                && other.inode == own.inode
+                && other.began < own.ended
+                && other.ended >= own.began
+        })
+    };
+    let waiting = history
+        .records
+        .iter()
+        .filter(move |own| own.is_of(risk) && own.awaits_space);
+    waiting.filter(is_overtaken)
 }
 
 fn is_below(path: &str, directory: &str) -> bool {
@@ -185,7 +211,12 @@ impl Alarm<'_> {
             Subject::Handle { .. } => absences.iter().any(|absence| absence.ends_session),
             Subject::Unmount => false,
         };
-        (follows_removal && history.records.iter().any(|record| self.is_removed_by(record)))
+        let reports = |write: &Record| match self.subject {
+            Subject::Handle { inode, opened, .. } => write.inode == Some(inode) && write.ended >= opened,
+            subject => subject == Subject::Unmount,
+        };
+        (self.error == FsError::Io && overtaken(history, self.risk).any(reports))
+            || (follows_removal && history.records.iter().any(|record| self.is_removed_by(record)))
             || absences
                 .iter()
                 .any(|absence| self.follows_from(history, &Verdict::of(history, self.risk, absence)))

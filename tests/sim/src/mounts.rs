@@ -13,6 +13,7 @@ use quorumfs_proto::FsError;
 use rand::seq::SliceRandom as _;
 
 use crate::files::{Mount, Outcome};
+use crate::judge;
 use crate::nodes::Nodes;
 use crate::plan::{Fault, Plan, one_of};
 use crate::processes::Process;
@@ -175,7 +176,8 @@ impl Mounts {
         }
         let unmounted = mount.unmount().await;
         assert!(
-            unmounted.is_ok() || (unmounted == Err(FsError::Io) && risk.may_be_evicted()),
+            unmounted.is_ok()
+                || (unmounted == Err(FsError::Io) && (risk.may_be_evicted() || judge::was_overtaken(risk))),
             "P6: umount got {unmounted:?}"
         );
     }
@@ -187,6 +189,7 @@ impl Mounts {
         let is_excused = match outcome {
             Ok(()) => true,
             Err(FsError::NoSpace) => self.had_full_disks.load(Relaxed),
+            Err(FsError::Io) if judge::was_overtaken(risk) => true,
             Err(FsError::Io | FsError::Stale) => {
                 (risk.may_be_evicted() && !mount.is_strict() && program.may_be_rejected())
                     || (risk.may_be_evicted() && program.may_conflict() && outcome == Err(FsError::Io))

@@ -12,9 +12,9 @@ use futures::future::LocalBoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use quorumfs_fs::{Handle, Transfer, WantedLock, WritePosition};
 use quorumfs_machines::elapsed;
-use quorumfs_proto::InodeNumber;
 use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges};
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
+use quorumfs_proto::{FsError, InodeNumber};
 
 use super::{Mount, Mounted, Outcome};
 use crate::calls::{blocking_call, call, note_commit};
@@ -108,6 +108,9 @@ impl<'a> File<'a> {
         let began = elapsed();
         let calling = call(format!("{verb} {}", self.path), work.boxed_local());
         let result = self.judged(verb, calling).await;
+        if matches!((verb, &result), ("fsync" | "close", Err(FsError::NoSpace))) {
+            history::note_no_space(self.risk, self.inode);
+        }
         if verb != "read" && elapsed() > began {
             note_commit();
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_machines::elapsed;
-use quorumfs_proto::Name;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
+use quorumfs_proto::{FsError, Name};
 use rand::random_bool;
 
 use quorumfs_proto::AclKind;
@@ -157,7 +157,9 @@ impl Register {
                     })
                     .await;
                 if let Some(write) = self.calls.lock().writes.get_mut(&value) {
-                    write.is_unclosed = closed.is_err() && !mount.is_strict();
+                    // On full disks, even a strict mount keeps the data that it has accepted.
+                    write.is_unclosed =
+                        closed.is_err_and(|error| error == FsError::NoSpace || !mount.is_strict());
                 }
                 closed?
             }
