@@ -42,9 +42,11 @@ impl Checksums {
 
     /// Computes the checksums of `chunk`, if it is a bulk chunk.
     pub(crate) async fn compute(&self, chunk: &FreshChunk) {
-        if chunk.payload().len() < BULK_BYTES_MIN || chunk.has_checksums() {
+        if chunk.payload().len() < BULK_BYTES_MIN {
             return;
         }
+        // A chunk that an earlier batch has hashed also takes its turn. If it overtook the waiting chunks,
+        // the nodes would store it out of order, and a hard disk would seek for it when the file is read.
         let _turn = self.turn.lock().await;
         if !chunk.has_checksums() {
             let batch = self.batch_with(chunk);
@@ -65,6 +67,7 @@ impl Checksums {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use quorumfs_proto::{SessionId, Sha256};
 
     use super::*;
@@ -92,5 +95,17 @@ mod tests {
         for chunk in &chunks {
             assert_eq!(chunk.sha256(), Sha256::of(chunk.payload()));
         }
+    }
+
+    #[tokio::test]
+    async fn hashed_chunk_keeps_its_place() {
+        let session = SessionChunks::new(SessionId(9));
+        let checksums = Checksums::default();
+        let chunk = FreshChunk::new(&session, vec![1; BULK_BYTES_MIN].into(), None, None);
+        checksums.compute(&chunk).await;
+        let earlier = checksums.turn.lock().await;
+        assert!(checksums.compute(&chunk).now_or_never().is_none());
+        drop(earlier);
+        assert!(checksums.compute(&chunk).now_or_never().is_some());
     }
 }
