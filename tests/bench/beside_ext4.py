@@ -36,6 +36,9 @@ SMALL_READAHEAD_KIB, LARGE_READAHEAD_KIB = 128, 8192
 RARE_SCRUBS = ("--scrub-interval-s", 1_000_000)
 # The model runs this much slower than its clock, so that the disk is the bottleneck even on a slow or busy machine.
 SLOWDOWN = 4
+# A node flushes its metadata up to two seconds after a change, such as a new mount's session.
+QUIET_S = 3
+READS_MAX = 6
 SMALL_FILES = 500
 USER, GROUP, PASSWORD = "nobody", "nogroup", "bench"
 
@@ -84,6 +87,7 @@ def stored_mib(data: Path) -> float:
 class Cost(NamedTuple):
     read_mib: float
     busy_s: float
+    writes: int
 
 
 class HardDisk:
@@ -115,27 +119,27 @@ class HardDisk:
         run("blockdev", "--setra", 2 * kib, self.device)
 
     def set_slowdown(self, factor: int) -> None:
-        struct.pack_into("q", self.counters, 16, factor)
+        struct.pack_into("q", self.counters, 24, factor)
 
 
 def counts(disks: Sequence[HardDisk]) -> Cost:
-    read_bytes, busy_us = map(sum, zip(*(struct.unpack_from("2q", disk.counters) for disk in disks), strict=True))
-    return Cost(read_bytes / MIB, busy_us / 1e6)
+    read_bytes, busy_us, writes = map(sum, zip(*(struct.unpack_from("3q", disk.counters) for disk in disks), strict=True))
+    return Cost(read_bytes / MIB, busy_us / 1e6, writes)
 
 
 def cost_of(disks: Sequence[HardDisk], work: Callable[[], object]) -> Cost:
     before = counts(disks)
     work()
     after = counts(disks)
-    return Cost(after.read_mib - before.read_mib, after.busy_s - before.busy_s)
+    return Cost(after.read_mib - before.read_mib, after.busy_s - before.busy_s, after.writes - before.writes)
 
 
-def settle(disks: Sequence[HardDisk]) -> None:
+def settle(disks: Sequence[HardDisk], quiet_s: float = 1) -> None:
     """Waits until nothing is left to write."""
 
     def is_quiet() -> bool:
         run("sync", "--file-system", *(disk.path for disk in disks))
-        return cost_of(disks, lambda: time.sleep(1)).busy_s == 0
+        return cost_of(disks, lambda: time.sleep(quiet_s)).busy_s == 0
 
     wait_until("the disks rest", is_quiet, [])
 
@@ -196,12 +200,26 @@ def disk_rows(read: Cost, read_ahead: Cost, scrub: Cost, read_mib: int) -> dict[
     }
 
 
+def undisturbed_read(cluster: Launcher, disks: Sequence[HardDisk]) -> Cost:
+    """Returns the cost of the first read during which no node writes, whatever that cost is.
+
+    An idle node writes its log and metadata about twice a minute. That takes up to 25 seeks, as many as the read itself.
+    """
+    for attempt in range(READS_MAX):
+        mount = cluster.mount(f"reader-{attempt}")
+        settle(disks, QUIET_S)
+        cost = cold_read(disks, mount / "film")
+        if not cost.writes:
+            return cost
+    raise ClusterError(f"the nodes wrote during each of {READS_MAX} reads, so reading seems to cause writes")
+
+
 def reads_on_cluster(programs: Path, directory: Path, cleanup: ExitStack, mib: int) -> tuple[Cost, Cost]:
     disks = hard_disks(directory, cleanup, NODES)
     cluster = start_cluster(programs, directory, cleanup, NODES)
     write_file(cluster.mount("writer") / "film", mib)
     cluster.wait("all replicas are stored", lambda: all(stored_mib(disk.path) >= mib for disk in disks))
-    read = cold_read(disks, cluster.mount("reader") / "film")
+    read = undisturbed_read(cluster, disks)
     for slot, disk in enumerate(disks, 1):
         cluster.stop(slot)
         disk.set_readahead(LARGE_READAHEAD_KIB)

@@ -36,7 +36,7 @@
 
 // Shared with beside_ext4.py, which sets `slowdown`: the real time that passes per unit of the disk's time.
 static struct counters {
-    int64_t read_bytes, busy_us, slowdown;
+    int64_t read_bytes, busy_us, writes, slowdown;
 } *counters;
 
 static struct job {
@@ -127,6 +127,7 @@ static bool accept_request(void) {
         jobs[job_count++] = (struct job){in->unique, io->offset, io->size, false};
         break;
     case FUSE_WRITE:
+        counters->writes++;
         cached_bytes += io->size;
         memcpy(memory + io->offset, io + 1, io->size);
         jobs[job_count++] = (struct job){0, io->offset, io->size, true};

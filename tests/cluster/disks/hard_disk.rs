@@ -1,5 +1,5 @@
 //! Reading, scrubbing and deleting cost a hard disk little more than is necessary. The disk is the
-//! benchmark's model, which counts its own time, so the speed of the machine does not enter the figures.
+//! benchmark's model, which counts its own time, so the speed of the machine hardly enters the figures.
 
 use quorumfs_tests::environment::workspace_directory;
 use quorumfs_tests::{Sandbox, shell};
@@ -9,7 +9,8 @@ use crate::manual::examples::programs;
 
 #[test]
 fn large_files_spare_the_disk() {
-    let sandbox = Sandbox::heavy("hard-disk");
+    // Nodes that compete for the CPU store the chunks in a less regular order, which costs the reader seeks.
+    let sandbox = Sandbox::alone("hard-disk");
     // The long election timeout keeps the leader on a busy machine.
     let output = shell(&format!(
         "TMPDIR='{}' QUORUMFS_ELECTION_MS=3000 python3 -B '{}' hard-disk --programs '{}' \
