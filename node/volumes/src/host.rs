@@ -171,10 +171,12 @@ impl Host {
     pub fn has_exited(&self, name: &VolumeName, id: &str) -> bool {
         let option = self.token_option(name) + ",";
         let is_mount = |process: fs::DirEntry| {
-            let arguments = fs::read(process.path().join("cmdline")).unwrap_or_default();
-            String::from_utf8_lossy(&arguments)
-                .replace('\0', ",")
-                .contains(&option)
+            let read = |file| fs::read(process.path().join(file)).unwrap_or_default();
+            // Reading an application's arguments can hang while it waits for a mapped file on another mount.
+            read("comm").starts_with(b"quorumfs")
+                && String::from_utf8_lossy(&read("cmdline"))
+                    .replace('\0', ",")
+                    .contains(&option)
         };
         self.mount_string(name)
             .is_some_and(|string| token_id(&string.token) == Some(id))
