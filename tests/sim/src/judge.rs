@@ -119,6 +119,7 @@ fn overtaken<'a>(history: &'a History, risk: &'a Risk) -> impl Iterator<Item = &
     let is_overtaken = move |own: &&Record| {
         history.records.iter().any(|other| {
             !other.is_of(risk)
+                && !other.is_void
                 && other.act.changes_data()
                 && other.inode == own.inode
                 && other.began < own.ended
