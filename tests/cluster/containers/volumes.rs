@@ -65,6 +65,18 @@ fn start_plugin(sandbox: &Sandbox, machine: &Machine) {
     });
 }
 
+/// Starts machines that each run the plugin. The first also runs the node.
+fn start_workers<const N: usize>(sandbox: &Sandbox, names: [&str; N]) -> [Machine; N] {
+    let program = binary("quorumfs");
+    let workers = machines(sandbox, program.parent().expect("a directory"), names);
+    start_node(sandbox, &workers[0]);
+    for worker in &workers {
+        worker.run_checked(ISOLATE);
+        start_plugin(sandbox, worker);
+    }
+    workers
+}
+
 #[test]
 fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     if tool("podman").is_none() {
@@ -186,13 +198,7 @@ fn volumes_exist_during_an_outage() {
 #[test]
 fn single_volume_has_one_worker() {
     let sandbox = Sandbox::light("volumes-single");
-    let program = binary("quorumfs");
-    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
-    start_node(&sandbox, a);
-    for machine in [a, b] {
-        machine.run_checked(ISOLATE);
-        start_plugin(&sandbox, machine);
-    }
+    let [a, b] = &start_workers(&sandbox, ["a", "b"]);
     run(
         a,
         r#"call Create data '' '"access": "single", "uid": "7", "mode": "750"'
@@ -245,13 +251,7 @@ fn volume_stopped_in_outage_is_released() {
     /// Less than the minute for which the cluster keeps the session of the ended mount.
     const LIMIT: Duration = Duration::from_secs(50);
     let sandbox = Sandbox::light("volumes-released");
-    let program = binary("quorumfs");
-    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
-    start_node(&sandbox, a);
-    for machine in [a, b] {
-        machine.run_checked(ISOLATE);
-        start_plugin(&sandbox, machine);
-    }
+    let [a, b] = &start_workers(&sandbox, ["a", "b"]);
     // `busy` has left the state directory too, but its mount still serves a container.
     run(
         a,
@@ -276,11 +276,7 @@ fn volume_stopped_in_outage_is_released() {
 #[test]
 fn restarted_container_stays_fenced() {
     let sandbox = Sandbox::light("volumes-fenced");
-    let program = binary("quorumfs");
-    let [a] = &machines(&sandbox, program.parent().expect("a directory"), ["a"]);
-    start_node(&sandbox, a);
-    a.run_checked(ISOLATE);
-    start_plugin(&sandbox, a);
+    let [a] = &start_workers(&sandbox, ["a"]);
     run(
         a,
         "call Create data; call Mount data one
@@ -322,13 +318,7 @@ fn missed_volume_is_reported() {
 #[test]
 fn volumes_follow_their_directories() {
     let sandbox = Sandbox::light("volumes-renamed");
-    let program = binary("quorumfs");
-    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
-    start_node(&sandbox, a);
-    for machine in [a, b] {
-        machine.run_checked(ISOLATE);
-        start_plugin(&sandbox, machine);
-    }
+    let [a, b] = &start_workers(&sandbox, ["a", "b"]);
     run(
         b,
         "call Create data; call Mount data one; echo kept >$data/file; sync $data/file",
@@ -378,11 +368,7 @@ fn the_plugin_outlives_its_configured_address() {
 #[test]
 fn bound_volume_keeps_its_one_mount() {
     let sandbox = Sandbox::light("volumes-bound");
-    let program = binary("quorumfs");
-    let [a] = &machines(&sandbox, program.parent().expect("a directory"), ["a"]);
-    start_node(&sandbox, a);
-    a.run_checked(ISOLATE);
-    start_plugin(&sandbox, a);
+    let [a] = &start_workers(&sandbox, ["a"]);
     run(
         a,
         r#"mkdir jail; jail='import os, sys, time; home = os.open(".", 0); os.chroot("jail"); os.mkdir(sys.argv[1], dir_fd=home); time.sleep(999)'
