@@ -1,44 +1,82 @@
-//! The data of a crashed three-node cluster of each earlier release opens, and everything in it is intact.
+//! The data of a crashed three-node cluster of each earlier release opens, and everything in it is intact,
+//! even if one node never returns.
 //!
 //! `archives/COMMIT/data.tar.xz` has the data directories `node-1` to `node-3`. All processes were killed at
 //! once, while one node was behind and removed files were open. `files.txt.xz` is the output of
 //! `archives/describe.sh` for the acknowledged state. `token`, where the release had tokens, may read
 //! `rest/`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorumfs_metadata::{MetadataStore, level};
 use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::healing::assert_same_metadata;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 
-fn assert_intact(release: &str) {
-    let sandbox = Sandbox::light(&format!("archive-{release}"));
+fn archive_of(release: &str) -> PathBuf {
     let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/compatibility/archives");
-    let run = |script: &str| {
-        let archives = archives.display();
-        let folder = sandbox.folder().display();
-        shell(&format!(
-            "archive='{archives}/{release}' sandbox='{folder}'\n{script}"
-        ))
-    };
-    run(r#"tar xJf "$archive/data.tar.xz" -C "$sandbox""#);
-    // All addresses have changed too.
-    let cluster = Cluster::builder(&sandbox).guarded().for_faults().start();
+    archives.join(release)
+}
+
+/// Starts the nodes in `slots` on the data of `release`. All their addresses have changed.
+fn open<'a>(sandbox: &'a Sandbox, release: &str, slots: &[usize]) -> Cluster<'a> {
+    shell(&format!(
+        "tar xJf '{}/data.tar.xz' -C '{}'",
+        archive_of(release).display(),
+        sandbox.folder().display()
+    ));
+    let cluster = Cluster::builder(sandbox).guarded().for_faults().build();
+    slots.iter().for_each(|slot| cluster.start_node(*slot));
+    cluster.wait_ready();
+    cluster
+}
+
+/// Compares the files with those that `release` has stored, and then writes one more.
+fn assert_intact_and_writable(sandbox: &Sandbox, cluster: &Cluster, release: &str) {
     let mount = cluster.mount();
-    run(&format!(
-        r#"cd '{}'; "$archive/../describe.sh" >"$sandbox/files.txt"
-        xz -dc "$archive/files.txt.xz" | diff - "$sandbox/files.txt" >&2"#,
+    shell(&format!(
+        r#"archive='{}' described='{}'; cd '{}'
+        "$archive/../describe.sh" >"$described"
+        xz -dc "$archive/files.txt.xz" | diff - "$described" >&2"#,
+        archive_of(release).display(),
+        sandbox.path("files.txt").display(),
         mount.directory().display()
     ));
-    std::fs::write(mount.path("new"), "new").expect("write");
-    let token = archives.join(release).join("token");
+    std::fs::write(mount.path("new"), vec![7; 1 << 20]).expect("write");
+    let token = archive_of(release).join("token");
     if token.exists() {
         let reader = cluster.http(cluster.leader()).clone().with_token_in(token);
         reader.get("/files?prefix=rest/").expect(&[200]);
         reader.get("/download/new").expect(&[403]);
     }
-    drop(mount);
-    check_upgraded_metadata(&cluster);
+}
+
+fn assert_opens(release: &str) {
+    {
+        let sandbox = Sandbox::light(&format!("archive-{release}"));
+        let cluster = open(&sandbox, release, &[1, 2, 3]);
+        assert_intact_and_writable(&sandbox, &cluster, release);
+        check_upgraded_metadata(&cluster);
+    }
+    for missing in 1..=3 {
+        let sandbox = Sandbox::light(&format!("archive-{release}-without-{missing}"));
+        let present = Vec::from_iter((1..=3).filter(|slot| *slot != missing));
+        let cluster = open(&sandbox, release, &present);
+        assert_intact_and_writable(&sandbox, &cluster, release);
+        assert_same_metadata(&cluster);
+
+        std::fs::remove_dir_all(cluster.data_directory(missing)).expect("wipe the missing node");
+        cluster.start_node(missing);
+        wait_for("the replacement has joined", HANG, || {
+            cluster
+                .status(missing)
+                .is_ok_and(|status| status.leader.is_some())
+        });
+        cluster.wait_voters(&[1, 2, 3], HANG);
+        cluster.wait_at_rest();
+        assert_same_metadata(&cluster);
+        check_upgraded_metadata(&cluster);
+    }
 }
 
 /// Stops the nodes, and checks the invariants of the state that each leaves.
@@ -62,30 +100,35 @@ fn check_upgraded_metadata(cluster: &Cluster) {
 
 #[test]
 fn data_of_1281b58_opens() {
-    assert_intact("1281b58");
+    assert_opens("1281b58");
 }
 
 #[test]
 fn data_of_383fea2_opens() {
-    assert_intact("383fea2");
+    assert_opens("383fea2");
 }
 
 #[test]
 fn data_of_b44cbbd_opens() {
-    assert_intact("b44cbbd");
+    assert_opens("b44cbbd");
 }
 
 #[test]
 fn data_of_458bb50_opens() {
-    assert_intact("458bb50");
+    assert_opens("458bb50");
 }
 
 #[test]
 fn data_of_5888174_opens() {
-    assert_intact("5888174");
+    assert_opens("5888174");
 }
 
 #[test]
 fn data_of_520411e_opens() {
-    assert_intact("520411e");
+    assert_opens("520411e");
+}
+
+#[test]
+fn data_of_081ef2f_opens() {
+    assert_opens("081ef2f");
 }
