@@ -17,8 +17,6 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 part=${1:-first}
-# `storms` and QUORUMFS_TEST_STORMS are the names that earlier releases used.
-[ "$part" != storms ] || part=sim
 case $part in first | all | style | rest | soak | sim | quick | cluster) ;; *) sed -n '2,16s/^# \{0,1\}//p' scripts/test.sh >&2; exit 2 ;; esac
 [[ $part != soak || ${2:-60} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of minutes; try: scripts/test.sh soak 60" >&2; exit 2; }
 [[ $part != sim || ${2:-1} =~ ^[1-9][0-9]*$ ]] || { echo "test.sh: '$2' is not a number of runs; try: scripts/test.sh sim 1000" >&2; exit 2; }
@@ -277,7 +275,7 @@ test_sync() { test_packages --scenario sync; }
 simulate() { step "simulation runs: $*" "$QUORUMFS_BIN_DIR/quorumfs-sim" "$@"; }
 
 simulations() {
-  local count=${QUORUMFS_TEST_SIM_RUNS:-${QUORUMFS_TEST_STORMS:-1000}}
+  local count=${QUORUMFS_TEST_SIM_RUNS:-1000}
   simulate --count "$count"
   simulate --count 5 --twice
   simulate --hardware --count 3 --twice

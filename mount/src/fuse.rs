@@ -825,7 +825,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         if name == quota_text::ATTRIBUTE {
             let limits = require_root(caller).and_then(|()| {
                 quota_text::parse(value).map_err(|reason| {
-                    tracing::warn!(target: "quorumfs_mount::fuse::xattr_calls", "rejected a quota: {reason}");
+                    tracing::warn!("rejected a quota: {reason}");
                     FsError::InvalidArgument
                 })
             });

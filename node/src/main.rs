@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigHandler, Signal};
 use quorumfs_node::server::{self, Listeners, StartAgain};
-use quorumfs_node_cluster::config::{Config, ConfigError, RecoverSettings, Settings, with_moved_modules};
+use quorumfs_node_cluster::config::{Config, ConfigError, RecoverSettings, Settings};
 use quorumfs_node_cluster::logging::Limited;
 use quorumfs_node_cluster::membership::recover::{Consent, NewerHistory, recover, rejoin};
 use quorumfs_node_storage::private_files;
@@ -69,9 +69,7 @@ fn main() -> ExitCode {
         Err(error) => return usage(&error),
     };
     tracing_subscriber::registry()
-        .with(tracing_subscriber::EnvFilter::new(with_moved_modules(
-            &config.log,
-        )))
+        .with(tracing_subscriber::EnvFilter::new(&config.log))
         .with(Limited::default())
         .with(
             tracing_subscriber::fmt::layer()

@@ -298,7 +298,7 @@ impl Client {
         };
         match closed {
             Err(_) => {
-                tracing::info!(target: "quorumfs_mount::serve", "the session was not closed in time; it will expire");
+                tracing::info!("the session was not closed in time; it will expire");
                 return;
             }
             Ok(Ok(_)) => tracing::info!(%session, "closed the session"),

@@ -646,7 +646,7 @@ impl<C: Cluster> FileLocks<C> {
         match outcome.results.into_iter().next() {
             Some(OperationResult::Locks(result)) => Ok(result),
             result => {
-                tracing::error!(target: "quorumfs_fs::locks::reporting", %inode, ?result, "unexpected result of a lock");
+                tracing::error!(%inode, ?result, "unexpected result of a lock");
                 Err(FsError::Io)
             }
         }

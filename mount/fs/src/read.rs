@@ -616,7 +616,7 @@ impl<C: Cluster> Reads<C> {
     async fn ahead<T>(&self, fetch: impl Future<Output = Result<T, FsError>>) {
         let _permit = self.readahead_permits.acquire().await;
         if let Err(error) = fetch.await {
-            tracing::debug!(target: "quorumfs_fs::read::fetch", %error, "cannot fetch data ahead of its reader");
+            tracing::debug!(%error, "cannot fetch data ahead of its reader");
         }
     }
 

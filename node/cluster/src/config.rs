@@ -24,7 +24,6 @@ use serde::Deserialize;
 
 pub use self::listening::{ADDRESS_FILE, ListenerNames};
 use self::log_filter::check_log_filter;
-pub use self::log_filter::with_moved_modules;
 use self::number::Number;
 use self::profile::{LayoutKind, Weight};
 use quorumfs_consensus::transport::ClusterSecret;

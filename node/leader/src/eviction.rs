@@ -46,7 +46,6 @@ pub fn start(leader: &Arc<LeaderCalls>) {
         .on(|own| own.context.consensus.next_applied())
         .gathering(CHECK_INTERVAL)
         .while_leading(&leader.context.consensus)
-        .logging(|line| warn!("{line}"))
         .start_with_state(step);
 }
 

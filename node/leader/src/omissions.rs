@@ -102,7 +102,6 @@ impl OmissionWorker {
             .on(|own| own.context.consensus.next_applied())
             .gathering(CHECK_INTERVAL)
             .while_leading(&context.consensus)
-            .logging(|line| warn!("{line}"))
             .start_with_state(Self::purge);
         omissions
     }

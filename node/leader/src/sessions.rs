@@ -160,7 +160,6 @@ impl SessionTracker {
             .every(IDLE_INTERVAL)
             .on(|tracker| tracker.context.consensus.next_applied())
             .gathering(CHECK_INTERVAL)
-            .logging(|line| tracing::warn!("{line}"))
             .start_with_state(Self::expire);
         context
             .tasks
@@ -171,7 +170,6 @@ impl SessionTracker {
             .now_and_every(IDLE_INTERVAL)
             .on_notify(|tracker| &tracker.freeable)
             .while_leading(&context.consensus)
-            .logging(|line| tracing::warn!("{line}"))
             .start(Self::reclaim);
         context
             .tasks

@@ -26,9 +26,6 @@ use quorumfs_node_leader::leases::LeaseCall;
 use quorumfs_node_leader::metrics::CountedCommand;
 use quorumfs_node_leader::metrics::kinds::OperationKind;
 
-/// The name under which released log filters select this module.
-const LOG_TARGET: &str = "quorumfs_node::api::grpc::calls";
-
 /// Maximum number of unlinked inodes that a session is queried about in one response.
 const UNLINKED_ASKED_MAX: usize = 2048;
 
@@ -494,6 +491,6 @@ fn may_wait_for_others(call: &ClientRequest) -> bool {
 }
 
 fn unreadable(fault: impl Display) -> Refusal {
-    error!(target: LOG_TARGET, %fault, "cannot read the metadata");
+    error!(%fault, "cannot read the metadata");
     Refusal::unavailable(fault)
 }

@@ -35,9 +35,6 @@ use quorumfs_proto::machine::{self, Machine};
 use quorumfs_runtime::tls::{Certificates, ClientCertificate, IdentityFiles, Port, REVOKED};
 use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
 
-/// The name under which released log filters select this module.
-const LOG_TARGET: &str = "quorumfs_node_leader::connection_info";
-
 /// Maximum time for a TLS handshake, in which either side may be short of CPU time. Stalled ones make way for
 /// new ones sooner.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -208,7 +205,7 @@ async fn accept(listener: &TcpListener) -> TcpStream {
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 if failures.is_new(&error.to_string()) {
-                    warn!(target: LOG_TARGET, %error, "cannot accept gRPC connections");
+                    warn!(%error, "cannot accept gRPC connections");
                 }
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
@@ -259,7 +256,7 @@ pub fn protected(
                     peer.ip().to_canonical().to_string()
                 });
                 if refused.is_new(&format!("{from} {error}")) {
-                    warn!(target: LOG_TARGET, %from, reason = error.to_string(), "a TLS handshake failed");
+                    warn!(%from, reason = error.to_string(), "a TLS handshake failed");
                 }
                 None
             }

@@ -30,9 +30,6 @@ use quorumfs_node_core::identities::rules::{self, IdentityError};
 use quorumfs_node_core::identities::{certificates, store};
 use quorumfs_node_core::node::{Node, NodeHandle};
 
-/// The name under which released log filters select this module.
-const LOG_TARGET: &str = "quorumfs_node::api::grpc::enrollment";
-
 /// In each period, a node serves this many attempts from each of this many addresses.
 const PERIOD: Duration = Duration::from_secs(10);
 const ATTEMPTS_MAX: u32 = 10;
@@ -133,7 +130,6 @@ impl Enrollment for EnrollmentService {
             }
         }
         tracing::info!(
-            target: LOG_TARGET,
             id = format!("{:016x}", reply.token_id),
             from = from.map(|from| from.to_string()),
             "an invitation was redeemed"

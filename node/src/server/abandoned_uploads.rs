@@ -16,7 +16,6 @@ pub(super) fn start(node: &Arc<Node>, gateway: &Gateway) {
     node.tasks()
         .worker("abandoned-uploads", &(node.clone(), gateway.clone()))
         .every(INTERVAL)
-        .logging(|line| tracing::warn!("{line}"))
         .start_with_state(pass);
 }
 

@@ -62,7 +62,6 @@ pub(super) async fn begin_log(
     tasks
         .worker("took-part", &logged)
         .now_and_every(TOOK_PART_INTERVAL)
-        .logging(|line| tracing::warn!("{line}"))
         .start(note_took_part);
     Ok(())
 }

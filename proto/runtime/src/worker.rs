@@ -167,8 +167,7 @@ impl<Part: Clone + Send + Sync + 'static> Worker<Part> {
         self
     }
 
-    /// Logs errors through `log`, which gives them a level and the module that log filters select. By default
-    /// they are warnings.
+    /// Logs errors through `log`, which gives them a level. By default they are warnings.
     pub fn logging(mut self, log: fn(&str)) -> Self {
         self.runner.log = Some(log);
         self

@@ -122,7 +122,7 @@ struct Arguments {
     #[arg(long)]
     twice: bool,
     /// Start no more runs after N failures
-    #[arg(long, alias = "findings", value_name = "N", default_value = "5")]
+    #[arg(long, value_name = "N", default_value = "5")]
     max_failures: NonZero<u64>,
     /// Number of concurrent runs (default: one per core)
     #[arg(long, value_name = "N")]

@@ -304,7 +304,7 @@ impl<C: Cluster> DirtyData<C> {
     pub(crate) fn keep_awaiting_space(&self, open_inode: &OpenInode<C>, error: FsError) {
         let mut state = open_inode.state.lock();
         if state.pending.awaiting_space().is_none() {
-            tracing::warn!(target: "quorumfs_fs::write::dirty", inode = %open_inode.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
+            tracing::warn!(inode = %open_inode.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
             self.freed.notify_waiters();
         }
         let content_version = state.committed_version().unwrap_or(0);

@@ -153,7 +153,6 @@ impl Sweeper {
             .worker("sweep-rewriting", &sweeper)
             .now_and_every(REWRITE_INTERVAL)
             .on_notify(|sweeper| &sweeper.rewrite_wanted)
-            .logging(|line| warn!("{line}"))
             .start_with_state(Self::rewrite_segments);
         context
             .tasks

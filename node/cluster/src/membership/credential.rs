@@ -26,7 +26,6 @@ pub fn start(tasks: &Arc<Tasks>, directory: &Path, client: Client) {
     tasks
         .worker("session-credential", &(directory.join(SESSION_FILE), client))
         .now_and_every(POLL_INTERVAL)
-        .logging(|line| warn!("{line}"))
         .start_with_state(keep);
 }
 

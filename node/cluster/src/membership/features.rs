@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::replication::Context;
 use crate::replication::space::SpaceMonitor;
@@ -30,7 +30,6 @@ pub fn start(context: &Arc<Context>, space: &Arc<SpaceMonitor>) {
         .worker("feature-level", &(context.clone(), space.clone()))
         .now_and_every(POLL_INTERVAL)
         .while_leading(&context.consensus)
-        .logging(|line| warn!("{line}"))
         .start(step);
 }
 

@@ -26,9 +26,6 @@ use quorumfs_runtime::{Step, StepResult, blocking};
 
 use super::{certificates, own_files, rules, store, theft};
 
-/// The name under which released log filters select this module.
-const LOG_TARGET: &str = "quorumfs_node::identities::keeper";
-
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay with which a revocation takes effect after it is applied.
 const GATHER_TIME: Duration = Duration::from_millis(100);
@@ -121,7 +118,7 @@ pub async fn renew(context: &Context, tls: Arc<Certificates>) -> anyhow::Result<
         blocking(move || own_files::renew(&tls, &ca))
             .await?
             .context("cannot renew this node's certificate")?;
-        tracing::info!(target: LOG_TARGET, "this node has renewed its certificate");
+        tracing::info!("this node has renewed its certificate");
     }
     Ok(())
 }

@@ -32,9 +32,6 @@ use quorumfs_node_core::identities::rules::{self, IdentityError, refuse};
 use quorumfs_node_core::identities::{certificates, keeper, store, theft};
 use quorumfs_node_core::node::{Components, Node};
 
-/// The name under which released log filters select this module.
-const LOG_TARGET: &str = "quorumfs_node::api::http::admin::certificates";
-
 pub(super) fn routes() -> super::Routes {
     super::Routes::new()
         .routes(routes!(list, issue))
@@ -183,7 +180,6 @@ async fn issue(
     };
     store::update(context, &change).await.map_err(not_changed)?;
     tracing::info!(
-        target: LOG_TARGET,
         name = subject.name,
         role = subject.role,
         "a certificate was issued"

@@ -53,9 +53,6 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{MountCertificate, PermittedDirectory, TokenOwner, Unprivileged};
 
-/// The name under which released log filters select this module.
-const LOG_TARGET: &str = "quorumfs_node::api::http::authorization";
-
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";
 
@@ -188,7 +185,7 @@ impl Authorizer {
         }
         let is_open = self.node.is_open_until_token();
         if is_open && self.said.lock().is_new(OPEN_WARNING) {
-            warn!(target: LOG_TARGET, "{OPEN_WARNING}");
+            warn!("{OPEN_WARNING}");
         }
         is_open
     }
@@ -322,7 +319,7 @@ pub(crate) fn machine_of(headers: &HeaderMap) -> Option<Machine> {
 }
 
 fn unreadable(fault: impl std::fmt::Display) -> ApiError {
-    error!(target: LOG_TARGET, %fault, "cannot read the tokens");
+    error!(%fault, "cannot read the tokens");
     ApiError::unavailable("this node cannot read its metadata")
 }
 

@@ -23,9 +23,6 @@ use tracing::warn;
 
 use quorumfs_node_cluster::logging::RecentMessages;
 
-/// The name under which released log filters select this module.
-const LOG_TARGET: &str = "quorumfs_node_leader::connection_info::slots";
-
 /// Bounds the memory of unfinished handshakes, however many files the node may open.
 pub(super) const NEWCOMERS_MAX: usize = 4096;
 
@@ -122,7 +119,6 @@ impl Slots {
         }
         if taken.warnings.is_new("full") {
             warn!(
-                target: LOG_TARGET,
                 "too many gRPC connections, so the quietest are closed; raise the node's limit of open files (LimitNOFILE)"
             );
         }

@@ -181,7 +181,6 @@ impl Repair {
             .on_notify(|repair| &repair.damage_changed)
             // A new disk resets the errors of its path.
             .every(RECORD_INTERVAL)
-            .logging(|line| warn!("{line}"))
             .start_with_state(Self::save_damage);
         context
             .tasks
@@ -198,20 +197,17 @@ impl Repair {
             .worker("repair-settling", &repair)
             .on_notify(|repair| &repair.settle_soon)
             .on_change(|repair| repair.context.content.generation())
-            .logging(|line| warn!("{line}"))
             .start_with_state(Self::settle);
         context
             .tasks
             .worker("scrub", &repair)
             .now_and_every(repair.interval().min(ScrubPolicy::SHORT_INTERVAL))
             .on_notify(|repair| &repair.scrub_soon)
-            .logging(|line| warn!("{line}"))
             .start_with_state(Self::scrub_if_due);
         context
             .tasks
             .worker("metadata-check", &repair)
             .now_and_every(METADATA_INTERVAL)
-            .logging(|line| warn!("{line}"))
             .start(Self::record_metadata_check);
         repair
     }

@@ -139,7 +139,6 @@ impl Recovery {
             .worker("recovery-passes", &recovery)
             .now_and_every(PASS_INTERVAL)
             .on_notify(|recovery| &recovery.pass_wakeup)
-            .logging(|line| warn!("{line}"))
             .start(Self::run_pass);
         context
             .tasks
