@@ -3,11 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+use quorumfs_api::access::{TOKEN_PREFIX, token_parts};
 use quorumfs_metadata::TokenId;
 use quorumfs_proto::Sha256;
 use subtle::ConstantTimeEq as _;
 
-const PREFIX: &str = "qfs_";
 const ID_DIGITS: usize = 16;
 const SECRET_DIGITS: usize = 32;
 
@@ -46,13 +46,13 @@ impl TokenText {
 
 impl fmt::Display for TokenText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{:0ID_DIGITS$x}_{}", self.id.0, self.secret)
+        write!(f, "{TOKEN_PREFIX}{:0ID_DIGITS$x}_{}", self.id.0, self.secret)
     }
 }
 
 impl fmt::Debug for TokenText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{:0ID_DIGITS$x}_…", self.id.0)
+        write!(f, "{TOKEN_PREFIX}{:0ID_DIGITS$x}_…", self.id.0)
     }
 }
 
@@ -64,8 +64,7 @@ impl FromStr for TokenText {
     type Err = NotAToken;
 
     fn from_str(text: &str) -> Result<TokenText, NotAToken> {
-        let rest = text.trim().strip_prefix(PREFIX).ok_or(NotAToken)?;
-        let (id, secret) = rest.split_once('_').ok_or(NotAToken)?;
+        let (id, secret) = token_parts(text.trim()).ok_or(NotAToken)?;
         if secret.len() != SECRET_DIGITS || !secret.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(NotAToken);
         }

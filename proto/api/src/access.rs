@@ -5,6 +5,14 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::fields::yes;
 
+/// The beginning of the text of a token, which is `qfs_ID_SECRET`.
+pub const TOKEN_PREFIX: &str = "qfs_";
+
+/// Splits the text of a token into its ID and its secret, without validating them.
+pub fn token_parts(token: &str) -> Option<(&str, &str)> {
+    token.strip_prefix(TOKEN_PREFIX)?.split_once('_')
+}
+
 /// The permissions of a token. Each scope includes the preceding ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
@@ -200,7 +208,7 @@ pub struct MountView {
     /// The number of files on which it holds locks, or manages them as their only user; counted up to 10,000.
     pub locked_files: usize,
     /// The CAs that it will trust after a reboot, each as the SHA-256 of its certificate in hexadecimal.
-    /// Empty if it has not reported them to the current leader, as older versions never do.
+    /// Empty if it has not reported them to the current leader.
     #[serde(default)]
     #[schema(required)]
     pub authorities: Vec<String>,

@@ -41,9 +41,6 @@ impl JobInvitation {
 
     /// Returns the ID and the secret of the token.
     pub fn token_parts(&self) -> (&str, &str) {
-        self.token
-            .trim_start_matches("qfs_")
-            .split_once('_')
-            .unwrap_or_default()
+        quorumfs_api::access::token_parts(&self.token).unwrap_or_default()
     }
 }
