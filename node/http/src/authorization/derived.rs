@@ -73,8 +73,7 @@ impl Authorizer {
     fn local_key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
         let view = self.view()?;
         let key = view.signing_key().ok_or_else(|| {
-            ApiError::unavailable("this node does not have the cluster key yet")
-                .hint("try again shortly; during an upgrade, upgrade all nodes first")
+            ApiError::unavailable("this node does not have the cluster key yet").hint("try again shortly")
         })?;
         Ok((key, view.token(id).map_err(unreadable)?))
     }
@@ -84,8 +83,7 @@ impl Authorizer {
         // Scripts cannot read the cookie, so they must not be able to exchange it for keys.
         headers.remove(COOKIE);
         let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
-        self.catch_up_unless_known(&token).await?;
-        self.permission(&token)?;
+        self.authenticate(&token).await?;
         if token.id == OwnToken::ID {
             return Err(ErrorCode::LocalToken
                 .because("a node's own admin token has no S3 keys")

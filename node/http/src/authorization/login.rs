@@ -58,8 +58,7 @@ pub(crate) async fn login(
     let token = token
         .parse()
         .map_err(|_| refused("the supplied credential is not a token").hint("a token begins with qfs_"))?;
-    authorizer.catch_up_unless_known(&token).await?;
-    authorizer.permission(&token)?;
+    authorizer.authenticate(&token).await?;
     Ok(cookie(&authorizer, &token.to_string(), AGE_S_MAX))
 }
 

@@ -205,6 +205,12 @@ impl Authorizer {
         Ok(())
     }
 
+    /// Fails unless `token` is valid. It may be one that another node has just created.
+    async fn authenticate(&self, token: &TokenText) -> Result<(), ApiError> {
+        self.catch_up_unless_known(token).await?;
+        self.permission(token).map(drop)
+    }
+
     /// Like [`Self::catch_up_unless_known`], for the token of a request. The token in a cookie has passed a
     /// login and is not new. It is rejected at once, so that the dashboard can ask for another one even
     /// without a quorum.
