@@ -137,7 +137,7 @@ struct PlainArguments {
     timeout: Option<String>,
     /// When changes become durable. `close`: before close(2), mkdir(2) and similar calls return. `fsync`: on
     /// fsync(2) or within a second, in the order in which they were made (default: the cluster's setting, see
-    /// `quorumfs durability`; `fsync` in a new cluster)
+    /// `quorumfs settings`; `fsync` in a new cluster)
     #[arg(long, value_name = "close|fsync")]
     durability: Option<String>,
     /// File with the output of `quorumfs token create NAME --mount`; supplies the addresses, the CA's

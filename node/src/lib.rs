@@ -61,7 +61,7 @@
 //!   certificate.
 //! - `leadership`: estimates the round trip to a majority, and transfers leadership to a better node.
 //! - `members`: detects a foreign cluster, changed addresses, and this node's removal.
-//! - `membership-promotions`: chooses the voters, and removes members. Also listed as `membership-removals`.
+//! - `membership-promotions`: chooses the voters, and removes members.
 //! - `metadata-check`: verifies all metadata blocks.
 //! - `metrics-samples`, `metrics-summary`: compute current rates, and log a periodic summary.
 //! - `notifications`, `cluster-notifications`: send changes of health to the node's and the cluster's

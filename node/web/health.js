@@ -22,7 +22,7 @@ export function hasMajority(nodes) {
 }
 
 /**
- * Removes error numbers from a message. Disk errors and reports from older nodes can contain them.
+ * Removes error numbers from a message. Disk errors can contain them.
  * @param {string} message
  */
 const withoutErrno = message => message.replace(/ \(os error \d+\)/g, '');

@@ -16,7 +16,7 @@ const POLL_MS = 3000;
 
 async function fetchSnapshots() {
   const catalog = await get('/snapshots');
-  return { catalog, excluded: catalog.settings && await get('/snapshot-exclusions') };
+  return { catalog, excluded: await get('/snapshot-exclusions') };
 }
 
 /**
@@ -53,11 +53,11 @@ function Policy({ schedule, settings, show }) {
         <dt>Every day</dt><dd>for ${counted(days, 'day')}</dd><dt>Time zone</dt><dd>${schedule.time_zone ?? "the leader's"}</dd></dl>`}
       <div class="row"><${AdminButton} onClick=${() => show(EditSchedule, { schedule })}>Change schedule</${AdminButton}></div></section>
     <section><h2>Settings</h2>
-      ${!settings ? html`<p class="soft">Locks, limits and exclusions are available once all nodes are upgraded.</p>` : html`<dl>
+      <dl>
         <dt>Daily snapshots</dt><dd>${settings.lock_days ? `locked for ${counted(settings.lock_days, 'day')}` : 'not locked'}</dd>
         <dt>Cap</dt><dd>${settings.cap_percent ? `${settings.cap_percent}% of the capacity` : 'none'}</dd>
         <dt>Mounts may delete</dt><dd class=${settings.mounts_may_delete ? 'bad' : ''}>${settings.mounts_may_delete ? 'all unlocked snapshots' : 'manual snapshots'}</dd></dl>
-        <div class="row"><${AdminButton} onClick=${() => show(EditSettings, { settings })}>Change settings</${AdminButton}></div>`}</section>`;
+      <div class="row"><${AdminButton} onClick=${() => show(EditSettings, { settings })}>Change settings</${AdminButton}></div></section>`;
 }
 
 /** @param {{ exclusions: { path: string }[], in_progress: boolean, show: Show }} props */
@@ -70,8 +70,8 @@ function Exclusions({ exclusions, in_progress: isInProgress, show }) {
     <div class="row"><${AdminButton} onClick=${() => show(Exclude)}>Exclude a directory</${AdminButton}></div></section>`;
 }
 
-/** @param {{ snapshot: Snapshot, hasLocks: boolean, show: Show }} props */
-function Row({ snapshot, hasLocks, show }) {
+/** @param {{ snapshot: Snapshot, show: Show }} props */
+function Row({ snapshot, show }) {
   const { name, locked_until: lockedUntil, protection } = snapshot;
   const opens = (/** @type {string} */ verb, /** @type {Function} */ dialog) =>
     ({ class: 'plain', 'aria-label': `${verb} ${name}`, onClick: () => show(dialog, { snapshot }) });
@@ -81,7 +81,7 @@ function Row({ snapshot, hasLocks, show }) {
       <small>${capitalized(snapshot.kind.replace('_', ' '))}, ${time(snapshot.time)}${lockedUntil && `, locked until ${time(lockedUntil)}`}</small></td>
     <td class="number">${bytes(snapshot.unique_bytes)}</td><td class="number when">${bytes(snapshot.shared_bytes)}</td>
     <td class="actions"><button ...${opens('Space of', Space)}>Space</button>
-      ${hasLocks && html`<${AdminButton} ...${opens('Lock', Lock)}>Lock</${AdminButton}>`}
+      <${AdminButton} ...${opens('Lock', Lock)}>Lock</${AdminButton}>
       <${AdminButton} ...${opens('Delete', Delete)} disabled=${Boolean(lockedUntil)}>Delete</${AdminButton}></td></tr>`;
 }
 
@@ -94,13 +94,13 @@ export function Snapshots() {
   /** @type {Show} */
   const show = (dialog, props) => setOpened({ dialog, props });
   const rows = [...catalog.snapshots].reverse().map(snapshot =>
-    html`<${Row} key=${snapshot.name} snapshot=${snapshot} hasLocks=${Boolean(catalog.settings)} show=${show} />`);
+    html`<${Row} key=${snapshot.name} snapshot=${snapshot} show=${show} />`);
   return html`<main class="snapshots">
     ${problem && banner}
-    <div class="columns"><${Policy} ...${catalog} show=${show} />${excluded && html`<${Exclusions} ...${excluded} show=${show} />`}</div>
+    <div class="columns"><${Policy} ...${catalog} show=${show} /><${Exclusions} ...${excluded} show=${show} /></div>
     <section><h2>${counted(rows.length, 'snapshot')}</h2>
       <div class="row"><${AdminButton} class="primary" onClick=${() => show(Create)}>New snapshot</${AdminButton}>
-        ${excluded && html`<${AdminButton} onClick=${() => show(Purge)}>Purge a path</${AdminButton}>`}</div>
+        <${AdminButton} onClick=${() => show(Purge)}>Purge a path</${AdminButton}></div>
       <p class="note" role="status">${change.note}</p>
       ${rows.length > 0 && html`
         <p><small>Deleting a snapshot frees its unique space. Shared space is freed with the last snapshot that contains it. Protected snapshots are never deleted early to free space.</small></p>

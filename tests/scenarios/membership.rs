@@ -164,7 +164,7 @@ fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
         cluster.start_node_by(4, command);
     };
     let is_whole = |status: &Value| {
-        status["judgement"]["sentence"] == "Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node."
+        status["health"]["sentence"] == "Healthy: 3 of 3 nodes are reachable; the cluster can lose 1 node."
     };
     cluster.kill(3);
     start_new(&[]);

@@ -170,7 +170,7 @@ fn metrics_count_mount_and_http_calls() {
 fn the_leader_has_measured(cluster: &Cluster<'_>, leader: usize, report: &Value, commands: u64) {
     assert_eq!(report["is_leader"], true);
     let replication = &report["replication"];
-    assert_eq!(replication["copies"], 3);
+    assert_eq!(replication["replica_count"], 3);
     assert_eq!(replication["quorum"], 2);
     assert_measured(&replication["time_to_quorum"], "quorum");
     wait_for("every chunk is on all nodes, and counted", HANG, || {
@@ -215,10 +215,10 @@ fn metrics_tradeoffs_tell_measured_from_estimated() {
     let analysis: Value = http.get("/metrics/tradeoffs").expect(&[200]).json();
     let present = &analysis["present"];
     assert_eq!(
-        (&present["copies"], &present["quorum"]),
+        (&present["replica_count"], &present["quorum"]),
         (&Value::from(3), &Value::from(2))
     );
-    assert_eq!(present["tolerates"]["lost_for_ever"], 1);
+    assert_eq!(present["tolerates"]["lost_permanently"], 1);
     assert_eq!(present["small_write"]["source"], "measured");
     let micros = |setting: &Value, what: &str| setting[what]["p50_us"].as_u64().expect("known by now");
     assert!(micros(present, "small_write") > 0);

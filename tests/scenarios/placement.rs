@@ -138,7 +138,7 @@ fn mount_and_verify(cluster: &Cluster, files: &[SeededFile]) {
     let verdict: serde_json::Value = cluster.http(5).post("/repair/verify", body).expect(&[200]).json();
     assert_eq!(verdict["state"], "healthy", "{verdict:#}");
     for chunk in verdict["chunks"].as_array().expect("chunks") {
-        let copies = chunk["copies"].as_array().expect("copies");
+        let copies = chunk["replica_results"].as_array().expect("copies");
         let count = |state: &str| copies.iter().filter(|copy| copy["state"] == state).count();
         assert_eq!((count("healthy"), count("elsewhere")), (3, 2), "{chunk:#}");
     }

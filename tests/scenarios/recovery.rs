@@ -49,9 +49,15 @@ fn p7_a_node_without_its_content_folder_is_made_whole() {
         (bytes >> 20) as f64 / took.as_secs_f64(),
     );
     assert!(bytes > 0, "the loss was seen");
-    assert_eq!(number(&status, "held_chunks"), number(&before, "named_chunks"));
-    assert_eq!(number(&status, "named_chunks"), number(&before, "named_chunks"));
-    assert_eq!(number(&status, "held_bytes"), number(&before, "named_bytes"));
+    assert_eq!(
+        number(&status, "held_chunks"),
+        number(&before, "referenced_chunks")
+    );
+    assert_eq!(
+        number(&status, "referenced_chunks"),
+        number(&before, "referenced_chunks")
+    );
+    assert_eq!(number(&status, "held_bytes"), number(&before, "referenced_bytes"));
     assert_eq!(status["local_files"], status["total_files"]);
     let gone = hurt % 3 + 1;
     cluster.kill(gone);
@@ -97,8 +103,8 @@ fn p7_requested_pass_is_free_when_unchanged() {
     cluster.wait_at_rest();
     for slot in cluster.slots() {
         let status = ask(&cluster, slot, "/recovery/status");
-        assert_eq!(number(&status, "named_chunks"), 20, "{status}");
-        assert_eq!(number(&status, "named_bytes"), 20 * 50_000, "{status}");
+        assert_eq!(number(&status, "referenced_chunks"), 20, "{status}");
+        assert_eq!(number(&status, "referenced_bytes"), 20 * 50_000, "{status}");
         let before = number(&ask(&cluster, slot, "/recovery/status"), "complete_passes");
         let answer: Value = cluster
             .http(slot)
@@ -113,7 +119,7 @@ fn p7_requested_pass_is_free_when_unchanged() {
         assert_eq!(number(&status, "complete_passes"), before + 1, "{status}");
         assert_eq!(status["last_complete_pass"]["reason"], "requested", "{status}");
         assert_eq!(
-            number(&status["last_complete_pass"], "chunks_looked_at"),
+            number(&status["last_complete_pass"], "chunks_checked"),
             20,
             "{status}"
         );
@@ -138,7 +144,8 @@ fn p7_requested_pass_is_free_when_unchanged() {
     for slot in cluster.slots() {
         wait_for("the numbers follow", Duration::from_secs(20), || {
             let status = ask(&cluster, slot, "/recovery/status");
-            number(&status, "named_chunks") == 22 && status["last_complete_pass"]["reason"] == "requested"
+            number(&status, "referenced_chunks") == 22
+                && status["last_complete_pass"]["reason"] == "requested"
         });
     }
 }
@@ -230,7 +237,7 @@ fn p7_concurrent_requests_start_one_pass() {
     );
     let last = &after["last_complete_pass"];
     assert_eq!(last["reason"], "requested", "{after}");
-    assert_eq!(number(last, "chunks_looked_at"), CHUNKS, "{after}");
+    assert_eq!(number(last, "chunks_checked"), CHUNKS, "{after}");
 }
 
 #[test]
@@ -264,16 +271,16 @@ fn recovery_shows_in_health_and_keeps_usage() {
             });
             let recovery = ask(&cluster, away, "/recovery/status");
             for report in reports {
-                if report["judgement"]["state"] == "well" {
+                if report["health"]["state"] == "healthy" {
                     assert_eq!(number(&recovery, "held_bytes"), MISSED_BYTES, "{report}");
                 }
             }
-            if number(&recovery, "named_bytes") == MISSED_BYTES && recovery["counted"] == true {
+            if number(&recovery, "referenced_bytes") == MISSED_BYTES && recovery["counted"] == true {
                 let space = &ask(&cluster, away, "/status")["cluster_space"];
                 let used_bytes = number(space, "capacity_bytes") - number(space, "available_bytes");
                 assert!(used_bytes >= MISSED_BYTES, "{used_bytes}");
             }
-            ask(&cluster, slot, "/status")["judgement"]["state"] == "well"
+            ask(&cluster, slot, "/status")["health"]["state"] == "healthy"
         });
     }
 }

@@ -40,7 +40,7 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
         damage(&cluster, hurt, &files[*n], at);
     }
     eprintln!("damaged {} of {count} in {:?}", chosen.len(), began.elapsed());
-    let completed = number(&ask(&cluster, hurt, "/repair/status"), "coverages_completed");
+    let completed = number(&ask(&cluster, hurt, "/repair/status"), "scrub_passes_completed");
     let began = Instant::now();
     // Reads must be correct during repair. Only the scrub can find the corrupt chunks that are not read.
     for n in chosen.iter().step_by(2) {
@@ -48,7 +48,7 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
     }
     // The scrub pass in progress may be past some of the chunks; the next pass sees them all.
     wait_for("two coverages end", Duration::from_secs(60), || {
-        number(&ask(&cluster, hurt, "/repair/status"), "coverages_completed") >= completed + 2
+        number(&ask(&cluster, hurt, "/repair/status"), "scrub_passes_completed") >= completed + 2
     });
     let status = wait_until("all are repaired", Duration::from_secs(10), || {
         let status = ask(&cluster, hurt, "/repair/status");
@@ -75,7 +75,7 @@ fn p7_flipped_bits_are_found_and_repaired_within_one_coverage() {
     assert_served(&cluster, hurt, &files);
     let verified = ask(&cluster, hurt, "/repair/status");
     assert!(
-        number(&verified, "coverages_completed") >= completed + 2,
+        number(&verified, "scrub_passes_completed") >= completed + 2,
         "coverages are remembered across restarts: {verified}"
     );
 }
@@ -88,14 +88,14 @@ fn scrub_paces_small_files() {
     upload(&cluster, 1, "f", (0..300).map(|_| 100), &mut Random::announced());
     cluster.wait_at_rest();
     // The scrub pass in progress may have started before most of the chunks existed.
-    let completed = number(&ask(&cluster, 2, "/repair/status"), "coverages_completed");
+    let completed = number(&ask(&cluster, 2, "/repair/status"), "scrub_passes_completed");
     let status = wait_until("a whole coverage", HANG, || {
         let status = ask(&cluster, 2, "/repair/status");
-        (number(&status, "coverages_completed") >= completed + 2).then_some(status)
+        (number(&status, "scrub_passes_completed") >= completed + 2).then_some(status)
     });
-    assert_eq!(number(&status, "last_coverage_chunks"), 300, "{status}");
-    assert_eq!(number(&status, "coverage_seconds"), 5, "{status}");
-    let took_ms = number(&status, "last_coverage_duration_ms");
+    assert_eq!(number(&status, "last_scrub_pass_chunks"), 300, "{status}");
+    assert_eq!(number(&status, "scrub_pass_seconds"), 5, "{status}");
+    let took_ms = number(&status, "last_scrub_pass_duration_ms");
     assert!((4000..6000).contains(&took_ms), "{status}");
 }
 
@@ -180,7 +180,9 @@ fn p7_verifying_a_file_tells_and_repairs() {
         assert_eq!(number(node, "repaired"), bad, "{verdict}");
         assert_eq!(number(node, "healthy"), 3 - bad, "{verdict}");
     }
-    let copies = verdict["chunks"][1]["copies"].as_array().expect("copies");
+    let copies = verdict["chunks"][1]["replica_results"]
+        .as_array()
+        .expect("copies");
     let states: Vec<(u64, &str)> = copies
         .iter()
         .map(|copy| (number(copy, "slot"), copy["state"].as_str().expect("a word")))
@@ -357,7 +359,7 @@ fn p7_internal_routes_need_secret_and_spare_live_chunks() {
     cluster.wait_ready();
     // The node accepts only chunks that it knows to be referenced, so it must replay its log first.
     wait_for("the node knows what is named", Duration::from_secs(20), || {
-        number(&ask(&cluster, hurt, "/recovery/status"), "named_chunks") == 20
+        number(&ask(&cluster, hurt, "/recovery/status"), "referenced_chunks") == 20
     });
     offer(hurt, &replicate, &right, &bytes).expect(&[201]);
     let status = ask(&cluster, hurt, "/recovery/status");

@@ -152,7 +152,7 @@ fn mount_without_leases_gets_upgrade_advice() {
         old.call(&keep_alive);
         let nodes: serde_json::Value = cluster.http(1).get("/nodes").expect(&[200]).json();
         let leader = nodes.as_array()?.iter().find(|node| node["leader"] == true)?;
-        let mounts = leader["says"]["mounts"].as_array()?.clone();
+        let mounts = leader["report"]["mounts"].as_array()?.clone();
         (mounts.len() == 2).then_some(mounts)
     });
     let outdated: Vec<&str> = mounts

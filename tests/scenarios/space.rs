@@ -25,7 +25,7 @@ fn new_leader_keeps_quota_of_paused_mount() {
     let cluster = Cluster::start_for_faults(&sandbox);
     cluster
         .http(1)
-        .ask("PUT", "/durability", r#"{"eviction_s": 60}"#)
+        .ask("PUT", "/settings", r#"{"eviction_s": 60}"#)
         .expect(&[204]);
     let holder = Mount::deferring(&cluster);
     let other = Mount::new(&cluster);

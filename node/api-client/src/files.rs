@@ -96,9 +96,7 @@ pub fn is_or_was_there(node: &Node, path: &str) -> anyhow::Result<bool> {
         Err(error) => Err(error),
     };
     match found {
-        Err(error) if has_error_code(&error, "not_found") || has_error_code(&error, "not_supported") => {
-            Ok(false)
-        }
+        Err(error) if has_error_code(&error, "not_found") => Ok(false),
         Err(error) if has_error_code(&error, "not_permitted") => Ok(true),
         found => found,
     }

@@ -445,7 +445,7 @@ pub fn json_of(response: Response) -> anyhow::Result<Value> {
 
 /// Converts a response into one of the types of the API.
 pub fn decode<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> {
-    quorumfs_api::decode(response.clone()).context(UNPARSABLE)
+    T::deserialize(response).context(UNPARSABLE)
 }
 
 /// Prints a response as it is, or with `as_text`.
@@ -540,7 +540,7 @@ impl Resolve for Names {
     }
 }
 
-/// Returns the ID in the text of a token, which is `qfs_ID_SECRET`.
+/// Returns the ID in the text of a token.
 pub fn token_id(token: &str) -> Option<&str> {
-    token.split('_').nth(1)
+    quorumfs_api::access::token_parts(token).map(|(id, _)| id)
 }

@@ -9,15 +9,12 @@ use quorumfs_local::progress::poll;
 use serde_json::{Value, json};
 
 use crate::http::{Node, decode};
-use crate::older_nodes::explain_token_error;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends `request` to `POST /tokens`, prints any warning, and returns the response once the token works.
 pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
-    let mut made = node
-        .post("/tokens", request)
-        .map_err(|error| explain_token_error(node, request, error))?;
+    let mut made = node.post("/tokens", request)?;
     let NewToken { warning, view, .. } = decode(&made)?;
     if let Some(warning) = warning {
         complain!("{warning}");

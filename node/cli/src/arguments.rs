@@ -18,7 +18,6 @@ use crate::commands::completions::CompletionsArgs;
 use crate::commands::debug::DebugAction;
 use crate::commands::disk::DiskAction;
 use crate::commands::du::DuArgs;
-use crate::commands::durability::DurabilityArgs;
 use crate::commands::get::GetArgs;
 use crate::commands::history::HistoryArgs;
 use crate::commands::init::InitArgs;
@@ -110,8 +109,6 @@ pub enum Command {
     },
     /// Show or change the settings of the cluster.
     Settings(SettingsArgs),
-    /// Show or set the default durability mode of mounts and the write-back settings.
-    Durability(DurabilityArgs),
     /// List the machines and their credentials, or fence one.
     Machines {
         #[command(subcommand)]

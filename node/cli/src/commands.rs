@@ -8,7 +8,6 @@ pub mod debug;
 pub mod disk;
 pub mod doctor;
 pub mod du;
-pub mod durability;
 pub mod get;
 pub mod history;
 pub mod init;

@@ -3,10 +3,9 @@
 use itertools::Itertools as _;
 use jiff::Timestamp;
 use quorumfs_api::access::{CredentialView, TokenView};
-use quorumfs_api::identities::{CertificateView, InvitationView, TheftsView};
+use quorumfs_api::identities::{CertificateView, InvitationView};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_api_client::{Node, has_error_code};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{complain, operands, printable};
@@ -61,17 +60,10 @@ pub fn short_key(key: &str) -> &str {
     key.get(..KEY_DIGITS).unwrap_or(key)
 }
 
-/// Gets a list that an older cluster, or one without TLS, does not have.
+/// Gets a list that a cluster without TLS does not have.
 pub fn optional_list<T: serde::de::DeserializeOwned>(node: &Node, path: &str) -> anyhow::Result<Vec<T>> {
     match node.get(path) {
-        Err(error)
-            if is_too_old(&error)
-                || ["no_authority", "method_not_allowed"]
-                    .iter()
-                    .any(|code| has_error_code(&error, code)) =>
-        {
-            Ok(Vec::new())
-        }
+        Err(error) if has_error_code(&error, "no_authority") => Ok(Vec::new()),
         found => found,
     }
 }
@@ -185,14 +177,6 @@ pub fn revoke_and_report(
         Err(error) => complain!("cannot list what was created through it: {error:#}"),
     }
     Ok(())
-}
-
-/// Returns the reported thefts, unless the node is too old for that.
-pub fn thefts(node: &Node) -> anyhow::Result<Option<TheftsView>> {
-    match node.get("/thefts") {
-        Err(error) if is_too_old(&error) => Ok(None),
-        found => found.map(Some),
-    }
 }
 
 /// Lists everything through which a thief could still have access. What was created `since` the theft comes

@@ -21,15 +21,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Nodes, disks and mounts",
-        &[
-            "members",
-            "layout",
-            "disk",
-            "machines",
-            "mounts",
-            "settings",
-            "durability",
-        ],
+        &["members", "layout", "disk", "machines", "mounts", "settings"],
     ),
     ("Access", &["token", "public", "tls", "stolen"]),
     (

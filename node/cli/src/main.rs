@@ -31,9 +31,9 @@ use quorumfs_local::output::{complain, is_unprintable};
 use arguments::{Arguments, Command, Purpose, reject_empty_values};
 use commands::debug::{self, DebugAction};
 use commands::{
-    audit, backup, bench, completions, disk, doctor, du, durability, get, history, init, invite, join,
-    kubernetes, layout, leave, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings,
-    share, snapshot, status, stolen, tls, token, top, verify, volume_plugin, webhook,
+    audit, backup, bench, completions, disk, doctor, du, get, history, init, invite, join, kubernetes,
+    layout, leave, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings, share,
+    snapshot, status, stolen, tls, token, top, verify, volume_plugin, webhook,
 };
 
 const VERSION: &str = quorumfs_macros::version!();
@@ -122,7 +122,6 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Quota { action } => quota::run(&node()?, action, json)?,
         Command::Public { action } => public::run(&node()?, action.as_ref(), json)?,
         Command::Settings(wanted) => settings::run(&node()?, &wanted.changes, json)?,
-        Command::Durability(change) => durability::run(&node()?, change, json)?,
         Command::Machines { action } => return machines::run(connection, action.as_ref(), json),
         Command::Mounts { selection, action } => mounts::run(&node()?, selection.all, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,

@@ -11,7 +11,6 @@ use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::ClusterHealth;
 use quorumfs_api::membership::check_spelling;
 use quorumfs_api::metrics::{ClusterIndicators, MetricsReport};
-use quorumfs_api::status::TaskReport;
 use quorumfs_api::time::rfc3339;
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::{FileKind, InodeNumber, Member, Name};
@@ -26,7 +25,7 @@ use quorumfs_node_cluster::integrity::audit::Auditor;
 use quorumfs_node_cluster::integrity::repair::Repair;
 use quorumfs_node_cluster::integrity::sweep::Sweeper;
 use quorumfs_node_cluster::membership::bootstrap::{Invitation, WaitReason};
-use quorumfs_node_cluster::membership::changes::{CHANGES_TASK, MembershipChanges};
+use quorumfs_node_cluster::membership::changes::MembershipChanges;
 use quorumfs_node_cluster::membership::first_layout::OwnProfile;
 use quorumfs_node_cluster::membership::identity::{DataDirectory, Membership};
 use quorumfs_node_cluster::membership::relocation::Relocations;
@@ -548,7 +547,7 @@ impl Node {
             &self.metrics,
             &parts.context,
             &parts.space,
-            self.task_reports(),
+            self.tasks.report(),
             indicators,
         ))
     }
@@ -561,15 +560,6 @@ impl Node {
     /// Returns the node's background tasks.
     pub fn tasks(&self) -> &Arc<Tasks> {
         &self.tasks
-    }
-
-    /// Reports on the background tasks. One is also listed under a released name that monitoring may rely on.
-    pub fn task_reports(&self) -> Vec<TaskReport> {
-        let mut reports = self.tasks.report();
-        let task = reports.iter().find(|task| task.name == CHANGES_TASK).cloned();
-        let name = "membership-removals";
-        reports.extend(task.map(|task| TaskReport { name, ..task }));
-        reports
     }
 
     /// Returns the cluster to which this node's directory belongs.

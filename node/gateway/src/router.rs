@@ -15,7 +15,7 @@ use utoipa_axum::routes;
 use crate::files::error::{self, ApiError, ErrorCode};
 use crate::files::{Gateway, RestState, Service, buffered, origin};
 use crate::openapi::with_empty_path;
-use crate::rest::{archive, download, durability, list, quota, settings, status, upload};
+use crate::rest::{archive, download, list, quota, settings, status, upload};
 use crate::s3::publication;
 use crate::{backup, dav, s3, snapshots};
 
@@ -80,7 +80,6 @@ fn routes() -> OpenApiRouter<Arc<Service>> {
         .routes(routes!(list::list))
         .routes(routes!(status::status))
         .routes(routes!(settings::show, settings::set).layer(limit))
-        .routes(routes!(durability::show, durability::set).layer(limit))
         // Windows sends `OPTIONS /` before it connects to a WebDAV share.
         .route("/", options(dav::options))
         .route("/dav", any(dav::serve))

@@ -2,7 +2,6 @@
 //! crate serves files.
 
 pub mod admin;
-pub mod aliases;
 pub mod authorization;
 pub mod backup_facts;
 pub mod metrics;

@@ -22,7 +22,7 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
         health: Some(health),
         space_advice: node.space_advice(),
         open: node.is_open_until_token().then(|| OPEN_WARNING.into()),
-        tasks: node.task_reports(),
+        tasks: node.tasks().report(),
         ..StatusReport::default()
     };
     let Some(parts) = node.parts() else {

@@ -1,5 +1,4 @@
 # Prometheus alerts. Add this file to `rule_files`, and scrape the nodes as one job (see node/docs/operations.md).
-# Where a metric has two names, the rules and grafana.json use the older one, which nodes of every release export.
 groups:
   - name: quorumfs
     rules:

@@ -12,7 +12,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use axum::{Extension, Router};
 use futures::StreamExt as _;
-use quorumfs_api::aliases::with_aliases;
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_wire::enrollment_server::EnrollmentServer;
@@ -40,7 +39,7 @@ use quorumfs_node_http::backup_facts::backup_facts;
 use quorumfs_node_http::metrics::{with_request_metrics, with_s3_metrics};
 use quorumfs_node_http::public_buckets::current_public_buckets;
 use quorumfs_node_http::stopping::until_stopping;
-use quorumfs_node_http::{admin, aliases, pages, status};
+use quorumfs_node_http::{admin, pages, status};
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput
@@ -182,7 +181,6 @@ pub async fn serve_http(
 ) -> anyhow::Result<()> {
     let limits = Limits::within(port.connections_max);
     let for_status = node.clone();
-    let for_level = node.clone();
     let for_purge = node.clone();
     let for_backups = node.clone();
     let for_restores = node.clone();
@@ -196,11 +194,8 @@ pub async fn serve_http(
     let state = RestState {
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
-        status: Arc::new(move || {
-            with_aliases(serde_json::json!(status::status(&for_status, s3_url.clone())))
-        }),
+        status: Arc::new(move || serde_json::json!(status::status(&for_status, s3_url.clone()))),
         admin: Router::new(),
-        feature_level: Arc::new(move || for_level.parts().map_or(0, |parts| parts.context.feature_level())),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
         backup_facts: Arc::new(move |top| backup_facts(&for_backups, top)),
         public_buckets: Arc::new(move || {
@@ -227,7 +222,6 @@ pub async fn serve_http(
             Extension(gateway.clone()),
             Extension(urls),
         ))
-        .layer(axum::middleware::map_response(aliases::add_to_response))
         .merge(admin::share_downloads(authorizer.clone(), gateway.clone()))
         .merge(pages::routes());
     let router = authorization::protected(gateway.rest(admin), authorizer.clone());

@@ -167,7 +167,7 @@ async fn p7_every_loop_that_panics_is_named_and_at_work_again() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
-async fn reports_have_both_the_standard_and_the_released_names() {
+async fn reports_show_a_healthy_node() {
     let directory = tempfile::tempdir().unwrap();
     let grpc = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let http = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -196,45 +196,16 @@ async fn reports_have_both_the_standard_and_the_released_names() {
     })
     .await;
 
-    for (path, standard, released) in [
-        ("/status", "health", "judgement"),
-        ("/health/status", "health", "judgement"),
-        ("/metrics", "indicators", "standing"),
-    ] {
+    for (path, field) in [("/health/status", "health"), ("/metrics", "indicators")] {
         let report = get(path).await;
-        assert_eq!(report[standard]["state"], "healthy", "{report}");
-        assert_eq!(report[released]["state"], "well", "{report}");
-    }
-    for (path, standard, released) in [
-        ("/status", "/space/has_space", "/space/has_room"),
-        ("/nodes", "/0/report/has_space", "/0/says/has_room"),
-        ("/repair/status", "/scrub_pass_seconds", "/coverage_seconds"),
-        ("/recovery/status", "/replica_count", "/copies"),
-    ] {
-        let report = get(path).await;
-        assert!(report.pointer(standard).is_some(), "{report}");
-        assert_eq!(report.pointer(standard), report.pointer(released), "{report}");
+        assert_eq!(report[field]["state"], "healthy", "{report}");
     }
     let metrics = text("/metrics?format=prometheus").await;
-    for expected in ["\nquorumfs_healthy 1\n", "\nquorumfs_well 1\n", "task=\"survey\""] {
+    for expected in ["\nquorumfs_healthy 1\n", "task=\"survey\""] {
         assert!(metrics.contains(expected), "no {expected} in {metrics}");
     }
-
-    let document = get("/openapi.json").await;
-    let resolve = |schema: &Value| document.pointer(&schema["$ref"].as_str().unwrap()[1..]).unwrap();
-    let status = &document["components"]["schemas"]["StatusReport"];
-    for (name, states) in [
-        ("health", ["healthy", "degraded", "unavailable"]),
-        ("judgement", ["well", "attention", "stopped"]),
-    ] {
-        let field = &status["properties"][name];
-        assert_eq!(
-            resolve(&resolve(field)["properties"]["state"])["enum"],
-            Value::from(states)
-        );
-        assert_eq!(field["deprecated"] == true, name == "judgement");
-        assert!(status["required"].as_array().unwrap().contains(&name.into()));
-    }
+    // The workers of 0.5.0 reject a response without this field.
+    assert_eq!(get("/membership").await["copies"], 1);
     stop.send(()).unwrap();
     node.await.unwrap().unwrap();
 }

@@ -321,11 +321,8 @@ impl Facts {
         if !member.voter && self.voters.iter().any(|earlier| earlier.slot == slot) {
             problems.push(Finding::NodeRebuilding(slot));
         }
-        let certificates = said.ending_certificates.iter().enumerate();
-        problems.extend(
-            certificates
-                .map(|(at, text)| Finding::CertificateExpiring(slot, text, said.certificate_ends.get(at))),
-        );
+        let certificates = said.ending_certificates.iter().zip(&said.certificate_ends);
+        problems.extend(certificates.map(|(text, end)| Finding::CertificateExpiring(slot, text, end)));
         problems.extend(report.disks.iter().flat_map(|disk| disk_problems(slot, disk)));
         problems.extend((!report.space.has_space()).then_some(Finding::NodeFull(slot, report)));
         problems

@@ -29,8 +29,7 @@ pub fn hosts(members: &[MemberState]) -> Hosts {
 }
 
 /// Adds the host to the first mention of each node in `text`, as in "node 3 (attic)". The slot stays, because
-/// commands and logs use it, and nodes can share a host. Texts come from components that know only slots,
-/// and from older nodes.
+/// commands and logs use it, and nodes can share a host. Texts come from components that know only slots.
 pub(crate) fn with_hosts(text: &str, hosts: &Hosts) -> String {
     let mut unnamed = hosts.clone();
     let mut named = String::new();

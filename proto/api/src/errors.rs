@@ -33,16 +33,6 @@ pub struct NoSuchPath;
 #[response(status = 404)]
 pub struct NoSuchSnapshot;
 
-/// Not all nodes support this yet
-#[derive(IntoResponses)]
-#[response(status = 501)]
-pub struct Unsupported;
-
-/// Not all nodes support snapshots yet
-#[derive(IntoResponses)]
-#[response(status = 501)]
-pub struct SnapshotsUnsupported;
-
 /// The node is still starting
 #[derive(IntoResponses)]
 #[response(status = 503)]

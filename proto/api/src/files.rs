@@ -1,15 +1,10 @@
-//! Files and directories: listings, uploads, usage, quotas and durability.
+//! Files and directories: listings, uploads, usage and quotas.
 
 use std::borrow::Cow;
 
-use quorumfs_proto::Durability;
 use quorumfs_proto::quota::Quota;
 use serde::{Deserialize, Serialize};
-use utoipa::openapi::schema::AdditionalProperties;
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
-
-use crate::fields::present;
+use utoipa::ToSchema;
 
 /// One entry of a listing.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -39,80 +34,6 @@ pub struct FileEntry {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path_encoded: Option<String>,
 }
-
-/// The durability settings of the cluster.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct DurabilityView {
-    /// The default mode for mounts without the `durability` option. With `close`, a change is durable when
-    /// close, mkdir or rename returns. With `fsync`, it is durable after fsync(2) or within a second.
-    #[schema(value_type = String, pattern = "^(close|fsync)$")]
-    pub durability: Durability,
-    /// How long a mount may be unresponsive before it loses its write leases, in seconds. Other mounts may
-    /// wait that long for it.
-    #[schema(minimum = 3, maximum = 60, value_type = u32, required)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub eviction_s: Option<u32>,
-    /// Whether mounts in `fsync` mode may defer small O_APPEND writes, which makes logging much faster.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = bool, required)]
-    pub defer_appends: Option<bool>,
-    /// Whether mounts in `fsync` mode may defer O_TRUNC together with the new content, which makes
-    /// overwriting small files much faster.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = bool, required)]
-    pub defer_rewrites: Option<bool>,
-}
-
-/// The body of `PUT /durability`. It rejects `null`, which could mean either "reset" or "keep".
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct DurabilityChange {
-    /// See [`DurabilityView::durability`].
-    #[serde(
-        default,
-        deserialize_with = "present",
-        skip_serializing_if = "Option::is_none"
-    )]
-    pub durability: Option<Durability>,
-    /// See [`DurabilityView::eviction_s`].
-    #[serde(
-        default,
-        deserialize_with = "present",
-        skip_serializing_if = "Option::is_none"
-    )]
-    pub eviction_s: Option<i64>,
-    /// See [`DurabilityView::defer_appends`].
-    #[serde(
-        default,
-        deserialize_with = "present",
-        skip_serializing_if = "Option::is_none"
-    )]
-    pub defer_appends: Option<bool>,
-    /// See [`DurabilityView::defer_rewrites`].
-    #[serde(
-        default,
-        deserialize_with = "present",
-        skip_serializing_if = "Option::is_none"
-    )]
-    pub defer_rewrites: Option<bool>,
-}
-
-// Built from the schema of [`DurabilityView`], so that both have the same field descriptions and bounds.
-impl PartialSchema for DurabilityChange {
-    fn schema() -> RefOr<Schema> {
-        let mut schema = DurabilityView::schema();
-        if let RefOr::T(Schema::Object(object)) = &mut schema {
-            object.description =
-                Some("The settings to change, at least one. The others keep their values.".to_string());
-            object.required.clear();
-            object.min_properties = Some(1);
-            object.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
-        }
-        schema
-    }
-}
-
-impl ToSchema for DurabilityChange {}
 
 /// The limits for a directory tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -218,7 +139,5 @@ pub struct StatusPublicBucket {
     /// Whether anybody can read it: the directory is still at that path, and not blocked.
     pub served: bool,
     /// Whether the directory at that path, or one above it, has a public access block.
-    #[serde(default)]
-    #[schema(required)]
     pub blocked: bool,
 }

@@ -83,8 +83,6 @@ pub struct RepairStatus {
     /// The files that contain these chunks, found by a bounded search (at most 1000).
     pub unrepairable_files: Vec<String>,
     /// The snapshots that contain these chunks, oldest first.
-    #[serde(default)]
-    #[schema(required)]
     pub unrepairable_snapshots: Vec<String>,
     /// Whether `unrepairable_files` and `unrepairable_snapshots` are complete.
     pub unrepairable_files_complete: bool,
@@ -102,8 +100,6 @@ pub struct RepairStatus {
     /// the scrub interval.
     pub scrub_pass_seconds: u64,
     /// Seconds between the starts of two passes. Unless it is configured, it grows with the stored data.
-    #[serde(default)]
-    #[schema(required)]
     pub scrub_interval_seconds: u64,
     /// Seconds until the next pass starts; null during a pass.
     pub next_scrub_pass_in_seconds: Option<u64>,
@@ -119,8 +115,6 @@ pub struct RepairStatus {
     pub bytes_per_s_max: u64,
     /// Chunk store files that could not be read completely. They were quarantined, but may still contain
     /// readable chunks, so delete them only when no chunk is missing.
-    #[serde(default)]
-    #[schema(required)]
     pub files_quarantined: Vec<String>,
     /// The last corrupt replica or failure.
     pub last_error: Option<LastError>,

@@ -153,13 +153,10 @@ pub struct BeliefReport {
 #[schema(as = ClusterHealthState)]
 pub enum ClusterState {
     /// No action is needed.
-    #[serde(alias = "well")]
     Healthy,
     /// Reads and writes work, but a problem needs attention, such as reduced redundancy.
-    #[serde(alias = "attention")]
     Degraded,
     /// Nothing can be written through this node.
-    #[serde(alias = "stopped")]
     Unavailable,
 }
 
@@ -183,8 +180,6 @@ pub struct ClusterHealth {
     /// Whether this node was removed, in which case its view of the cluster is out of date.
     pub removed: bool,
     /// The reasons, and the other conditions about which an administrator is notified.
-    #[serde(default)]
-    #[schema(required)]
     pub problems: Vec<Problem>,
 }
 
@@ -333,8 +328,6 @@ pub struct Survival {
 pub struct Problem {
     /// The kind of problem, such as `node_unreachable`. The manual's page on operations lists the codes,
     /// which never change.
-    #[serde(default)]
-    #[schema(required)]
     pub code: String,
     /// The node that it concerns; null if it concerns the cluster or the responding node.
     pub node: Option<u16>,

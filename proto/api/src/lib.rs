@@ -2,7 +2,7 @@
 //! other crate derives OpenAPI schemas. The comments of the types and fields are the descriptions in
 //! `/openapi.json`.
 //!
-//! The command must work with nodes of earlier and later releases, so:
+//! The command must work with nodes of the previous and the next release, so:
 //!
 //! - A request rejects unknown fields. A field that is added to one must be omitted unless it is used.
 //! - A response ignores unknown fields. A field that is added to one needs `serde(default)`, with
@@ -11,12 +11,10 @@
 //! - An enum in a response has a `serde(other)` variant, or lies in an `unread` field, which decodes as its
 //!   default. The exceptions are [`health::ClusterState`] and [`healing::FileState`]: exit codes depend on
 //!   them, so they cannot be extended.
-//! - A renamed field is listed in [`aliases`].
 //!
 //! This crate knows no routes and does no I/O.
 
 pub mod access;
-pub mod aliases;
 pub mod backups;
 pub mod errors;
 mod fields;
@@ -40,9 +38,3 @@ pub mod transfer;
 
 #[cfg(test)]
 mod tests;
-
-/// Decodes the response of a node of any release.
-pub fn decode<T: serde::de::DeserializeOwned>(mut response: serde_json::Value) -> serde_json::Result<T> {
-    aliases::add_standard_names(&mut response);
-    serde_json::from_value(response)
-}

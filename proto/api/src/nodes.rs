@@ -17,8 +17,6 @@ pub struct NodeView {
     /// Whether the responding node considers this member the leader.
     pub leader: bool,
     /// Whether a new incarnation is responding in this slot and is about to replace this member.
-    #[serde(default)]
-    #[schema(required)]
     pub replaced: bool,
     /// The node's status report; null if it is unreachable.
     pub report: Option<NodeSummary>,
@@ -32,24 +30,16 @@ pub struct NodeSummary {
     /// Total size of the node's disks that accept file data, in bytes.
     pub capacity_bytes: u64,
     /// The file data that these disks could hold if they were empty, in bytes.
-    #[serde(default)]
-    #[schema(required)]
     pub usable_bytes: u64,
     /// Bytes available for data.
     pub available_bytes: u64,
     /// Whether the node accepts data and log entries.
     pub has_space: bool,
     /// Whether the node accepts file data.
-    #[serde(default)]
-    #[schema(required)]
     pub has_content_space: bool,
     /// Whether the node accepts log entries.
-    #[serde(default)]
-    #[schema(required)]
     pub has_log_space: bool,
-    /// The node's disks; empty if it runs an older release.
-    #[serde(default)]
-    #[schema(required)]
+    /// The node's disks.
     pub disks: Vec<DiskSummary>,
     /// Chunks of data on the node's disk.
     pub chunks_held: u64,
@@ -71,18 +61,12 @@ pub struct NodeSummary {
     pub commit_p99_us: u64,
     /// Host, directory and process of each mount that contacted the node recently. All mounts contact the
     /// leader.
-    #[serde(default)]
-    #[schema(required)]
     pub mounts: Vec<String>,
     /// Sum of the lengths of the missing chunks, in bytes.
-    #[serde(default)]
-    #[schema(required)]
     pub bytes_missing: u64,
     /// Estimated seconds until the missing chunks are fetched; null if nothing is being fetched.
     pub recovery_seconds_to_go: Option<u64>,
     /// The node's software version.
-    #[serde(default)]
-    #[schema(required)]
     pub version: String,
     /// How the node's settings differ from the cluster's membership or keep it from replacing its TLS files,
     /// and how to fix them; null if they do neither. Informational only.
@@ -90,8 +74,6 @@ pub struct NodeSummary {
     /// Why the node is not participating in consensus although it is reachable; null if it is participating.
     pub not_participating: Option<String>,
     /// One warning for each certificate of the node or its mounts that needs renewal.
-    #[serde(default)]
-    #[schema(required)]
     pub expiring_certificates: Vec<String>,
     /// The node's leader priority; null if it runs an older release, which counts as the default.
     pub leader_priority: Option<u32>,
@@ -100,12 +82,8 @@ pub struct NodeSummary {
     pub majority_round_trip_us: Option<u64>,
     /// Whether a flush of the node's log was slow in the last five minutes; if so, it is not made leader
     /// automatically.
-    #[serde(default)]
-    #[schema(required)]
     pub slow_disk: bool,
     /// One notice for each slow link of the node or its mounts.
-    #[serde(default)]
-    #[schema(required)]
     pub slow_links: Vec<String>,
 }
 
@@ -127,8 +105,6 @@ pub struct DiskSummary {
     /// Bytes of the replicas on the disk.
     pub stored_bytes: u64,
     /// The number of the disk's replicas that have failed their check in the last months.
-    #[serde(default)]
-    #[schema(required)]
     pub errors: u64,
 }
 
@@ -160,8 +136,6 @@ pub struct LocalDisk {
     /// The number of chunks on the disk.
     pub chunks: u64,
     /// The number of the disk's replicas that have failed their check in the last months.
-    #[serde(default)]
-    #[schema(required)]
     pub errors: u64,
 }
 

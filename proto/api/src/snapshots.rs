@@ -47,7 +47,7 @@ pub struct CreatedSnapshot {
     pub unfinished_tokens: Vec<String>,
 }
 
-/// A snapshot with its lock and space. These are null until all nodes support them.
+/// A snapshot with its lock and space.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct DetailedSnapshot {
     /// The name, time and kind.
@@ -66,10 +66,9 @@ pub struct DetailedSnapshot {
 }
 
 impl DetailedSnapshot {
-    /// Describes `snapshot`. A cluster that is being upgraded has no `details`.
-    pub fn new(snapshot: &Snapshot, details: Option<&SnapshotDetails>) -> DetailedSnapshot {
-        let status = details.and_then(|details| details.states.get(&snapshot.id));
-        let status = status.cloned().unwrap_or_default();
+    /// Describes `snapshot`.
+    pub fn new(snapshot: &Snapshot, details: &SnapshotDetails) -> DetailedSnapshot {
+        let status = details.states.get(&snapshot.id).cloned().unwrap_or_default();
         DetailedSnapshot {
             snapshot: snapshot.into(),
             locked_until: status.locked_until.map(rfc3339),
@@ -131,8 +130,8 @@ pub struct SnapshotsView {
     /// The schedule of automatic snapshots.
     #[serde(deserialize_with = "known_fields")]
     pub schedule: ScheduleView,
-    /// The settings; null until all nodes support them.
-    pub settings: Option<SnapshotSettingsView>,
+    /// The settings.
+    pub settings: SnapshotSettingsView,
 }
 
 /// A request to create a snapshot.
@@ -243,12 +242,9 @@ pub struct Restored {
     /// The snapshot that preserves the replaced version; null if nothing was replaced.
     pub replaced_in: Option<SnapshotView>,
     /// The directories whose contents are not restored, because they are excluded from snapshots.
-    #[serde(default)]
-    #[schema(required)]
     pub excluded: Vec<String>,
     /// The public buckets in and above the destination, and those of the source that are not served. Null if
     /// they are unknown, and with `dry_run`.
-    #[serde(default)]
     #[schema(required)]
     pub public_buckets: Option<Vec<crate::files::StatusPublicBucket>>,
     /// Only with `dry_run`: the first 1000 changes.

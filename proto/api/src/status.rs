@@ -90,8 +90,7 @@ pub struct StatusReport {
     pub cluster_id: Option<String>,
     /// The software version.
     pub version: String,
-    /// The cluster's feature level, which rises when all members have been upgraded. Releases before 0.4.0
-    /// omit it.
+    /// The cluster's feature level, which rises when all members have been upgraded.
     pub feature_level: Option<u32>,
     /// This node.
     pub node: StatusNode,
@@ -103,8 +102,6 @@ pub struct StatusReport {
     #[serde(deserialize_with = "unread")]
     pub role: StatusRole,
     /// Whether the node is the leader.
-    #[serde(default)]
-    #[schema(required)]
     pub is_leader: bool,
     /// The leader as known to this node.
     pub leader: Option<StatusNode>,
@@ -178,20 +175,14 @@ pub struct ClusterSpace {
     /// fail.
     pub available_bytes: u64,
     /// Bytes that files and snapshots use or have reserved.
-    #[serde(default)]
-    #[schema(required)]
     pub used_bytes: u64,
     /// Bytes that fit before a full node costs new data a replica, or a witness must store it.
-    #[serde(default)]
-    #[schema(required)]
     pub fully_replicated_bytes: u64,
     /// The data node that is full or will fill first.
     pub limiting_node: Option<u16>,
     /// Bytes that the witnesses can still take in place of an absent node; null if no witness is reachable.
     pub witness_available_bytes: Option<u64>,
     /// Whether so many data nodes are unreachable that writes depend on a witness.
-    #[serde(default)]
-    #[schema(required)]
     pub needs_witness: bool,
 }
 

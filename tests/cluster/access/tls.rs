@@ -242,13 +242,13 @@ fn certificates_and_their_authority_are_replaced_without_a_restart() {
         .tls(&node.authority, &node.certificate, &node.key)
         .start();
     let mount = cluster.mount_with(MountOptions::options(&papers("desk").options()));
-    let judgement = || ask(&cluster, 1, "/status")["judgement"].clone();
+    let health = || ask(&cluster, 1, "/status")["health"].clone();
     wait_for("the status warns of both", HANG, || {
-        let reasons = judgement()["reasons"].to_string();
+        let reasons = health()["reasons"].to_string();
         reasons.contains("node 3 expires within a day") && reasons.contains("expires within 20 days")
     });
     run("tls node a --renew; tls mount desk --renew; cp quorumfs-tls/a.pem quorumfs-tls/desk.pem .");
-    wait_for("all is well", HANG, || judgement()["state"] == "well");
+    wait_for("all is well", HANG, || health()["state"] == "healthy");
     // The address was not given again, and is kept.
     run(&format!(
         "curl -sf --cacert ca.pem https://{}/healthz",

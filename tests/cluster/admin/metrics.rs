@@ -70,12 +70,14 @@ fn metrics_prometheus_reads_them() {
 }
 
 /// Checks that the alert rules work, and that they and the dashboard refer only to metrics that the node
-/// exports.
+/// exports. So must the copies that users have made of the files of 0.5.0: an alert on a missing metric stays
+/// silent.
 fn monitoring_names_what_there_is(samples: &[(String, f64)]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/package/monitoring");
     promtool(&["test", "rules", "alerts.test.yml"], &folder, "");
-    for file in ["alerts.yml", "grafana.json"] {
-        let text = fs::read_to_string(folder.join(file)).expect("a file of the repository");
+    let copied = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/admin/monitoring-0.5.0.list");
+    for file in [folder.join("alerts.yml"), folder.join("grafana.json"), copied] {
+        let text = fs::read_to_string(&file).expect("a file of the repository");
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         // There are no NTP servers here, no task fails, and the cluster has no problem and no backup job.
         let absent = [
@@ -86,7 +88,7 @@ fn monitoring_names_what_there_is(samples: &[(String, f64)]) {
         ];
         for name in words.filter(|word| word.starts_with("quorumfs_") && !absent.contains(word)) {
             let is_there = samples.iter().any(|(sample, _)| sample.starts_with(name));
-            assert!(is_there, "{file} names {name}, which no node has");
+            assert!(is_there, "{file:?} names {name}, which no node has");
         }
     }
 }

@@ -60,7 +60,7 @@ const COMMANDS: &str = r#"quorumfs public add -- "$FOLDER"
     quorumfs token list; quorumfs token forget
     quorumfs members; quorumfs layout; quorumfs disk
     quorumfs mounts --all; quorumfs machines
-    quorumfs settings; quorumfs durability; quorumfs audit
+    quorumfs settings; quorumfs audit
     quorumfs status || test $? = 1
     quorumfs top --interval 0.1
     script -qec 'quorumfs ls; quorumfs ls --recursive --long' /dev/null | tr -d '\r'

@@ -19,7 +19,7 @@ fn assert_stopped(cluster: &Cluster<'_>, slot: usize, sentence: &str) {
         ask(cluster, slot, "/health/status"),
     );
     for answer in [&status, &health] {
-        assert_eq!(answer["judgement"]["state"], "stopped", "{answer}");
+        assert_eq!(answer["health"]["state"], "unavailable", "{answer}");
     }
     assert!(status["writable"] == false && health["healthy"] == false);
     cluster.http(slot).get("/readyz").expect(&[503]);
@@ -33,7 +33,7 @@ fn assert_stopped(cluster: &Cluster<'_>, slot: usize, sentence: &str) {
 
 #[test]
 fn all_pages_agree_without_a_majority_and_on_a_removed_node() {
-    let sandbox = Sandbox::heavy("one-judgement");
+    let sandbox = Sandbox::heavy("one-health");
     let Some(browser) = Browser::start(&sandbox) else {
         return;
     };

@@ -1,7 +1,8 @@
 //! Checks that every released route, field, error code, metric, option and command still exists.
 //!
-//! `released/VERSION.list` has one line per name, prefixed with its kind. Lines are never removed; each
-//! release adds a list of its new names. Other tests check that the behavior is unchanged.
+//! `released/VERSION.list` has one line per name, prefixed with its kind. Each release adds a list of its new
+//! names. A line is removed only together with an upgrade note in the changelog. Other tests check that the
+//! behavior is unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -119,28 +120,4 @@ fn released_names_still_exist() {
         }
     }
     assert!(lost.is_empty(), "programs may rely on these: {lost:#?}");
-}
-
-#[test]
-fn the_command_prints_standard_json_names_beside_the_released_ones() {
-    let sandbox = Sandbox::light("released-json");
-    let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let json = |arguments: &[&str]| -> Value {
-        let output = cluster.quorumfs(&[1], &[&["--json"], arguments].concat());
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
-    };
-    cluster.wait_status(1, "Healthy: ");
-    let mut status = json(&["status"]);
-    assert_eq!(status["cluster_health"]["state"].take(), "healthy");
-    assert_eq!(status["judgement"]["state"].take(), "well");
-    assert_eq!(status["cluster_health"], status["judgement"]);
-
-    let members = json(&["members"]);
-    assert_eq!(members["replica_count"], 1);
-    assert_eq!(members["copies"], 1);
-
-    let directory = sandbox.folder().to_str().expect("UTF-8");
-    let rows = json(&["bench", directory, "--time", "0.1", "--size", "1"]);
-    assert_eq!(rows[2]["workload"], "random 4 KiB read");
-    assert_eq!(rows[2]["what"], "read 4 KiB anywhere");
 }

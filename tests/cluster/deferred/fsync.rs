@@ -34,11 +34,10 @@ fn durability_defaults_to_cluster_setting() {
         commands() - before < DIRECTORIES
     };
     let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
-    assert!(admin("quorumfs durability").starts_with("fsync: "));
+    admin("quorumfs settings | grep '^durability  *fsync '");
     assert!(defers("new", MountOptions::by_default()));
     assert!(!defers("strict", MountOptions::options("durability=close")));
-    admin("fails '`close` or `fsync`' quorumfs durability never");
-    assert!(admin("quorumfs durability close").starts_with("close: "));
+    admin("quorumfs settings durability=close | grep '^durability  *close '");
     assert!(!defers("set", MountOptions::by_default()));
     assert!(defers("chosen", MountOptions::options("durability=fsync")));
 }
@@ -48,8 +47,8 @@ fn each_durability_setting_is_changed_alone_and_validated() {
     let sandbox = Sandbox::light("durability-settings");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let http = cluster.http(1);
-    let shown = || http.get("/durability").expect(&[200]).json::<Value>();
-    let settings = |durability: &str, eviction_s: u32, defer_appends: bool| json!({"durability": durability, "eviction_s": eviction_s, "defer_appends": defer_appends, "defer_rewrites": true});
+    let shown = || http.get("/settings").expect(&[200]).json::<Value>();
+    let settings = |durability: &str, eviction_s: u32, defer_appends: bool| json!({"durability": durability, "eviction_s": eviction_s, "defer_appends": defer_appends, "defer_rewrites": true, "defer_xattrs": true, "lock_timeout_s": 60});
     wait_for("the settings of a new cluster", HANG, || {
         shown() == settings("fsync", 15, true)
     });
@@ -62,7 +61,7 @@ fn each_durability_setting_is_changed_alone_and_validated() {
             settings("fsync", 60, false),
         ),
     ] {
-        http.ask("PUT", "/durability", body).expect(&[204]);
+        http.ask("PUT", "/settings", body).expect(&[204]);
         assert_eq!(shown(), expected, "after {body}");
     }
     for (body, words) in [
@@ -70,18 +69,15 @@ fn each_durability_setting_is_changed_alone_and_validated() {
         (r#"{"eviction_s": 2}"#, "between 3 and 60"),
         (r#"{"eviction_s": -1}"#, "between 3 and 60"),
         (r#"{"durability": "close", "eviction_s": 61}"#, "between 3 and 60"),
-        (
-            r#"{"durability": "close", "eviction_s": null}"#,
-            "invalid type: null",
-        ),
-        (r#"{"defer_appends": "yes"}"#, "expected a boolean"),
+        (r#"{"durability": "close", "eviction_s": null}"#, "not null"),
+        (r#"{"defer_appends": "yes"}"#, "true or false"),
     ] {
-        let error = http.ask("PUT", "/durability", body).expect(&[400]).text();
+        let error = http.ask("PUT", "/settings", body).expect(&[400]).text();
         assert!(error.contains(words), "{body}: {error}");
         assert_eq!(shown(), settings("fsync", 60, false), "after {body}");
     }
     let document: Value = http.get("/openapi.json").json();
-    let schema = &document["components"]["schemas"]["DurabilityChange"];
+    let schema = &document["components"]["schemas"]["ClusterSettingsChange"];
     let eviction = &schema["properties"]["eviction_s"];
     assert_eq!(json!([eviction["minimum"], eviction["maximum"]]), json!([3, 60]));
     assert_eq!(
@@ -89,21 +85,11 @@ fn each_durability_setting_is_changed_alone_and_validated() {
         json!([1, null])
     );
 
-    let admin = |script| shell(&cluster.script_in(&sandbox.path(""), script));
-    admin("fails 'from 3 to 60' quorumfs durability --eviction-time 61");
-    admin("fails '`yes` or `no`' quorumfs durability --defer-appends maybe");
-    let text = admin("quorumfs durability --eviction-time 30 --defer-appends yes");
-    assert!(
-        text.contains("eviction time: 30 s") && text.contains("defer appends: yes"),
-        "{text}"
-    );
-    let printed = admin("quorumfs --json durability close --defer-appends no");
-    let printed: Value = serde_json::from_str(&printed).expect("JSON");
-    assert_eq!(printed, settings("close", 30, false));
-    let text = admin("quorumfs durability --defer-rewrites no");
-    assert!(text.contains("defer rewrites: no"), "{text}");
-    let mut expected = printed;
+    let script = "quorumfs --json settings durability=close defer_appends=yes defer_rewrites=no";
+    let printed = shell(&cluster.script_in(&sandbox.path(""), script));
+    let mut expected = settings("close", 60, true);
     expected["defer_rewrites"] = json!(false);
+    assert_eq!(serde_json::from_str::<Value>(&printed).expect("JSON"), expected);
     assert_eq!(shown(), expected);
 }
 
@@ -118,11 +104,7 @@ fn settings_change_atomically() {
         fails 'close or fsync' quorumfs settings durability=1; fails 'true or false' quorumfs settings defer_xattrs=maybe
         fails 'the settings are durability' quorumfs settings colour=red; fails NAME=VALUE quorumfs settings durability");
     let shown = |path| cluster.http(1).get(path).expect(&[200]).json::<Value>();
-    let mut expected =
-        json!({"durability": "close", "eviction_s": 30, "defer_appends": false, "defer_rewrites": true});
-    assert_eq!(shown("/durability"), expected);
-    expected["defer_xattrs"] = json!(false);
-    expected["lock_timeout_s"] = json!(20);
+    let expected = json!({"durability": "close", "eviction_s": 30, "defer_appends": false, "defer_rewrites": true, "defer_xattrs": false, "lock_timeout_s": 20});
     assert_eq!(shown("/settings"), expected);
 }
 
@@ -167,7 +149,7 @@ fn recovered_files_are_reported_until_they_are_removed() {
     }
     assert!(counts(2));
     wait_for("the cluster is well", HANG, || {
-        http.get("/status").json::<Value>()["judgement"]["state"] == "well"
+        http.get("/status").json::<Value>()["health"]["state"] == "healthy"
     });
     let status = admin("quorumfs status");
     assert!(

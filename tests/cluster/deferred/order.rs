@@ -69,7 +69,7 @@ fn p5_slow_mount_is_not_evicted() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     assert!(
         cluster
-            .quorumfs(&[1], &["durability", "--eviction-time", "10"])
+            .quorumfs(&[1], &["settings", "eviction_s=10"])
             .status
             .success()
     );

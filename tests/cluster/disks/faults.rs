@@ -194,7 +194,7 @@ fn disk_full_of_small_files_recovers() {
     });
     cluster.wait_at_rest();
     wait_for("the small disk has room", Duration::from_secs(60), || {
-        cluster.http(3).get("/status").json::<serde_json::Value>()["space"]["has_room"] == true
+        cluster.http(3).get("/status").json::<serde_json::Value>()["space"]["has_space"] == true
     });
     assert!(cluster.ended(3).is_none(), "{}", cluster.log(3));
     assert_same_metadata(&cluster);
@@ -298,7 +298,9 @@ fn node_repairs_unreadable_sectors_after_start() {
     assert_eq!(incarnation_now, incarnation, "it is who it was");
     cluster.wait_at_rest();
     let status = ask(&cluster, SLOT, "/repair/status");
-    let aside = status["files_set_aside"][0].as_str().expect("the file is named");
+    let aside = status["files_quarantined"][0]
+        .as_str()
+        .expect("the file is named");
     assert!(
         aside.contains("/unreadable-segment-") && Path::new(aside).is_file(),
         "{status}"

@@ -56,7 +56,7 @@ fn diverted_directory_is_stale() {
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     assert!(
         cluster
-            .quorumfs(&[1], &["durability", "--eviction-time", "3"])
+            .quorumfs(&[1], &["settings", "eviction_s=3"])
             .status
             .success()
     );

@@ -62,7 +62,7 @@ fn a_snapshot_waits_for_the_closed_files_of_a_paused_mount() {
     let sandbox = Sandbox::light("snapshots-paused");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let rest = cluster.http(1);
-    rest.ask("PUT", "/durability", r#"{"eviction_s": 60}"#)
+    rest.ask("PUT", "/settings", r#"{"eviction_s": 60}"#)
         .expect(&[204]);
     let holder = cluster.mount_by_default();
     fs::create_dir(holder.path("work")).expect("mkdir");
@@ -161,7 +161,7 @@ fn snapshots_are_exact_through_leader_kills() {
     for slot in cluster.slots() {
         wait_for("no chunk and no row is left", PATIENCE, || {
             let status = ask(&cluster, slot, "/status");
-            [&status["chunks"]["named"], &status["snapshots"]["kept_rows"]]
+            [&status["chunks"]["referenced"], &status["snapshots"]["kept_rows"]]
                 .iter()
                 .all(|count| **count == 0)
         });

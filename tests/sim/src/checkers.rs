@@ -45,13 +45,13 @@ pub async fn chunks_are_in_place(nodes: &Nodes) {
         let mut held = 0;
         for status in &all {
             ensure!(
-                status["missing_chunks"] == 0 && status["named_chunks"] == all[0]["named_chunks"],
+                status["missing_chunks"] == 0 && status["referenced_chunks"] == all[0]["referenced_chunks"],
                 "{status}"
             );
             held += number(status, "/held_chunks")?;
         }
-        let named = number(&all[0], "/named_chunks")?;
-        let copies = number(&all[0], "/copies")?;
+        let named = number(&all[0], "/referenced_chunks")?;
+        let copies = number(&all[0], "/replica_count")?;
         ensure!(held == named * copies, "{held} copies of {named} chunks");
         Ok(())
     })
@@ -95,7 +95,7 @@ pub async fn nothing_is_left(nodes: &Nodes) {
             let slot = &status["node"]["slot"];
             let chunks = &status["chunks"];
             ensure!(
-                chunks["held"] == 0 && chunks["named"] == 0,
+                chunks["held"] == 0 && chunks["referenced"] == 0,
                 "node-{slot} has chunks: {chunks}"
             );
             ensure!(

@@ -44,7 +44,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "proto/api/src",
-        "metrics status health nodes snapshots files statistics aliases time fields",
+        "metrics status health nodes snapshots files statistics time fields",
     ),
 ];
 

@@ -8,7 +8,7 @@ const READING: &str = "status,top,ls,du,get,history,members,layout,layout wait,q
     public list,machines,machines list,mounts,mounts list,token list,tls status,tls list,snapshot,snapshot list,\
     snapshot show,snapshot space,snapshot exclusions,backup,backup list,debug bundle,webhook,webhook show";
 /// The commands that only read if they are given no more than one of [`SHOWING`].
-const SETTING: &str = "settings,durability,snapshot settings,snapshot schedule,invite,audit";
+const SETTING: &str = "settings,snapshot settings,snapshot schedule,invite,audit";
 const SHOWING: [&str; 2] = ["list", "last"];
 
 /// The IDs of global options, each group with the commands that ignore it.

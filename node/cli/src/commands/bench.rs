@@ -38,8 +38,6 @@ pub struct BenchArgs {
 #[derive(Serialize)]
 struct Row {
     workload: &'static str,
-    /// The workload's label in earlier releases, which scripts may match.
-    what: &'static str,
     value: f64,
     unit: &'static str,
 }
@@ -79,10 +77,9 @@ fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> 
     let mut random: SmallRng = rand::make_rng();
     let mut block = vec![0; LARGE];
     let mut rows = Vec::new();
-    let mut add = |workload, what, value, unit| {
+    let mut add = |workload, value, unit| {
         rows.push(Row {
             workload,
-            what,
             value,
             unit,
         })
@@ -95,19 +92,13 @@ fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> 
         file.write_all(&block)?;
     }
     file.sync_all()?;
-    add(
-        "sequential write + fsync",
-        "write a large file, and fsync",
-        mib as f64 / seconds(begin),
-        "MiB/s",
-    );
+    add("sequential write + fsync", mib as f64 / seconds(begin), "MiB/s");
 
     let begin = Instant::now();
     let mut file = File::open(&large)?;
     while file.read(&mut block)? > 0 {}
     add(
         "sequential read (may be cached)",
-        "read it, as far as caches have it",
         mib as f64 / seconds(begin),
         "MiB/s",
     );
@@ -119,18 +110,13 @@ fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> 
         let at = random.random_range(0..blocks);
         file.read_exact_at(&mut small, at * SMALL as u64)
     })?;
-    add("random 4 KiB read", "read 4 KiB anywhere", rate, "per s");
+    add("random 4 KiB read", rate, "per s");
     let rate = repeat(time, |_| {
         let at = random.random_range(0..blocks);
         file.write_all_at(&small, at * SMALL as u64)?;
         file.sync_data()
     })?;
-    add(
-        "random 4 KiB write + fdatasync",
-        "write 4 KiB anywhere, and fdatasync",
-        rate,
-        "per s",
-    );
+    add("random 4 KiB write + fdatasync", rate, "per s");
 
     let name = |number: u64| dir.join(format!("small-{number}"));
     let mut made = 0;
@@ -138,20 +124,20 @@ fn measure(dir: &Path, time: Duration, mib: usize) -> std::io::Result<Vec<Row>> 
         made = number + 1;
         fs::write(name(number), &small)
     })?;
-    add("create 4 KiB file", "new files of 4 KiB", rate, "per s");
+    add("create 4 KiB file", rate, "per s");
     let rate = repeat(time, |number| fs::metadata(name(number % made)).map(drop))?;
-    add("stat", "stat", rate, "per s");
+    add("stat", rate, "per s");
     let rate = repeat(time, |number| {
         let (from, to) = (name(number % made), dir.join("renamed"));
         fs::rename(&from, &to)?;
         fs::rename(&to, &from)
     })?;
-    add("rename", "rename", 2.0 * rate, "per s");
+    add("rename", 2.0 * rate, "per s");
     let begin = Instant::now();
     (0..made).try_for_each(|number| fs::remove_file(name(number)))?;
-    add("unlink", "unlink", made as f64 / seconds(begin), "per s");
+    add("unlink", made as f64 / seconds(begin), "per s");
     let rate = repeat(time, |number| fs::create_dir(dir.join(format!("dir-{number}"))))?;
-    add("mkdir", "mkdir", rate, "per s");
+    add("mkdir", rate, "per s");
     Ok(rows)
 }
 

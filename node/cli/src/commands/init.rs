@@ -15,7 +15,6 @@ use clap::{Args, value_parser};
 use quorumfs_api::identities::AdoptRequest;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::Connection;
-use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_local::output::{complain, say};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE};
 use quorumfs_local::system;
@@ -222,13 +221,7 @@ fn hand_over_ca() -> anyhow::Result<()> {
             key: system::read(ca.join(tls::CA_KEY))?,
         };
         while let Err(error) = node.put("/authority", &request) {
-            if !retry.again_blocking() {
-                ensure!(is_too_old(&error), error);
-                complain!(
-                    "only this machine can invite nodes, until you upgrade its node and run `quorumfs tls adopt`"
-                );
-                break;
-            }
+            ensure!(retry.again_blocking(), error);
         }
     }
     system::remove(&marker)

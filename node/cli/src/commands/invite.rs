@@ -17,7 +17,6 @@ use quorumfs_api::identities::{
     AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
 };
 use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_api_client::{Connection, Node, decode, encoded, files, has_error_code, present, tokens};
 use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
 use quorumfs_local::output::Column::Left;
@@ -241,10 +240,10 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the state of the CA, unless the cluster is too old for that or has no TLS.
+/// Returns the state of the CA, unless the cluster has no TLS.
 fn authority(node: &Node) -> anyhow::Result<Option<AuthorityView>> {
     match node.get("/authority") {
-        Err(error) if is_too_old(&error) || has_error_code(&error, "no_authority") => Ok(None),
+        Err(error) if has_error_code(&error, "no_authority") => Ok(None),
         found => found.map(Some),
     }
 }
@@ -262,11 +261,6 @@ fn create(node: &Node, mut request: InvitationRequest, form: Form) -> anyhow::Re
     };
     let remedy = match node.post("/invitations", &request) {
         Ok(made) => return decode(&made).map(Some),
-        Err(error) if is_too_old(&error) => "upgrade all nodes",
-        // The body is well-formed, so the node does not know the field.
-        Err(error) if request.volumes.is_some() && has_error_code(&error, "invalid_json") => {
-            "upgrade all nodes"
-        }
         Err(error) if !has_error_code(&error, "no_authority") => return Err(error),
         Err(_) if request.node.is_none() => {
             "give the nodes TLS certificates that a CA in their tls-ca has signed directly"

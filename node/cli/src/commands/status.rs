@@ -5,13 +5,12 @@
 
 use std::process::ExitCode;
 
-use quorumfs_api::aliases::with_aliases;
+use anyhow::Context as _;
 use quorumfs_api::healing::{RecoveryStatus, RepairStatus};
 use quorumfs_api::health::{ClusterHealth, ClusterState, Survival};
 use quorumfs_api::membership::LayoutView;
 use quorumfs_api::nodes::{DiskSummary, NodeView};
 use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::older_nodes::{estimate_health, headline};
 use quorumfs_api_client::{Node, decode};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::joined_mounts::JoinedMount;
@@ -33,7 +32,7 @@ const COLUMNS: [Column; 7] = [
     Left("VERSION", 0),
 ];
 
-/// Decodes a report that an older or starting node may not have sent. Adds a notice if it was sent but cannot
+/// Decodes a report that a starting node may not have sent. Adds a notice if it was sent but cannot
 /// be decoded.
 fn decode_optional<T: DeserializeOwned>(name: &str, report: &Value, notices: &mut Vec<String>) -> Option<T> {
     decode(report).unwrap_or_else(|error| {
@@ -47,7 +46,7 @@ pub struct Status {
     summary: ClusterHealth,
     own: StatusReport,
     members: Vec<NodeView>,
-    /// `None` for an older node.
+    /// `None` while the node is starting.
     layout: Option<LayoutView>,
     recovery: Option<RecoveryStatus>,
     /// `None` unless data was lost.
@@ -84,14 +83,7 @@ impl Status {
         let mut own: StatusReport = decode(&status)?;
         let recovery = decode_optional("recovery", &recovery, &mut notices);
         let layout = decode_optional("layout", &layout, &mut notices);
-        let mut summary = own.health.take().unwrap_or_else(|| {
-            estimate_health(
-                &own,
-                &members,
-                decode_optional("health", &probes, &mut notices),
-                recovery.as_ref(),
-            )
-        });
+        let mut summary = own.health.take().context("the node does not report its health")?;
         summary.notices.extend(notices);
         Ok(Status {
             summary,
@@ -123,7 +115,7 @@ impl Status {
     /// Returns the status as text for one screen.
     pub fn screen(&self) -> String {
         let summary = &self.summary;
-        let mut lines = vec![headline(summary), String::new()];
+        let mut lines = vec![summary.sentence.clone(), String::new()];
         if !summary.removed && !self.members.is_empty() {
             let mut rows = Vec::new();
             for member in self.members.iter().filter(|member| !member.replaced) {
@@ -293,23 +285,12 @@ fn survival_line(survival: &Survival) -> String {
     line
 }
 
-/// Returns the summary for `--json`, under its standard and its released name. It omits `may_fail`, which an
-/// older node does not report.
-fn summary_json(summary: &ClusterHealth) -> [Value; 2] {
-    let mut health = json!(summary);
-    if let Some(fields) = health.as_object_mut() {
-        fields.remove("may_fail");
-    }
-    let mut both = with_aliases(json!({"health": health}));
-    [health, both["judgement"].take()]
-}
-
 /// Prints the status, and returns the exit code that corresponds to the cluster's health.
 pub fn show(node: &Node, json: bool) -> anyhow::Result<ExitCode> {
     let status = Status::fetch(node)?;
     if json {
         let mut report = status.sent;
-        [report["cluster_health"], report["judgement"]] = summary_json(&status.summary);
+        report["cluster_health"] = json!(status.summary);
         say!("{report}");
     } else {
         print(&status.screen());
@@ -373,26 +354,6 @@ mod tests {
     }
 
     #[test]
-    fn the_headline_names_the_state_once_for_old_and_new_nodes() {
-        for (state, word) in [
-            ("well", "Healthy"),
-            ("attention", "Degraded"),
-            ("stopped", "Unavailable"),
-        ] {
-            let expected = format!("{word}: details.");
-            for sentence in ["details.", &expected] {
-                let mut sent = json!({"state": state, "sentence": sentence, "reasons": [], "notices": [], "removed": false});
-                let mut complete = sent.clone();
-                complete["may_fail"] = 0.into();
-                let health = decode(&complete).unwrap();
-                assert_eq!(headline(&health), expected);
-                sent["problems"] = json!([]);
-                assert_eq!(summary_json(&health)[1], sent);
-            }
-        }
-    }
-
-    #[test]
     fn undecodable_report_causes_a_notice() {
         let mut notices = Vec::new();
         for (report, count) in [(Value::Null, 0), (json!({"enabled": 7}), 1)] {
@@ -409,42 +370,5 @@ mod tests {
         let text = table(1, COLUMNS, rows);
         let lines = Vec::from_iter(text.lines());
         assert_eq!(lines[1].len(), lines[2].len());
-    }
-
-    #[test]
-    fn older_node_still_lists_all_nodes() {
-        let says = json!({"available_bytes": 5_u64 << 30, "chunk_bytes_held": 0, "operations_per_s": 7.4, "capacity_bytes": 0, "has_room": true, "chunks_held": 0, "chunks_missing": 0, "applied_index": 0,
-            "read_bytes_per_s": 0.0, "written_bytes_per_s": 0.0, "commit_p50_us": 0, "commit_p99_us": 0,
-            "mounts": ["mount on desk:/mnt"]});
-        let nodes = json!([
-            {"slot": 1, "http_address": "a:8081", "voter": true, "leader": true, "says": says},
-            {"slot": 2, "http_address": "b:8081", "voter": true, "leader": false, "says": null},
-        ]);
-        let members: Vec<NodeView> = decode(&nodes).unwrap();
-        let own = StatusReport {
-            writable: true,
-            ..StatusReport::default()
-        };
-        let summary = estimate_health(&own, &members, None, None);
-        assert!(matches!(summary.state, ClusterState::Degraded));
-        let shown = Status {
-            summary,
-            own,
-            members,
-            layout: None,
-            recovery: None,
-            repair: None,
-            sent: Value::Null,
-        }
-        .screen();
-        for part in [
-            "Degraded: 1 of 2 nodes are reachable.\n",
-            "\n1     leader ",
-            "5.0 GiB",
-            "\n2     unreachable ",
-            "\nmount on desk:/mnt\n",
-        ] {
-            assert!(shown.contains(part), "{shown}");
-        }
     }
 }

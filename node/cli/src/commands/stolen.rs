@@ -17,10 +17,9 @@ use clap::Args;
 use itertools::Itertools as _;
 use jiff::Timestamp;
 use quorumfs_api::access::TokenView;
-use quorumfs_api::identities::{AuthorityView, TheftRequest};
+use quorumfs_api::identities::{AuthorityView, TheftRequest, TheftsView};
 use quorumfs_api::machines::is_same_host;
 use quorumfs_api::membership::{MembershipView, RemoveRequest};
-use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::local_time::shown;
@@ -31,7 +30,7 @@ use quorumfs_runtime::tls::issue::Subject;
 
 use self::plan::{Inventory, Plan};
 use super::tls::rotation;
-use crate::credentials::{self, Credential, thefts, to_check};
+use crate::credentials::{self, Credential, to_check};
 
 /// The number of tokens that are revoked at a time. Each revocation may wait four seconds for the mounts.
 const PARALLEL_MAX: usize = 64;
@@ -60,16 +59,15 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         .transpose()?;
     let node = Node::of(connection)?;
     let plan = Inventory::read(&node)?.plan(&wanted.machine)?;
-    let thefts = thefts(&node)?;
-    let machines = thefts.iter().flat_map(|thefts| &thefts.machines);
+    let thefts: TheftsView = node.get("/thefts")?;
+    let machines = thefts.machines.iter();
     let is_this = |name: &str| name == wanted.machine || is_same_host(name, &plan.name);
     let earlier = machines
         .filter(|(name, _)| is_this(name))
         .map(|(_, time)| time.clone())
         .max();
     // A member that has been removed is no longer found by its slot.
-    let must_rotate =
-        plan.has_authority || (earlier.is_some() && thefts.is_some_and(|thefts| thefts.exposed));
+    let must_rotate = plan.has_authority || (earlier.is_some() && thefts.exposed);
     let credentials = plan.credentials();
     ensure!(
         earlier.is_some()
@@ -113,8 +111,8 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         };
         if let Err(error) = node.post("/thefts", &request) {
             // Elsewhere, a repetition must still find the member.
-            may_remove = is_too_old(&error) || has_error_code(&error, "no_authority");
-            failures.push(explain(&plan, &error));
+            may_remove = has_error_code(&error, "no_authority");
+            failures.push(explain(&error));
         }
     }
     if has_work {
@@ -248,10 +246,7 @@ fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<Strin
             .map(|slot| format!("remove node {slot}, and rebuild its data on the others")),
     );
     if plan.has_authority && is_new {
-        steps.push(
-            "replace all S3 keys and end all share links at once, if the nodes are upgraded and use TLS"
-                .into(),
-        );
+        steps.push("replace all S3 keys and end all share links at once, if the nodes use TLS".into());
         steps.push(
             "replace the CA if the nodes hold its key; HTTP and S3 clients then need the new ca.pem".into(),
         );
@@ -284,18 +279,9 @@ fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<Strin
 }
 
 /// Says why the certificates of the machine are not revoked, and what to do instead.
-fn explain(plan: &Plan, error: &anyhow::Error) -> String {
+fn explain(error: &anyhow::Error) -> String {
     if has_error_code(error, "no_authority") {
         "this cluster does not use TLS, so any machine that reaches it can mount all files; keep the machine off its network".into()
-    } else if is_too_old(error) {
-        let rotation = if plan.has_authority {
-            ", and then `quorumfs tls rotate --stolen-at TIME`"
-        } else {
-            ""
-        };
-        format!(
-            "not all nodes are upgraded; run `quorumfs tls revoke` for the machine's certificates{rotation}"
-        )
     } else {
         format!("{error:#}")
     }

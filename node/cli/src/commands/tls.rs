@@ -17,7 +17,6 @@ use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, Subcommand, value_parser};
 use quorumfs_api::identities::{AdoptRequest, AuthorityView, CertificateRequest, NewCertificate};
-use quorumfs_api_client::older_nodes::is_too_old;
 use quorumfs_api_client::{Connection, Node, decode, has_error_code, json_of, present};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::{complain, option, printable, quoted, say};
@@ -253,7 +252,7 @@ impl<'a> Signer<'a> {
                     let cluster = (is_held && state.rotation.is_none()).then_some(node);
                     return Ok((Signer::Directory(dir, cluster), Some(state)));
                 }
-                Err(error) if is_too_old(&error) || has_error_code(&error, "no_authority") => {}
+                Err(error) if has_error_code(&error, "no_authority") => {}
                 Err(_) => complain!("cannot ask the cluster, so a revoked key would not be noticed here"),
             }
         }

@@ -44,8 +44,6 @@ use quorumfs_metadata::{ApplyResult, LogBody};
 
 pub use self::removal::{DataLoss, UnknownSlots};
 
-/// The name of the task that changes the voters and removes members.
-pub const CHANGES_TASK: &str = "membership-promotions";
 /// Interval at which the leader checks whether learners can become voters.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -128,7 +126,7 @@ impl MembershipChanges {
         });
         context
             .tasks
-            .worker(CHANGES_TASK, &changes)
+            .worker("membership-promotions", &changes)
             .every(POLL_INTERVAL)
             .on(|changes| changes.context.consensus.next_applied())
             .gathering(GATHER_TIME)

@@ -31,9 +31,6 @@ pub enum IdentityError {
     /// The API's error code, and the reason with its remedy.
     #[error("{1}")]
     Refused(ErrorCode, String),
-    /// The feature level is too low.
-    #[error("not all nodes support invitations yet")]
-    Unsupported,
     /// The cluster cannot decide now, for this reason.
     #[error("{0}")]
     Unavailable(String),

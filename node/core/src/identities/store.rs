@@ -67,7 +67,6 @@ pub async fn update(context: &Context, change: &Change<'_>) -> Result<Identities
     loop {
         let error = match context.catch_up().await {
             Err(reason) => IdentityError::Unavailable(reason),
-            Ok(()) if context.feature_level() < level::IDENTITIES => IdentityError::Unsupported,
             Ok(()) => {
                 let (next, credentials) = match decide(context, change)? {
                     Decision::Unchanged(identities) => return Ok(identities),

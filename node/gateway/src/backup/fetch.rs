@@ -55,7 +55,6 @@ const SMALL_BYTES_MAX: u64 = 256 << 10;
         (status = 200, description = "The entries", body = Vec<u8>, content_type = "application/octet-stream"),
         errors::InvalidRequest,
         errors::NoSuchSnapshot,
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]

@@ -35,7 +35,6 @@ use crate::files::path::{display, encode_path, joined};
         (status = 200, description = "The listing", body = Vec<u8>, content_type = "application/octet-stream"),
         errors::InvalidRequest,
         errors::NoSuchSnapshot,
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]
@@ -84,8 +83,8 @@ async fn overview(source: &Source) -> Result<Overview, ApiError> {
             days: schedule.days,
             time_zone: schedule.time_zone,
         });
-        let details = access.snapshot_details().await?;
-        settings.snapshots = details.map(|details| details.settings.into());
+        let details = access.query(Query::snapshot_details()).await?;
+        settings.snapshots = Some(details.settings.into());
     }
     Ok(Overview {
         snapshot: (&source.snapshot).into(),

@@ -16,7 +16,7 @@ use quorumfs_proto::object::{ObjectChange, ObjectDetail, ObjectLookup, ObjectRec
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Operation, Query, codec};
 use serde::{Deserialize, Serialize};
 
-use crate::files::access::{Access, Caller, if_exists, needs_newer_nodes};
+use crate::files::access::{Access, Caller, if_exists};
 use crate::files::budget::{Purpose, TRANSFER_BYTES};
 use crate::files::conditional::{Entry, Version};
 use crate::files::content::Content;
@@ -77,9 +77,6 @@ impl Saved {
 
 /// Returns the metadata of `inode` for a backup, if it has any.
 pub(super) async fn export(access: &Access, inode: InodeNumber) -> Result<Option<String>, CallError> {
-    if !access.has_objects {
-        return Ok(None);
-    }
     let detail = ObjectDetail {
         parts: true,
         extents: false,
@@ -114,7 +111,6 @@ pub(super) async fn export(access: &Access, inode: InodeNumber) -> Result<Option
         (status = 400, description = "The path or the metadata is invalid"),
         errors::NoSuchPath,
         (status = 409, description = "The metadata belongs to other data"),
-        (status = 501, description = "Not all nodes support S3 yet"),
         (status = 503, description = "Timed out waiting for a quorum or for the file's data"),
     )
 )]
@@ -129,9 +125,6 @@ pub(crate) async fn restore_s3_metadata(
         ErrorCode::InvalidMetadata.because("the saved metadata is corrupt, or is from a newer release")
     })?;
     let access = caller.access().await?;
-    if !access.has_objects {
-        return Err(needs_newer_nodes("S3 objects"));
-    }
     let lookup = access.object(InodeNumber::ROOT, path.clone()).await?;
     let (Some(parent), Some(object)) = (lookup.directories.last(), &lookup.found) else {
         return Err(ErrorCode::NotFound

@@ -80,7 +80,6 @@ const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
         (status = 200, description = "The stream", body = Vec<u8>, content_type = "application/x-tar"),
         errors::InvalidRequest,
         errors::NoSuchSnapshot,
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]
@@ -89,7 +88,7 @@ pub(crate) async fn send(caller: Caller, uri: Uri, headers: HeaderMap) -> Result
     let since = since_in(&uri)?;
     let reuses = headers.get(ACCEPT).is_some_and(|accepted| accepted == FORMAT_2);
     let progress = Arc::clone(&caller.progress);
-    let access = caller.access_to_snapshots().await?;
+    let access = caller.access().await?;
     let snapshot = access.snapshot(&name).await?;
     let since = match since {
         Some(since) => Some(access.snapshot(&since).await?),

@@ -32,7 +32,7 @@ impl Source {
     pub(super) async fn of(caller: Caller, uri: &Uri) -> Result<Source, ApiError> {
         let name = named_in(uri)?;
         let home = Arc::clone(&caller.home);
-        let access = caller.access_to_snapshots().await?;
+        let access = caller.access().await?;
         let snapshot = access.snapshot(&name).await?;
         // An excluded directory looks empty, and a backup of it must not count as a success.
         if Omitted::of(&access, Some(snapshot.id)).await?.covers(&home) {

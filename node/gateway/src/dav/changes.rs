@@ -30,7 +30,7 @@ use super::syntax::headers::{Depth, overwrite};
 use super::{Call, bad_header};
 use crate::files::access::{
     ATTEMPTS_MAX, Access, OpenFile, Xattrs, changed_each_time, fs_result, if_present, is_outdated,
-    needs_newer_nodes, unless_outdated,
+    unless_outdated,
 };
 use crate::files::conditional::{Entry, Guard, Version};
 use crate::files::copying::{
@@ -74,7 +74,7 @@ impl Call {
         self.access.caller.owner = owner.or(self.access.caller.owner);
         let confirmation = owner.map(|owner| [(OWNER_HEADER, owner.to_string())]);
         let guard = self.guard(&resource).await?;
-        let required = guard.requirements(&self.access, &entry, PathUse::Adds)?;
+        let required = guard.requirements(&entry, PathUse::Adds)?;
         let made = self
             .access
             .create(&parent, entry.name(), NewKind::Directory, required);
@@ -93,17 +93,10 @@ impl Call {
             }
             let (entry, _) = self.entry(&resource).await?;
             let guard = self.guard(&resource).await?;
-            let mut operations = guard.requirements(&self.access, &entry, PathUse::Removes)?;
-            operations.push(if self.access.has_conditions {
-                entry.removal()
-            } else {
-                entry.unlinking()
-            });
+            let mut operations = guard.requirements(&entry, PathUse::Removes)?;
+            operations.push(entry.removal());
             match fs_result(self.access.apply(operations).await)? {
                 Ok(_) => return Ok(StatusCode::NO_CONTENT.into_response()),
-                Err(FsError::NotEmpty) => {
-                    return Err(needs_newer_nodes("deleting a non-empty directory"));
-                }
                 Err(other) if is_outdated(other) => resource = self.resource(resource.names).await?,
                 Err(other) => return Err(other.into()),
             }
@@ -170,8 +163,8 @@ impl Call {
             let (from, _) = self.entry(&paths.from).await?;
             let (into, _) = self.destination_entry(&paths).await?;
             let guard = self.guard(&paths.from).await?;
-            let mut operations = guard.requirements(&self.access, &from, PathUse::Removes)?;
-            operations.extend(self.requirements_of_destination(&guard, &into)?);
+            let mut operations = guard.requirements(&from, PathUse::Removes)?;
+            operations.extend(requirements_of_destination(&guard, &into)?);
             let mut mode = RenameMode::NoReplace;
             match &into.found {
                 None => {}
@@ -180,9 +173,6 @@ impl Call {
                 // Replace by rename, so that the name is never missing, even within the command.
                 Some(found) if found.kind != FileKind::Directory && source.kind != FileKind::Directory => {
                     mode = RenameMode::Replace;
-                }
-                Some(_) if !self.access.has_conditions => {
-                    return Err(needs_newer_nodes("replacing a directory"));
                 }
                 Some(_) => operations.push(into.removal()),
             }
@@ -252,16 +242,6 @@ impl Call {
         }
     }
 
-    /// Returns the lock conditions for the destination. HTTP preconditions apply only to the source.
-    fn requirements_of_destination(&self, guard: &Guard, into: &Entry) -> Result<Vec<Operation>, ApiError> {
-        let change = if into.found.is_some() {
-            PathUse::Replaces
-        } else {
-            PathUse::Adds
-        };
-        guard.of_locks().requirements(&self.access, into, change)
-    }
-
     async fn resolve_again(&self, paths: &mut SourceAndDestination) -> Result<(), ApiError> {
         paths.from = self.resource(std::mem::take(&mut paths.from.names)).await?;
         paths.to = self.resource(std::mem::take(&mut paths.to.names)).await?;
@@ -317,9 +297,6 @@ impl Running {
     ) -> Result<bool, ApiError> {
         let call = &self.call;
         let copy = match source.kind {
-            FileKind::Directory if !call.access.has_conditions => {
-                return Err(needs_newer_nodes("copying a directory"));
-            }
             FileKind::Directory => Unnamed::Tree(self.copy_tree(&source, depth).await?),
             FileKind::File => self.copy_file(&source).await?,
             _ => return Err(FsError::NotSupported.into()),
@@ -339,15 +316,15 @@ impl Running {
             if from.found.as_ref().map(|found| found.inode) != Some(source.inode) {
                 return Err(removed_meanwhile(&format!("'{}'", display_names(&from.path))));
             }
-            let mut before = guard.preconditions(&call.access, &from)?;
+            let mut before = guard.preconditions(&from)?;
             if from.parent.is_past() {
                 // A snapshot is immutable, and commands must not refer to its directories, so drop the
                 // condition on the source.
                 before.clear();
-            } else if call.access.has_conditions {
+            } else {
                 before.push(from.unchanged(Version::Any));
             }
-            before.extend(call.requirements_of_destination(&guard, &into)?);
+            before.extend(requirements_of_destination(&guard, &into)?);
             // Linking a file replaces anything but a directory by itself.
             if replaced
                 .is_some_and(|found| found.kind == FileKind::Directory || source.kind == FileKind::Directory)
@@ -573,4 +550,14 @@ fn has_acl(xattrs: &Xattrs, kind: AclKind) -> bool {
 fn removed_meanwhile(what: &str) -> ApiError {
     let message = format!("{what} was removed or replaced while it was being copied; no copy was created");
     ErrorCode::RemovedMeanwhile.because(message)
+}
+
+/// Returns the lock conditions for the destination. HTTP preconditions apply only to the source.
+fn requirements_of_destination(guard: &Guard, into: &Entry) -> Result<Vec<Operation>, ApiError> {
+    let change = if into.found.is_some() {
+        PathUse::Replaces
+    } else {
+        PathUse::Adds
+    };
+    guard.of_locks().requirements(into, change)
 }

@@ -20,7 +20,7 @@ use super::syntax::conditions::{IfHeader, State};
 use super::syntax::headers::{Depth, timeout_seconds};
 use super::syntax::responses::{active_lock, lock_reply};
 use super::{Call, bad_header, xml};
-use crate::files::access::{Access, changed_each_time, fs_result, needs_newer_nodes};
+use crate::files::access::{Access, changed_each_time, fs_result};
 use crate::files::conditional::{Guard, etag, precondition_error};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::{display_names, require_file};
@@ -46,10 +46,6 @@ impl KnownLocks {
     /// Queries the unexpired locks that affect `path` or its descendants.
     pub(super) async fn of(access: &Access, path: &[Name]) -> Result<KnownLocks, ApiError> {
         let now = Timestamp::from(SystemTime::now());
-        if !access.has_conditions {
-            // A cluster without conditional commands cannot have locks.
-            return Ok(KnownLocks::default());
-        }
         let path = path.to_vec();
         let locks = access.call(|filesystem| async move { filesystem.path_locks(path).await });
         let mut locks = locks.await?;
@@ -163,9 +159,6 @@ impl Call {
     }
 
     pub(super) async fn lock(self, resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
-        if !self.access.has_conditions {
-            return Err(needs_newer_nodes("locks"));
-        }
         let wanted = wanted_lock(body)?;
         let seconds = match self.header("timeout")? {
             None => LOCK_SECONDS,
@@ -216,7 +209,7 @@ impl Call {
                     let mut operations = if resource.names.is_empty() {
                         Vec::new()
                     } else {
-                        guard.preconditions(&self.access, &self.entry(&resource).await?.0)?
+                        guard.preconditions(&self.entry(&resource).await?.0)?
                     };
                     operations.push(take);
                     fs_result(self.access.apply(operations).await)?.map(|_| StatusCode::OK)
@@ -224,7 +217,7 @@ impl Call {
                 // A client may lock a path before writing to it, which creates an empty file.
                 None => {
                     let (entry, parent) = self.entry(&resource).await?;
-                    let mut then = guard.requirements(&self.access, &entry, PathUse::Adds)?;
+                    let mut then = guard.requirements(&entry, PathUse::Adds)?;
                     then.push(take);
                     let made = self.access.create(&parent, entry.name(), NewKind::File, then);
                     fs_result(made.await)?.map(|_| StatusCode::CREATED)

@@ -281,7 +281,7 @@ impl Call {
                 Vec::new()
             } else {
                 let (entry, _) = self.entry(resource).await?;
-                guard.requirements(&self.access, &entry, PathUse::Changes)?
+                guard.requirements(&entry, PathUse::Changes)?
             };
             let mut known = BTreeSet::new();
             if found.xattr_count > 0 {

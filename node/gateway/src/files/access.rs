@@ -24,13 +24,13 @@ use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query, SymlinkTarget,
-    XattrName, level, upload_modes,
+    XattrName, upload_modes,
 };
 use quorumfs_runtime::ToEnd;
 use tokio::runtime;
 
 use super::budget::{Purpose, Reservation, exhausted};
-use super::error::{ApiError, CallError, ErrorCode};
+use super::error::{ApiError, CallError};
 use super::{ClientHandle, Service};
 use crate::connections::ClientProgress;
 
@@ -112,15 +112,9 @@ impl Caller {
             ClientHandle::Ready(filesystem) => filesystem,
             ClientHandle::Connecting { reason } => return Err(ApiError::unavailable(reason)),
         };
-        let feature_level = (node.feature_level)();
         Ok(Access {
             filesystem,
             timeout: node.request_timeout,
-            has_conditions: feature_level >= level::CONDITIONS,
-            has_space_level: feature_level >= level::SPACE,
-            has_objects: feature_level >= level::OBJECTS,
-            has_identities: feature_level >= level::IDENTITIES,
-            has_public_safeguards: feature_level >= level::THEFT,
             caller: self,
         })
     }
@@ -132,16 +126,6 @@ pub(crate) struct Access {
     pub(crate) caller: Caller,
     pub(crate) filesystem: Arc<Filesystem<Client>>,
     pub(crate) timeout: Duration,
-    /// Whether all nodes support conditional commands.
-    pub(crate) has_conditions: bool,
-    /// Whether all nodes support [`level::SPACE`].
-    pub(crate) has_space_level: bool,
-    /// Whether all nodes support [`level::OBJECTS`].
-    pub(crate) has_objects: bool,
-    /// Whether all nodes support [`level::IDENTITIES`].
-    pub(crate) has_identities: bool,
-    /// Whether all nodes enforce public access blocks and remember deleted public buckets ([`level::THEFT`]).
-    pub(crate) has_public_safeguards: bool,
 }
 
 impl Access {
@@ -517,12 +501,4 @@ pub(crate) fn unless_outdated<T>(result: Result<T, CallError>) -> Result<Option<
         Err(CallError::Rejected(error)) if is_outdated(error) => Ok(None),
         result => result.map(Some),
     }
-}
-
-/// Creates the 501 for a feature that some nodes are too old to support.
-pub(crate) fn needs_newer_nodes(what: &str) -> ApiError {
-    let message = format!("some nodes run an older version that does not support {what}");
-    ErrorCode::NotSupported
-        .because(message)
-        .hint("finish the upgrade; `quorumfs status` shows the version of each node")
 }

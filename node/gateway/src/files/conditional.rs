@@ -15,7 +15,6 @@ use quorumfs_proto::command::{Condition, Held, SeenInode, Target};
 use quorumfs_proto::path_lock::{LockToken, PathUse};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Timestamp};
 
-use super::access::{Access, needs_newer_nodes};
 use super::error::{ApiError, ErrorCode};
 use super::range::{self, Selected};
 
@@ -256,35 +255,25 @@ impl Guard {
     /// the command.
     ///
     /// # Errors
-    /// 412 if a precondition is not met; 501 if there are preconditions and some nodes are too old to support
-    /// them.
-    pub(crate) fn requirements(
-        &self,
-        access: &Access,
-        entry: &Entry,
-        change: PathUse,
-    ) -> Result<Vec<Operation>, ApiError> {
-        let mut required = self.preconditions(access, entry)?;
-        if access.has_conditions {
-            required.push(Operation::Require(Condition::Unlocked {
-                path: entry.path.clone(),
-                change,
-                tokens: self.tokens.clone(),
-            }));
-        }
+    /// 412 if a precondition is not met.
+    pub(crate) fn requirements(&self, entry: &Entry, change: PathUse) -> Result<Vec<Operation>, ApiError> {
+        let mut required = self.preconditions(entry)?;
+        required.push(Operation::Require(Condition::Unlocked {
+            path: entry.path.clone(),
+            change,
+            tokens: self.tokens.clone(),
+        }));
         Ok(required)
     }
 
     /// Like [`Guard::requirements`], for a request that only reads `entry` and is therefore not affected by
     /// locks.
-    pub(crate) fn preconditions(&self, access: &Access, entry: &Entry) -> Result<Vec<Operation>, ApiError> {
+    pub(crate) fn preconditions(&self, entry: &Entry) -> Result<Vec<Operation>, ApiError> {
         let version = permits_change(&self.headers, entry.found.as_ref())?;
         if version == Version::Any && !self.is_about_version {
             Ok(Vec::new())
-        } else if access.has_conditions {
-            Ok(vec![entry.unchanged(Version::Same)])
         } else {
-            Err(needs_newer_nodes("conditional writes"))
+            Ok(vec![entry.unchanged(Version::Same)])
         }
     }
 }

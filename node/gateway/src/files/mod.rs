@@ -117,8 +117,6 @@ pub struct RestState {
     pub status: StatusSource,
     /// Additional routes, which share this module's handling of errors and panics.
     pub admin: Router,
-    /// Returns the cluster's feature level, as far as this node has applied the log.
-    pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// Returns why the latest purge cannot be finished, if this node knows.
     pub purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns the facts for a backup of a directory, if this node can read them. It blocks.

@@ -33,9 +33,6 @@ pub(crate) struct Omitted {
 impl Omitted {
     pub(crate) async fn of(access: &Access, snapshot: Option<SnapshotId>) -> Result<Omitted, CallError> {
         let mut omitted = Omitted::default();
-        if !access.has_space_level {
-            return Ok(omitted);
-        }
         let OmissionList { excluded, purged, .. } = access.query(Query::omissions(snapshot)).await?;
         for directory in excluded {
             omitted.above.extend(&directory.ancestors);

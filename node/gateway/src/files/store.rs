@@ -359,7 +359,7 @@ impl Upload {
             attributes,
             mtime: self.mtime,
             object: None,
-            before: self.guard.requirements(&self.access, &entry, change)?,
+            before: self.guard.requirements(&entry, change)?,
             existing: if self.wants_absent {
                 IfExists::Refuse
             } else {

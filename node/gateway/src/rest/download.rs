@@ -122,7 +122,7 @@ async fn attempt(
     let mut response = match conditional::evaluate(&head.headers, &attributes) {
         PreconditionResult::Serve(selected) => {
             let mut object = None;
-            if description == Description::AsUploaded && access.has_objects {
+            if description == Description::AsUploaded {
                 let lookup = if_exists(access.object(found.inode, Vec::new()).await)?;
                 match lookup.and_then(|lookup| lookup.found) {
                     Some(found) if conditional::etag(&found.attributes) == conditional::etag(&attributes) => {

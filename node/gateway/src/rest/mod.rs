@@ -31,7 +31,6 @@
 
 pub(crate) mod archive;
 pub(crate) mod download;
-pub(crate) mod durability;
 pub mod list;
 pub(crate) mod quota;
 pub(crate) mod settings;

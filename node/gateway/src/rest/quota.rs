@@ -78,7 +78,6 @@ pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<QuotaView>, Ap
         (status = 400, description = "The path or the body is invalid"),
         errors::NoSuchPath,
         (status = 409, description = "The path is not a directory, or contains a symbolic link"),
-        (status = 501, description = "Not all nodes support quotas yet"),
         errors::NoQuorum,
         (status = 507, description = "There are too many quotas"),
     )
@@ -99,7 +98,6 @@ pub(crate) async fn set(caller: Caller, uri: Uri, body: ReceivedBody) -> Result<
         (status = 400, description = "The path is invalid"),
         (status = 404, description = "The path does not exist, or has no quota"),
         (status = 409, description = "The path is not a directory, or contains a symbolic link"),
-        (status = 501, description = "Not all nodes support quotas yet"),
         errors::NoQuorum,
     )
 )]
@@ -132,8 +130,7 @@ pub(crate) async fn end_scope(caller: Caller, uri: Uri) -> Result<StatusCode, Ap
         Err(CallError::Rejected(FsError::NotEmpty)) => Err(ErrorCode::HasTokens
             .because(format!("'/{path}' still has mount tokens"))
             .hint("revoke them first; `quorumfs token list` shows them")),
-        // At lower feature levels, a scope ends with its last token.
-        Err(CallError::Rejected(FsError::NoAttribute | FsError::NotSupported)) => Err(ErrorCode::NoScope
+        Err(CallError::Rejected(FsError::NoAttribute)) => Err(ErrorCode::NoScope
             .because(format!("there is nothing to forget about '/{path}'"))
             .hint("`quorumfs token forget` lists the directories")),
         Err(error) => Err(error.into()),

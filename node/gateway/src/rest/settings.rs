@@ -5,11 +5,9 @@ use axum::Json;
 use axum::http::StatusCode;
 use quorumfs_api::errors;
 use quorumfs_api::settings::{ClusterSettingsChange, ClusterSettingsView};
-use quorumfs_proto::settings::ClusterSettings;
-use quorumfs_proto::{FsError, Operation, Query};
+use quorumfs_proto::{Operation, Query};
 
-use super::durability::older_settings;
-use crate::files::access::{Caller, fs_result, needs_newer_nodes};
+use crate::files::access::Caller;
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 
@@ -25,13 +23,7 @@ use crate::files::json_body::{ReceivedBody, json_body};
 )]
 pub(crate) async fn show(caller: Caller) -> Result<Json<ClusterSettingsView>, ApiError> {
     let access = caller.access().await?;
-    let settings = match fs_result(access.query(Query::settings()).await)? {
-        Err(FsError::NotSupported) => {
-            let (durability, write_back, defers_rewrites) = older_settings(&access).await?;
-            ClusterSettings::from_older(durability, write_back, defers_rewrites)
-        }
-        reply => reply?,
-    };
+    let settings = access.query(Query::settings()).await?;
     Ok(Json(settings.into()))
 }
 
@@ -43,7 +35,6 @@ pub(crate) async fn show(caller: Caller) -> Result<Json<ClusterSettingsView>, Ap
     request_body = ClusterSettingsChange,
     responses(
         (status = 204, description = "The settings were changed"),
-        (status = 501, description = "Not all nodes support the setting yet"),
         errors::NoQuorum,
     )
 )]
@@ -57,9 +48,6 @@ pub(crate) async fn set(caller: Caller, body: ReceivedBody) -> Result<StatusCode
     let operations = values
         .into_iter()
         .map(|(setting, value)| Operation::change_setting(setting, value));
-    match fs_result(caller.access().await?.apply(operations.collect()).await)? {
-        Ok(_) => Ok(StatusCode::NO_CONTENT),
-        Err(FsError::NotSupported) => Err(needs_newer_nodes("these settings")),
-        Err(error) => Err(error.into()),
-    }
+    caller.access().await?.apply(operations.collect()).await?;
+    Ok(StatusCode::NO_CONTENT)
 }

@@ -50,7 +50,6 @@ const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-re
         (status = 415, description = "The body is a multipart form"),
         (status = 422, description = "The key was used for a different upload"),
         (status = 423, description = "The path is locked by a WebDAV client"),
-        (status = 501, description = "Not all nodes support preconditions yet"),
         errors::NoQuorum,
         (status = 507, description = "The disks are full, or a quota is exceeded"),
     )
@@ -194,7 +193,6 @@ const DELETE_ATTEMPTS_MAX: usize = 8;
         (status = 409, description = "The directory is not empty, or the path contains a symbolic link"),
         (status = 412, description = "A precondition failed"),
         (status = 423, description = "The path is locked by a WebDAV client"),
-        (status = 501, description = "Not all nodes support preconditions yet"),
         errors::NoQuorum,
     )
 )]
@@ -212,7 +210,7 @@ pub(crate) async fn delete(caller: Caller, request: Request) -> Result<StatusCod
             parent,
             found: Some(found),
         };
-        let mut operations = guard.requirements(&access, &entry, PathUse::Removes)?;
+        let mut operations = guard.requirements(&entry, PathUse::Removes)?;
         operations.push(entry.unlinking());
         match fs_result(access.apply(operations).await)? {
             Ok(_) => return Ok(StatusCode::NO_CONTENT),

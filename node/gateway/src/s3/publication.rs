@@ -8,7 +8,7 @@ use quorumfs_proto::{FsError, InodeNumber, Name, Operation};
 
 use super::public::blocked_at;
 use super::syntax::key::bucket_name;
-use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
+use crate::files::access::{Access, Caller, fs_result};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::path::FilePath;
@@ -37,7 +37,6 @@ async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<Sta
         FsError::TooBig => ErrorCode::TooManyBuckets
             .because(format!("{PUBLIC_BUCKETS_MAX} buckets are public already"))
             .hint("remove one with `quorumfs public remove`"),
-        FsError::NotSupported => needs_newer_nodes("public buckets"),
         other => other.into(),
     })
 }
@@ -56,7 +55,6 @@ async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<Sta
         (status = 400, description = "The path cannot be a bucket"),
         errors::NoSuchPath,
         (status = 409, description = "Another public bucket has the name, there are too many, or a public access block applies"),
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
@@ -77,9 +75,7 @@ pub(crate) async fn publish(caller: Caller, uri: Uri) -> Result<StatusCode, ApiE
         .find_directory(path.names())
         .await?
         .ok_or_else(|| no_directory(path.names()))?;
-    if access.has_objects {
-        require_unblocked(&access, path.names()).await?;
-    }
+    require_unblocked(&access, path.names()).await?;
     change(&access, &path, true).await
 }
 
@@ -108,7 +104,6 @@ async fn require_unblocked(access: &Access, path: &[Name]) -> Result<(), ApiErro
         (status = 204, description = "The bucket is private"),
         (status = 400, description = "The path is invalid"),
         (status = 404, description = "The path is not public"),
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]

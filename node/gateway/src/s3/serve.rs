@@ -254,11 +254,6 @@ impl Exchange {
             ..self.caller(&identity.home)
         };
         let access = caller.access().await?;
-        if !access.has_objects {
-            return Err(Code::ServiceUnavailable.because(
-                "S3 becomes available when all nodes have been upgraded; `quorumfs status` shows their versions",
-            ));
-        }
         Ok(S3Request {
             access,
             options: Arc::clone(&self.server.options),

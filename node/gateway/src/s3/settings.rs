@@ -16,7 +16,7 @@ use super::syntax::error::{Code, S3Error};
 use super::syntax::settings::{Readers, Setting, acl, is_public_policy, public_policy, take_readers};
 use super::syntax::unsupported;
 use super::syntax::xml::Xml;
-use crate::files::access::{if_exists, needs_newer_nodes};
+use crate::files::access::if_exists;
 
 /// Returns the setting that the request names.
 async fn find(request: &S3Request) -> Result<Setting, S3Error> {
@@ -98,9 +98,6 @@ pub(super) async fn put(mut request: S3Request, readers: Readers) -> Result<Resp
 }
 
 async fn require_blockable(request: &S3Request) -> Result<(), S3Error> {
-    if !request.access.has_public_safeguards {
-        return Err(needs_newer_nodes("public access blocks").into());
-    }
     // A bucket that is merely inside a public one may shield itself.
     match served_by(request).await? {
         Some(public) if public.path == request.bucket_path => Err(public_bucket()),

@@ -10,54 +10,20 @@ use quorumfs_client::{Client, without_time_limit};
 use quorumfs_fs::Filesystem;
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::snapshot::{
-    SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotDetails, SnapshotId,
-    SnapshotKind, UnfinishedMount,
+    SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotId, SnapshotKind,
+    UnfinishedMount,
 };
 use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 
-use crate::files::access::{Access, Caller, fs_result, needs_newer_nodes};
-use crate::files::error::{ApiError, CallError, ErrorCode};
+use crate::files::access::{Access, fs_result};
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::names_of;
 
-impl Caller {
-    /// Like [`Caller::access_to_snapshots`], for a `feature` that came with [`quorumfs_proto::level::SPACE`].
-    pub(crate) async fn access_to(self, feature: &str) -> Result<Access, ApiError> {
-        let access = self.access_to_snapshots().await?;
-        if access.has_space_level {
-            Ok(access)
-        } else {
-            Err(needs_newer_nodes(feature))
-        }
-    }
-
-    /// Returns the filesystem, or 501 if the cluster does not support snapshots yet: an older leader could
-    /// not decode the queries.
-    pub(crate) async fn access_to_snapshots(self) -> Result<Access, ApiError> {
-        let access = self.access().await?;
-        match fs_result(
-            access
-                .attributes(InodeNumber::ROOT.in_snapshot(SnapshotId::LIST))
-                .await,
-        )? {
-            Err(FsError::Stale) => Err(needs_newer_nodes("snapshots")),
-            found => Ok(found.map(|_| access)?),
-        }
-    }
-}
-
-/// Applies `action` with the rights of an administrator, in a form that the leader can decode.
+/// Applies `action` with the rights of an administrator.
 async fn administer(
     filesystem: Arc<Filesystem<Client>>,
     action: SnapshotAction,
-    has_space_level: bool,
 ) -> Result<(Option<Snapshot>, Vec<UnfinishedMount>), FsError> {
-    if !has_space_level {
-        match filesystem.snapshots().change_snapshots(action.clone()).await {
-            // The level has been raised, and this node has not applied that entry yet.
-            Err(FsError::NotPermitted) => {}
-            changed => return Ok((changed?, Vec::new())),
-        }
-    }
     filesystem.snapshots().administer_reporting(action).await
 }
 
@@ -67,11 +33,8 @@ impl Access {
         &self,
         action: SnapshotAction,
     ) -> Result<Result<Option<Snapshot>, FsError>, ApiError> {
-        fs_result(
-            self.change(|filesystem| administer(filesystem, action, self.has_space_level))
-                .await
-                .map(|(snapshot, _)| snapshot),
-        )
+        let changed = self.change(|filesystem| administer(filesystem, action)).await;
+        fs_result(changed.map(|(snapshot, _)| snapshot))
     }
 
     pub(crate) async fn snapshot(&self, name: &Name) -> Result<Snapshot, ApiError> {
@@ -80,20 +43,10 @@ impl Access {
             .ok_or_else(|| no_snapshot(name))
     }
 
-    /// Returns the locks, settings and space, or `None` while the leader may be too old to decode the query.
-    pub(crate) async fn snapshot_details(&self) -> Result<Option<SnapshotDetails>, CallError> {
-        if !self.has_space_level {
-            return Ok(None);
-        }
-        self.query(Query::snapshot_details()).await.map(Some)
-    }
-
     pub(crate) async fn detailed_snapshot(&self, name: &Name) -> Result<DetailedSnapshot, ApiError> {
         let snapshot = self.snapshot(name).await?;
-        Ok(DetailedSnapshot::new(
-            &snapshot,
-            self.snapshot_details().await?.as_ref(),
-        ))
+        let details = self.query(Query::snapshot_details()).await?;
+        Ok(DetailedSnapshot::new(&snapshot, &details))
     }
 
     /// Returns the error for a change that the snapshot's lock has prevented.
@@ -116,14 +69,16 @@ impl Access {
         name: Name,
         kind: SnapshotKind,
     ) -> Result<(Snapshot, Vec<UnfinishedMount>), ApiError> {
-        // Extend the timeout, because the leader may have to evict an unresponsive mount first.
-        // `access_to_snapshots` has just confirmed a quorum within the normal timeout.
+        // The leader may have to evict an unresponsive mount first, which needs a longer timeout. A missing
+        // quorum is still reported within the normal one.
+        self.attributes(InodeNumber::ROOT.in_snapshot(SnapshotId::LIST))
+            .await?;
         let patient = Access {
             timeout: self.timeout + Duration::from_secs((*WriteBackSettings::EVICTION_S.end()).into()),
             ..self.clone()
         };
         let action = SnapshotAction::Create(name.clone(), kind);
-        let create = |filesystem| without_time_limit(administer(filesystem, action, self.has_space_level));
+        let create = |filesystem| without_time_limit(administer(filesystem, action));
         match fs_result(patient.change(create).await)? {
             Err(FsError::Exists) => Err(ErrorCode::Exists
                 .because(format!("snapshot '{name}' already exists"))

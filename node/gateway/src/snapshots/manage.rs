@@ -4,8 +4,7 @@
 //! schedule.
 //!
 //! `/snapshot-settings`: daily locks, the cap on space, and the rights of mounts.
-//! These are not part of the schedule, because older clients replace the entire schedule and would reset
-//! them.
+//! These are not part of the schedule, because a client replaces the entire schedule and would reset them.
 //!
 //! `/snapshots/{name}/lock`: locks a snapshot. The state machine enforces locks; this module guards against
 //! mistyped dates.
@@ -35,18 +34,17 @@ use crate::files::json_body::{ReceivedBody, json_body, json_body_or_none};
     tag = "snapshots",
     responses(
         (status = 200, description = "The snapshots", body = SnapshotsView),
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError> {
-    let access = caller.access_to_snapshots().await?;
+    let access = caller.access().await?;
     let all = access.query(Query::snapshots()).await?;
-    let details = access.snapshot_details().await?;
-    let detailed = |snapshot| DetailedSnapshot::new(snapshot, details.as_ref());
+    let details = access.query(Query::snapshot_details()).await?;
+    let detailed = |snapshot| DetailedSnapshot::new(snapshot, &details);
     Ok(Json(SnapshotsView {
         snapshots: all.snapshots.iter().map(detailed).collect(),
-        settings: details.map(|details| details.settings.into()),
+        settings: details.settings.into(),
         schedule: ScheduleView {
             minutes: all.schedule.minutes,
             hours: all.schedule.hours,
@@ -66,7 +64,6 @@ pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError
         (status = 201, description = "The snapshot was created", body = CreatedSnapshot),
         errors::InvalidRequest,
         (status = 409, description = "The name is taken, or the limit of 4,096 snapshots has been reached"),
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]
@@ -75,7 +72,7 @@ pub(crate) async fn create(
     body: ReceivedBody,
 ) -> Result<(StatusCode, Json<CreatedSnapshot>), ApiError> {
     let NewSnapshot { name, before_restore } = json_body_or_none(body, r#"{"name": "before-upgrade"}"#)?;
-    let access = caller.access_to_snapshots().await?;
+    let access = caller.access().await?;
     let (made, unfinished) = match name {
         Some(_) if before_restore => {
             return Err(
@@ -111,12 +108,11 @@ pub(crate) async fn create(
         (status = 200, description = "The snapshot", body = DetailedSnapshot),
         errors::InvalidRequest,
         errors::NoSuchSnapshot,
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<DetailedSnapshot>, ApiError> {
-    let access = caller.access_to_snapshots().await?;
+    let access = caller.access().await?;
     Ok(Json(access.detailed_snapshot(&named_in(&uri)?).await?))
 }
 
@@ -131,13 +127,12 @@ pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<DetailedSnapsh
         (status = 409, description = "The snapshot is locked"),
         errors::InvalidRequest,
         errors::NoSuchSnapshot,
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     let name = named_in(&uri)?;
-    let access = caller.access_to_snapshots().await?;
+    let access = caller.access().await?;
     let action = SnapshotAction::Delete(name.clone());
     match access.change_snapshots(action).await? {
         Err(FsError::NotFound) => Err(no_snapshot(&name)),
@@ -156,7 +151,6 @@ pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiEr
     responses(
         (status = 204, description = "The schedule was set"),
         errors::InvalidRequest,
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]
@@ -173,7 +167,7 @@ pub(crate) async fn set_schedule(caller: Caller, body: ReceivedBody) -> Result<S
         days: new.days,
         time_zone: new.time_zone,
     });
-    let access = caller.access_to_snapshots().await?;
+    let access = caller.access().await?;
     match access.change_snapshots(action).await? {
         Err(FsError::Range) => {
             let message = format!(
@@ -193,12 +187,11 @@ pub(crate) async fn set_schedule(caller: Caller, body: ReceivedBody) -> Result<S
     tag = "snapshots",
     responses(
         (status = 200, description = "The settings", body = SnapshotSettingsView),
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn settings(caller: Caller) -> Result<Json<SnapshotSettingsView>, ApiError> {
-    let access = caller.access_to("snapshot settings").await?;
+    let access = caller.access().await?;
     Ok(Json(
         access.query(Query::snapshot_details()).await?.settings.into(),
     ))
@@ -213,13 +206,12 @@ pub(crate) async fn settings(caller: Caller) -> Result<Json<SnapshotSettingsView
     responses(
         (status = 204, description = "The settings were changed"),
         errors::InvalidRequest,
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn set_settings(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let new: NewSnapshotSettings = json_body(body, r#"{"lock_days": 7, "cap_percent": 20}"#)?;
-    let access = caller.access_to("snapshot settings").await?;
+    let access = caller.access().await?;
     let action = SnapshotAction::ChangeSettings(SettingsChange {
         lock_days: new.lock_days,
         cap_percent: new.cap_percent,
@@ -291,7 +283,6 @@ fn end_of(lock: &NewSnapshotLock, now: Timestamp) -> Result<Timestamp, ApiError>
         errors::NoSuchSnapshot,
         (status = 409, description = "The snapshot is locked until a later time"),
         errors::InvalidRequest,
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
@@ -302,7 +293,7 @@ pub(crate) async fn lock(
 ) -> Result<Json<DetailedSnapshot>, ApiError> {
     let new: NewSnapshotLock = json_body(body, r#"{"days": 30}"#)?;
     let name = named_in(&uri)?;
-    let access = caller.access_to("snapshot locks").await?;
+    let access = caller.access().await?;
     // The state machine measures the lock from the leader's time, which may differ from this node's.
     let until = end_of(&new, access.query(Query::snapshot_details()).await?.now)?;
     let action = SnapshotAction::Lock {

@@ -17,8 +17,6 @@ use crate::files::locate::{display_names, find_entry};
 use crate::files::names_of;
 use crate::files::path::{FilePath, display};
 
-const FEATURE: &str = "excluding and purging paths";
-
 /// Applies `action` to `path`, and explains a rejection.
 async fn omit(access: &Access, action: OmitAction, path: &str) -> Result<(), ApiError> {
     let is_purge = matches!(action, OmitAction::Purge { .. });
@@ -49,7 +47,7 @@ async fn change_exclusion(
     action: fn(InodeNumber) -> OmitAction,
 ) -> Result<StatusCode, ApiError> {
     let names = names_of(&uri)?;
-    let access = caller.access_to(FEATURE).await?;
+    let access = caller.access().await?;
     let path = FilePath::from_names(names.clone()).ok_or_else(|| {
         ErrorCode::InvalidPath
             .because("the root directory cannot be excluded")
@@ -78,16 +76,11 @@ async fn change_exclusion(
     tag = "snapshots",
     responses(
         (status = 200, description = "The exclusions", body = ExclusionsView),
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn exclusions(caller: Caller) -> Result<Json<ExclusionsView>, ApiError> {
-    let list = caller
-        .access_to(FEATURE)
-        .await?
-        .query(Query::omissions(None))
-        .await?;
+    let list = caller.access().await?.query(Query::omissions(None)).await?;
     let views = list.excluded.iter().map(|directory| ExclusionView {
         path: display(&directory.path),
         since: rfc3339(directory.since),
@@ -110,7 +103,6 @@ pub(crate) async fn exclusions(caller: Caller) -> Result<Json<ExclusionsView>, A
         (status = 400, description = "The path is invalid, or is the root"),
         (status = 404, description = "The directory does not exist"),
         (status = 409, description = "The path is not a directory, or there are too many exclusions"),
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
@@ -129,7 +121,6 @@ pub(crate) async fn exclude(caller: Caller, uri: Uri) -> Result<StatusCode, ApiE
         (status = 400, description = "The path is invalid, or is the root"),
         (status = 404, description = "The directory does not exist, or has no exclusion of its own"),
         (status = 409, description = "The path is not a directory"),
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
@@ -150,7 +141,6 @@ pub(crate) async fn include(caller: Caller, uri: Uri) -> Result<StatusCode, ApiE
         errors::InvalidRequest,
         (status = 404, description = "No snapshot contains the path"),
         (status = 409, description = "A locked snapshot contains the path, or there are too many purges"),
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
@@ -161,7 +151,7 @@ pub(crate) async fn purge(
 ) -> Result<(StatusCode, Json<Purged>), ApiError> {
     let PurgeRequest { dry_run, skip_locked } = json_body_or_none(body, r#"{"dry_run": true}"#)?;
     let names = names_of(&uri)?;
-    let access = caller.access_to(FEATURE).await?;
+    let access = caller.access().await?;
     if names.is_empty() {
         return Err(ErrorCode::InvalidPath
             .because("the root directory cannot be purged")
@@ -211,12 +201,11 @@ pub(crate) async fn purge(
     tag = "snapshots",
     responses(
         (status = 200, description = "The state", body = PurgeProgress),
-        errors::Unsupported,
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn purge_progress(caller: Caller) -> Result<Json<PurgeProgress>, ApiError> {
-    let access = caller.access_to(FEATURE).await?;
+    let access = caller.access().await?;
     let list = access.query(Query::omissions(None)).await?;
     Ok(Json(PurgeProgress {
         in_progress: list.is_purging,

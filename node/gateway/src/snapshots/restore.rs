@@ -50,7 +50,6 @@ use crate::files::{MountCertificate, Unprivileged};
         (status = 404, description = "No matching snapshot contains the path"),
         (status = 409, description = "The destination conflicts with an existing entry or has uncommitted changes, or a version must be specified"),
         (status = 423, description = "The path is locked by a WebDAV client"),
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
         (status = 507, description = "There is no space, or a quota is exceeded"),
     )
@@ -75,7 +74,7 @@ pub(crate) async fn restore(
         let message = format!("the token is restricted to /{}/", display_names(&home));
         return Err(ErrorCode::NotPermitted.because(message));
     }
-    let access = caller.access_to_snapshots().await?;
+    let access = caller.access().await?;
     let present = fs_result(access.resolve(&path).await)?.ok();
     let depth = usize::from(request.depth.unwrap_or(0))
         .max(home.len())
@@ -120,7 +119,7 @@ pub(crate) async fn restore(
         .service
         .copies
         .begin(&path_in(&version, &path), &to)?;
-    let rebinds = access.has_identities && to == path && unprivileged.is_none() && mount.is_none();
+    let rebinds = to == path && unprivileged.is_none() && mount.is_none();
     let source = version.found.as_ref().map(|found| found.inode);
     let protection = Protection::of(&access, version.snapshot.id, source.zip(newest)).await?;
     let commands = RestoreCommands {

@@ -27,13 +27,12 @@ use crate::rest::list::file_entry;
         (status = 200, description = "The versions", body = VersionsView),
         errors::InvalidRequest,
         (status = 404, description = "The path exists neither now nor in any snapshot"),
-        errors::SnapshotsUnsupported,
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsView>, ApiError> {
     let path = names_of(&uri)?;
-    let access = caller.access_to_snapshots().await?;
+    let access = caller.access().await?;
     let present = fs_result(access.resolve(&path).await)?.ok();
     let view = |snapshot: &Snapshot, path: Vec<Name>, attributes: Attributes| VersionView {
         snapshot: snapshot.into(),

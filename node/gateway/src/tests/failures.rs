@@ -94,7 +94,6 @@ async fn without_a_client_the_reason_is_reported() {
         client,
         admin: Router::new(),
         status: Arc::new(|| json!({ "writable": false, "reason": REASON })),
-        feature_level: Arc::new(|| 0),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| None),
         public_buckets: Arc::new(|| Box::pin(async { None })),

@@ -84,7 +84,6 @@ fn rest_state(
         client,
         admin: Router::new(),
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
-        feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| Some(BackupFacts::default())),
         public_buckets: Arc::new(|| Box::pin(async { None })),

@@ -23,7 +23,7 @@ use quorumfs_runtime::tls::Certificates;
 use quorumfs_runtime::tls::issue::certificate_of_key;
 use utoipa_axum::routes;
 
-use super::leader::{confirmed_view, unsupported};
+use super::leader::confirmed_view;
 use super::{RequestBody, parts};
 use crate::authorization::machine_of;
 use quorumfs_node_core::identities::rules::{self, IdentityError};
@@ -34,7 +34,6 @@ use quorumfs_node_core::node::Node;
 pub(super) fn not_changed(error: IdentityError) -> ApiError {
     match error {
         IdentityError::Refused(code, reason) => ApiError::new(StatusCode::CONFLICT, code, reason),
-        IdentityError::Unsupported => unsupported("short invitations and the management of certificates"),
         IdentityError::Unavailable(reason) => ApiError::unavailable(reason),
     }
 }
@@ -117,7 +116,6 @@ async fn show(State(node): State<Arc<Node>>) -> Result<Json<AuthorityView>, ApiE
     responses(
         (status = 200, description = "The state of the CA", body = AuthorityView),
         (status = 409, description = "The cluster does not use TLS, or its CA is being replaced"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]
@@ -167,7 +165,6 @@ async fn adopt(
     responses(
         (status = 200, description = "The state of the CA", body = AuthorityView),
         (status = 409, description = "The step is not possible now"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]

@@ -14,7 +14,7 @@ use quorumfs_api::backups::{
 };
 use quorumfs_api::errors;
 use quorumfs_metadata::backups::{JOBS_MAX, Job, JobChange, JobSettings};
-use quorumfs_metadata::{MountToken, TokenId, View, level};
+use quorumfs_metadata::{MountToken, TokenId, View};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
@@ -24,7 +24,7 @@ use quorumfs_proto::{FsError, InodeNumber, Name, Sha256};
 use ring::hmac;
 use utoipa_axum::routes;
 
-use super::leader::{call_leader, confirmed_view, key_and_view, unsupported};
+use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::Creator;
 use super::{RequestBody, parts, refusal, tokens};
 use quorumfs_node_core::filesystem_id::filesystem_id;
@@ -110,7 +110,6 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<BackupJobView>>,
         (status = 201, description = "The job was added", body = NewBackupJob),
         errors::NoSuchPath,
         (status = 409, description = "The name is taken, or there are too many jobs"),
-        errors::Unsupported,
         errors::NoLeader,
     )
 )]
@@ -133,9 +132,7 @@ async fn add(
     }
     let parts = parts(&node)?;
     // The filesystem's ID is derived from the key.
-    if key_and_view(parts).await?.1.feature_level() < level::BACKUP_JOBS {
-        return Err(unsupported("backup jobs"));
-    }
+    key_and_view(parts).await?;
     let token = TokenText::random();
     let settings = JobSettings {
         name: name.clone(),

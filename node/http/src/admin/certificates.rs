@@ -221,7 +221,6 @@ fn signer<'a>(
         (status = 200, description = "The state of the CA", body = AuthorityView),
         (status = 404, description = "No certificate has this key"),
         (status = 409, description = "This node uses the key, or a member that the quorum needs"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]

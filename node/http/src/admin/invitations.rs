@@ -19,12 +19,12 @@ use quorumfs_metadata::identities::{Credentials, Identities, InvitationRecord, S
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
-use quorumfs_proto::{Sha256, level};
+use quorumfs_proto::Sha256;
 use quorumfs_runtime::invitation::Invitation;
 use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};
-use super::leader::{confirmed_view, unsupported};
+use super::leader::confirmed_view;
 use super::provenance::{Creator, creators};
 use super::{RequestBody, Urls, parts, refusal, tokens};
 use quorumfs_node_core::identities::{rules, store};
@@ -107,7 +107,6 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<InvitationView>>
         (status = 201, description = "The invitation", body = NewInvitation),
         (status = 404, description = "The directory does not exist"),
         (status = 409, description = "The cluster lacks TLS or the key of its CA, the node is a member, or a limit is reached"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]
@@ -123,7 +122,7 @@ async fn create(
         return Err(invalid("an invitation must last between a second and a year"));
     }
     let (context, tls) = with_tls(&node)?;
-    // This catches up, and checks the feature level before a token is created.
+    // This catches up with the leader.
     let identities = store::update(context, &|_, _| Ok(()))
         .await
         .map_err(not_changed)?;
@@ -140,7 +139,6 @@ async fn create(
     let token = match (request.mount, request.volumes) {
         (mount, None) => mount.map(|token| TokenRequest { mount: true, ..token }),
         (Some(_), Some(_)) => return Err(invalid(ONE_KIND)),
-        _ if context.feature_level() < level::MACHINES => return Err(unsupported("invitations of workers")),
         (None, Some(name)) => Some(TokenRequest::admin(format!("{WORKER_TOKEN}{name}"))),
     };
     let (id, seat, warning) = match (request.node, token) {

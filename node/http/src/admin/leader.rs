@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorumfs_metadata::{ClusterKey, View, level};
+use quorumfs_metadata::{ClusterKey, View};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::health::Outage;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
@@ -63,26 +63,11 @@ pub(super) async fn confirmed_view(parts: &Components) -> Result<View, ApiError>
 }
 
 /// Returns the cluster key for new S3 keys and share links, and a view that includes all acknowledged
-/// changes. Fails with 501 until all nodes can verify them.
+/// changes. Fails with 503 until the leader has created the key.
 pub(super) async fn key_and_view(parts: &Components) -> Result<(ClusterKey, View), ApiError> {
     let view = confirmed_view(parts).await?;
-    match view.signing_key() {
-        Some(key) if view.feature_level() >= level::OBJECTS => Ok((key, view)),
-        _ => Err(unsupported("S3 and share links")),
-    }
-}
-
-/// Fails with 501 unless all nodes support `feature`, which came with mount tokens.
-pub(super) fn require_support(view: &View, feature: &str) -> Result<(), ApiError> {
-    if view.feature_level() < level::MOUNT_TOKENS {
-        return Err(unsupported(feature));
-    }
-    Ok(())
-}
-
-pub(super) fn unsupported(feature: &str) -> ApiError {
-    let message = format!("not all nodes are known to support {feature} yet");
-    ErrorCode::NotSupported
-        .because(message)
-        .hint("upgrade and start all nodes; `quorumfs status` shows their versions")
+    let key = view.signing_key().ok_or_else(|| {
+        ApiError::unavailable("the cluster does not have its key yet").hint("try again shortly")
+    })?;
+    Ok((key, view))
 }

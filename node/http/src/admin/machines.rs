@@ -20,7 +20,7 @@ use quorumfs_proto::{FsError, Machine};
 use utoipa_axum::routes;
 
 use self::listing::Inventory;
-use super::leader::{call_leader, unsupported};
+use super::leader::call_leader;
 use super::mounts;
 
 pub(super) fn routes() -> super::Routes {
@@ -55,7 +55,6 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<MachineView>>, A
         (status = 200, description = "The fence holds, apart from the listed gaps", body = FenceReport),
         (status = 404, description = "No machine has this name"),
         (status = 409, description = "Too many machines are fenced"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]
@@ -64,41 +63,10 @@ async fn fence(
     Path(name): Path<String>,
 ) -> Result<Json<FenceReport>, ApiError> {
     let machines = set_fence(&node, &name, true).await?;
-    let inventory = Inventory::read(&node).await?;
-    let is_fenced_at =
-        |mount: &MountView| mount.machine.is_some() && machines.iter().any(|own| own.id == mount.machine);
-    let is_here = |mount: &&MountView| {
-        let host = mount.host().unwrap_or_default();
-        // An ID selects one of several machines with the same name.
-        let may_be_here = match mount.machine {
-            Some(_) => is_same_host(host, &name),
-            None => machines.iter().any(|own| own.is_called(host)),
-        };
-        is_fenced_at(mount) || may_be_here
-    };
-    let here = Vec::from_iter(inventory.mounts.iter().filter(is_here));
-    let unfenced = Vec::from_iter(here.iter().filter(|mount| mount.state != MountState::Fenced));
-    let fence_one = |mount: &&&MountView| mounts::fence(State(node.clone()), Path(mount.session.clone()));
-    let mut gaps = Vec::new();
-    for (mount, result) in unfenced
-        .iter()
-        .zip(join_all(unfenced.iter().map(fence_one)).await)
-    {
-        match result {
-            Err(error) if error.status.is_server_error() => return Err(error),
-            Err(error) if error.status != axum::http::StatusCode::NOT_FOUND => {
-                gaps.push(format!(
-                    "the mount {} is too old to be fenced; power its machine off",
-                    mount.location
-                ));
-            }
-            _ => {}
-        }
-    }
-    for mount in here
-        .iter()
-        .filter(|mount| !is_fenced_at(mount) && !inventory.is_upgraded(mount))
-    {
+    let mut mounts = Inventory::read(&node).await?.mounts;
+    mounts.retain(|mount| has_id_of(mount, &machines) || has_name_of(mount, &machines, &name));
+    let mut gaps = fence_each(&node, &mounts).await?;
+    for mount in mounts.iter().filter(|mount| !has_id_of(mount, &machines)) {
         gaps.push(format!(
             "the mount {} was fenced by its host name, and can be started again, because its program is older or cannot store its machine's key; upgrade it, or revoke its token or certificate",
             mount.location
@@ -123,6 +91,42 @@ async fn fence(
     Ok(Json(FenceReport { machines, gaps }))
 }
 
+/// Whether `mount` has reported the ID of one of `machines`, whose fence then covers it.
+fn has_id_of(mount: &MountView, machines: &[MachineView]) -> bool {
+    mount.machine.is_some() && machines.iter().any(|own| own.id == mount.machine)
+}
+
+/// Whether the host name of `mount` places it on one of the `machines` that `name` has selected.
+fn has_name_of(mount: &MountView, machines: &[MachineView], name: &str) -> bool {
+    let host = mount.host().unwrap_or_default();
+    match mount.machine {
+        // An ID selects one of several machines with the same name.
+        Some(_) => is_same_host(host, name),
+        None => machines.iter().any(|own| own.is_called(host)),
+    }
+}
+
+/// Fences those of `mounts` that are not fenced yet, and returns a gap for each that cannot be.
+async fn fence_each(node: &Arc<Node>, mounts: &[MountView]) -> Result<Vec<String>, ApiError> {
+    let unfenced = Vec::from_iter(mounts.iter().filter(|mount| mount.state != MountState::Fenced));
+    let fences = unfenced
+        .iter()
+        .map(|mount| mounts::fence(State(node.clone()), Path(mount.session.clone())));
+    let mut gaps = Vec::new();
+    for (mount, result) in unfenced.iter().zip(join_all(fences).await) {
+        match result {
+            Err(error) if error.code == ErrorCode::MountTooOld => gaps.push(format!(
+                "the mount {} is too old to be fenced; power its machine off",
+                mount.location
+            )),
+            // A mount that has ended meanwhile needs no fence.
+            Err(error) if error.code != ErrorCode::NoSuchMount => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(gaps)
+}
+
 /// Ends the fence of a machine. The mounts that were fenced with it stay so, and must be mounted again.
 #[utoipa::path(
     delete,
@@ -132,7 +136,6 @@ async fn fence(
     responses(
         (status = 200, description = "The machines can mount again", body = FenceReport),
         (status = 404, description = "No machine has this name"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]
@@ -167,11 +170,7 @@ async fn set_fence(node: &Node, name: &str, is_fenced: bool) -> Result<Vec<Machi
                     .because("too many machines are fenced")
                     .hint("end a fence first"));
             }
-            Err(_) => {
-                return Err(
-                    unsupported("fencing a machine").hint("upgrade them, or use `quorumfs mounts fence`")
-                );
-            }
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(selected)

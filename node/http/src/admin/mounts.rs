@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::leader::{call_leader, confirmed_view, require_support, unsupported};
+use super::leader::{call_leader, confirmed_view};
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
@@ -16,7 +16,7 @@ use quorumfs_api::errors;
 use quorumfs_api::load::location_and_version;
 use quorumfs_api::metrics::Origin;
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::{AbsentMount, Failure, View, level};
+use quorumfs_metadata::{AbsentMount, Failure, View};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
@@ -62,11 +62,11 @@ async fn list(
 /// Returns the mounts that have a session, and with `all` the absent ones too.
 pub(super) async fn listed(node: &Node, all: bool) -> Result<Vec<MountView>, ApiError> {
     let view = confirmed_view(parts(node)?).await?;
-    let mut contacts = HashMap::new();
-    if view.feature_level() >= level::MOUNT_TOKENS {
-        let heard = call_leader(node, AdminRequest::ListMounts).await??.contacts;
-        contacts.extend(heard.into_iter().map(|contact| (contact.session, contact)));
-    }
+    let heard = call_leader(node, AdminRequest::ListMounts).await??.contacts;
+    let mut contacts: HashMap<_, _> = heard
+        .into_iter()
+        .map(|contact| (contact.session, contact))
+        .collect();
     let now = parts(node)?.context.stamps.now();
     let describing = quorumfs_runtime::blocking(move || {
         let mut mounts = Vec::new();
@@ -189,7 +189,6 @@ fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<O
     responses(
         (status = 204, description = "The session has ended"),
         (status = 404, description = "No mount has this session"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]
@@ -205,7 +204,6 @@ async fn evict(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Resul
         describe(&view, SessionId(session), None)
             .map_err(refusal)?
             .ok_or_else(unknown)?;
-        require_support(&view, "evicting a mount")?;
     }
     call_leader(&node, AdminRequest::EvictMount(SessionId(session))).await??;
     Ok(StatusCode::NO_CONTENT)
@@ -224,7 +222,6 @@ async fn evict(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Resul
         (status = 204, description = "The mount is fenced"),
         (status = 404, description = "No mount has had this session"),
         (status = 409, description = "The mount's version cannot be fenced"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]
@@ -238,9 +235,6 @@ pub(super) async fn fence(
             .hint("`quorumfs mounts --all` shows the sessions")
     };
     let session = u64::from_str_radix(&text, 16).map_err(|_| unknown())?;
-    if confirmed_view(parts(&node)?).await?.feature_level() < level::FAILOVER {
-        return Err(unsupported("fencing a mount"));
-    }
     match call_leader(&node, AdminRequest::FenceMount(SessionId(session))).await? {
         Ok(_) => Ok(StatusCode::NO_CONTENT),
         Err(FsError::NotFound) => Err(unknown()),

@@ -13,7 +13,6 @@ use quorumfs_metadata::identities::{Credential, Provenance};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::replication::report::host_of;
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_proto::level;
 use quorumfs_runtime::tls::ClientCertificate;
 use quorumfs_runtime::tls::fingerprint;
 use quorumfs_runtime::tls::issue::Subject;
@@ -65,15 +64,12 @@ impl FromRequestParts<Arc<Node>> for Creator {
 }
 
 impl Creator {
-    /// Records this as the creator of the token, invitation or backup job `id`, once all nodes know such
-    /// records.
+    /// Records this as the creator of the token, invitation or backup job `id`.
     pub(super) async fn record(&self, node: &Node, id: TokenId) -> Result<(), ApiError> {
         let context = &parts(node)?.context;
-        if context.feature_level() >= level::THEFT {
-            call_leader(node, AdminRequest::SetProvenance(id, self.0.clone())).await??;
-            // If this fails, this node only learns of the record a little later.
-            let _ = context.catch_up().await;
-        }
+        call_leader(node, AdminRequest::SetProvenance(id, self.0.clone())).await??;
+        // If this fails, this node only learns of the record a little later.
+        let _ = context.catch_up().await;
         Ok(())
     }
 }

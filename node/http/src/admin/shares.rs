@@ -64,7 +64,6 @@ pub(super) fn routes() -> super::Routes {
         (status = 400, description = "The path or the body is invalid"),
         errors::NoSuchPath,
         (status = 409, description = "The path is neither a file nor a directory, or there are too many tokens"),
-        (status = 501, description = "Not all nodes support share links"),
         errors::NoLeader,
     )
 )]

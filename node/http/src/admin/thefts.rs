@@ -11,12 +11,11 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
-use quorumfs_proto::level;
 use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};
 use super::certificates::{find_key, listed, revoke_key};
-use super::leader::{confirmed_view, unsupported};
+use super::leader::confirmed_view;
 use super::{RequestBody, parts};
 use quorumfs_node_core::identities::{keeper, store, theft};
 use quorumfs_node_core::node::Node;
@@ -65,7 +64,6 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<TheftsView>, ApiErro
         (status = 200, description = "The keys are revoked, and the secrets that a node knows are replaced", body = TheftsView),
         (status = 404, description = "No certificate has one of the keys"),
         (status = 409, description = "The cluster does not use TLS, this node uses one of the keys, or the quorum needs the member"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]
@@ -76,9 +74,6 @@ async fn report(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json
     }
     let (context, tls) = with_tls(&node)?;
     let parts = parts(&node)?;
-    if confirmed_view(parts).await?.feature_level() < level::THEFT {
-        return Err(unsupported("shutting out a stolen machine in one step"));
-    }
     let listed = listed(parts).await?;
     let keys = request.keys.iter().map(|text| find_key(&listed, text));
     let keys = keys.collect::<Result<Vec<_>, _>>()?;

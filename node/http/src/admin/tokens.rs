@@ -15,11 +15,11 @@ use quorumfs_api::identities::ContactKeyRequest;
 use quorumfs_metadata::{ClusterKey, Failure, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
-use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp, level};
+use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp};
 use quorumfs_runtime::mount_string::MountString;
 use utoipa_axum::routes;
 
-use super::leader::{call_leader, confirmed_view, key_and_view, require_support, unsupported};
+use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::{Creator, creators};
 use super::{RequestBody, Urls, blocking, existing_directory, parts, refusal};
 use crate::authorization::derived::{NO_SECRET, s3_secret};
@@ -213,7 +213,6 @@ async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>
         (status = 201, description = "The token was created for the whole cluster", body = NewToken),
         (status = 404, description = "The directory of a mount token does not exist"),
         (status = 409, description = "There are too many tokens"),
-        (status = 501, description = "Not all nodes support mount tokens, S3 or the owner of an API token"),
         errors::NoLeader,
     )
 )]
@@ -379,7 +378,6 @@ pub(super) async fn revoke(
     responses(
         (status = 204, description = "The key was replaced"),
         (status = 404, description = "The request was not permitted by a token that all nodes know"),
-        (status = 501, description = "Not all nodes support contact keys"),
         errors::NoLeader,
     )
 )]
@@ -392,9 +390,6 @@ async fn set_contact_key(
     let Some(Extension(Caller::Token(id))) = caller else {
         return Err(ErrorCode::NoSuchToken.because("only a token that all nodes know can have a contact key"));
     };
-    if parts(&node)?.context.feature_level() < level::MACHINES {
-        return Err(unsupported("contact keys"));
-    }
     let key = Sha256::of(request.contact_secret.as_bytes());
     call_leader(&node, AdminRequest::SetContactKey(id, key)).await??;
     Ok(StatusCode::NO_CONTENT)
@@ -412,12 +407,9 @@ pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Resu
     wait_until_applied(parts(node)?, id, token).await
 }
 
-/// Like [`set`], for a token that has an owner. Fails with 501 until no node can ignore the owner.
+/// Like [`set`], for a token that has an owner.
 async fn set_with_owner(node: &Node, id: TokenId, token: &Token, owner: Owner) -> Result<(), ApiError> {
     let parts = parts(node)?;
-    if confirmed_view(parts).await?.feature_level() < level::TEAMS {
-        return Err(unsupported("API tokens with an owner"));
-    }
     call_leader(node, AdminRequest::SetTokenWithOwner(id, token.clone(), owner))
         .await?
         .map_err(|error| match error {
@@ -478,7 +470,6 @@ async fn create_mount_token(
         created: token.created,
         expires: token.expires,
     };
-    require_support(&confirmed_view(parts).await?, "mount tokens")?;
     let ready = store_mount_token(node, id, token).await?;
     let mut warnings = Vec::from_iter(mount_warning(node, parts));
     let view = parts.context.view();
@@ -567,7 +558,6 @@ fn credentials_of(key: &ClusterKey, id: TokenId, token: &Token, urls: Urls) -> S
         (status = 401, description = "The token is missing or invalid"),
         (status = 404, description = "The token has just been revoked"),
         (status = 409, description = "A node's own admin token has no keys"),
-        (status = 501, description = "Not all nodes support S3"),
         errors::NoLeader,
     )
 )]
@@ -589,7 +579,6 @@ async fn s3_keys_of_caller(
     responses(
         (status = 200, description = "The keys", body = S3Credentials),
         (status = 404, description = "There is no such token, or it is a mount token"),
-        (status = 501, description = "Not all nodes support S3"),
         errors::NoLeader,
     )
 )]

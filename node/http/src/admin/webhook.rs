@@ -17,10 +17,9 @@ use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_status::notifier::Source;
-use quorumfs_proto::level;
 use utoipa_axum::routes;
 
-use super::leader::{call_leader, confirmed_view, unsupported};
+use super::leader::{call_leader, confirmed_view};
 use super::{RequestBody, parts};
 
 pub(super) fn routes() -> super::Routes {
@@ -58,7 +57,6 @@ async fn show(State(node): State<Arc<Node>>) -> Json<WebhookView> {
     request_body = WebhookRequest,
     responses(
         (status = 200, description = "The webhook is stored, and has accepted the message", body = WebhookTest),
-        (status = 501, description = "Not all nodes are upgraded"),
         (status = 502, description = "The webhook is stored, but is unreachable or has rejected the message"),
         errors::NoLeader,
     )
@@ -77,7 +75,6 @@ async fn set(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<We
     tag = "node",
     responses(
         (status = 204, description = "The cluster has no webhook"),
-        (status = 501, description = "Not all nodes are upgraded"),
         errors::NoLeader,
     )
 )]
@@ -111,10 +108,6 @@ async fn test(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiErr
 /// Commits the change, and waits until this node has applied it.
 async fn store(node: &Node, url: Option<String>) -> Result<(), ApiError> {
     let parts = parts(node)?;
-    if confirmed_view(parts).await?.feature_level() < level::SHARES {
-        return Err(unsupported("a webhook for the whole cluster")
-            .hint("upgrade and start all nodes; until then, give each node the setting `webhook`"));
-    }
     call_leader(node, AdminRequest::SetWebhook(url)).await??;
     confirmed_view(parts).await.map(drop)
 }

@@ -98,8 +98,7 @@ pub(super) enum Finding<'a> {
     NodeHealing(Slot, &'a MemberReport),
     NodeRebuilding(Slot),
     NodeFull(Slot, &'a MemberReport),
-    /// An older release reports only the text.
-    CertificateExpiring(Slot, &'a str, Option<&'a wire::EndingCertificate>),
+    CertificateExpiring(Slot, &'a str, &'a wire::EndingCertificate),
     DiskLost(Slot, &'a DiskStatus),
     DiskSilent(Slot, &'a DiskStatus),
     DrainStuck(Slot, &'a DiskStatus),
@@ -129,7 +128,7 @@ impl Finding<'_> {
             _ => None,
         };
         let topic = match (self, node, &disk) {
-            (Finding::CertificateExpiring(_, _, Some(end)), ..) => {
+            (Finding::CertificateExpiring(_, _, end), ..) => {
                 format!("the certificate of {}", end.holder)
             }
             (Finding::BackupOverdue(job) | Finding::BackupCorrupt(job), ..) => {
@@ -192,9 +191,7 @@ impl Finding<'_> {
     fn is_severe(&self) -> bool {
         match self {
             Finding::DiskLost(..) | Finding::DataLost { .. } | Finding::HistoryDiverged(_) => true,
-            Finding::CertificateExpiring(_, _, end) => {
-                end.is_some_and(|end| end.seconds_left < SEVERE_EXPIRY_S)
-            }
+            Finding::CertificateExpiring(_, _, end) => end.seconds_left < SEVERE_EXPIRY_S,
             Finding::SpaceLow { advice, .. } => advice.is_some(),
             _ => false,
         }

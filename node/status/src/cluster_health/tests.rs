@@ -289,7 +289,7 @@ fn a_certificate_keeps_its_topic() {
     let [early, late] = [("in some days", 800_000), ("soon", 5)].map(|(text, seconds_left)| {
         let holder = "the mount on a:/m".to_string();
         let end = quorumfs_wire::EndingCertificate { holder, seconds_left };
-        Finding::CertificateExpiring(1, text, Some(&end)).alert()
+        Finding::CertificateExpiring(1, text, &end).alert()
     });
     assert_eq!(early.topic, late.topic);
     assert!(late.is_severe && !early.is_severe);

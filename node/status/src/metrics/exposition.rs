@@ -110,10 +110,8 @@ fn indicators(families: &mut Families, report: &ClusterIndicators) {
     table! { families.add_gauge:
         "quorumfs_writable" "1 if writes can be acknowledged, else 0." f64::from(report.state != ClusterState::Unavailable),
         "quorumfs_healthy" "1 if the cluster is healthy, else 0." f64::from(report.state == ClusterState::Healthy),
-        "quorumfs_well" "Deprecated alias of quorumfs_healthy." f64::from(report.state == ClusterState::Healthy),
         "quorumfs_nodes_may_fail" "Additional nodes that the cluster can lose." report.may_fail as f64,
-        "quorumfs_peers_unreachable" "Members that are unreachable from this node." report.peers_unreachable as f64,
-        "quorumfs_peers_away" "Deprecated alias of quorumfs_peers_unreachable." report.peers_unreachable as f64,
+        "quorumfs_peers_away" "Members that are unreachable from this node." report.peers_unreachable as f64,
         "quorumfs_missing_chunks" "Chunks that this node should hold and does not." report.missing_chunks as f64,
         "quorumfs_missing_bytes" "Bytes of the missing chunks." report.missing_bytes as f64,
         "quorumfs_lost_chunks" "Missing chunks that no node has, as confirmed by all nodes." report.lost_chunks as f64,
@@ -152,10 +150,8 @@ fn indicators(families: &mut Families, report: &ClusterIndicators) {
     }
     table! { families.add_count:
         "quorumfs_lease_recalls_total" "Leases recalled because of a conflicting call from another session." report.recalls,
-        "quorumfs_corrupt_replicas_total" "Corrupt replicas found on this node." report.corrupt_replicas,
-        "quorumfs_corrupt_copies_total" "Deprecated alias of quorumfs_corrupt_replicas_total." report.corrupt_replicas,
+        "quorumfs_corrupt_copies_total" "Corrupt replicas found on this node." report.corrupt_replicas,
         "quorumfs_repaired_replicas_total" "Corrupt replicas that were replaced." report.repaired_replicas,
-        "quorumfs_repaired_copies_total" "Deprecated alias of quorumfs_repaired_replicas_total." report.repaired_replicas,
     }
     let build = gauge(&[("version", env!("CARGO_PKG_VERSION"))], 1.0);
     families.add_gauges(

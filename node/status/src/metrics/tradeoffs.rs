@@ -471,7 +471,7 @@ fn advice(inputs: &Inputs, present: &Setting, alternatives: &[Setting]) -> Vec<A
     }
     advice.push(Advice {
         wish: "applications that wait less for writes".to_string(),
-        change: "durability=fsync instead of durability=close: run `quorumfs durability fsync`, then mount again".to_string(),
+        change: "durability=fsync instead of durability=close: run `quorumfs settings durability=fsync`, then mount again".to_string(),
         gain: "close and namespace calls return once they are ordered; fsync still waits until a quorum has flushed"
             .to_string(),
         cost: "a client crash can lose the last second of changes that were not fsynced, as with a local filesystem".to_string(),

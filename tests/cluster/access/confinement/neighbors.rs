@@ -98,7 +98,7 @@ fn move_into_quota_recalls_its_leases() {
     let sandbox = Sandbox::light("moved-usage");
     let setting = Setting::start(&sandbox);
     let rest = setting.cluster.http(1);
-    rest.ask("PUT", "/durability", r#"{"eviction_s": 3}"#)
+    rest.ask("PUT", "/settings", r#"{"eviction_s": 3}"#)
         .expect(&[200, 204]);
     for directory in ["a", "b/full"] {
         rest.ask("PUT", &format!("/quota/{directory}"), r#"{"inodes": 100000}"#)
@@ -131,7 +131,7 @@ fn kept_leases_block_no_neighbor() {
     let setting = Setting::start(&sandbox);
     let rest = setting.cluster.http(1);
     let set_eviction = |seconds: u32| {
-        rest.ask("PUT", "/durability", &format!(r#"{{"eviction_s": {seconds}}}"#))
+        rest.ask("PUT", "/settings", &format!(r#"{{"eviction_s": {seconds}}}"#))
             .expect(&[200, 204]);
     };
     set_eviction(60);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
 use quorumfs_api::access::{CredentialView, MountView, TokenView};
-use quorumfs_api::identities::{CertificateView, InvitationView};
+use quorumfs_api::identities::{CertificateView, InvitationView, TheftsView};
 use quorumfs_api::machines::{
     MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, is_same_host, named_after, select, users_of,
 };
@@ -69,10 +69,7 @@ impl Inventory {
         Ok(Inventory {
             machines: optional_list(node, "/machines")?,
             own: this_machine::identify().map(|this| this.machine.id.to_string()),
-            thefts: credentials::thefts(node)?
-                .into_iter()
-                .flat_map(|all| all.machines)
-                .collect(),
+            thefts: node.get::<TheftsView>("/thefts")?.machines,
             members: node.get::<MembershipView>("/membership")?.members,
             certificates: optional_list(node, "/certificates")?,
             tokens: node.get("/tokens")?,

@@ -11,7 +11,7 @@ use itertools::Itertools as _;
 use jiff::ZonedDateTime;
 use quorumfs_api::access::{CredentialView, MountView, TokenView};
 use quorumfs_api::identities::{
-    AuthorityView, CertificateView, RotationAction, RotationRequest, RotationView,
+    AuthorityView, CertificateView, RotationAction, RotationRequest, RotationView, TheftsView,
 };
 use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, users_of};
 use quorumfs_api_client::{Connection, Node, decode};
@@ -356,7 +356,7 @@ fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView], machines: &[Machi
 
 /// Says what else the switch ends after a theft, unless `quorumfs stolen` has done that at the start.
 fn warn_of_theft(node: &Node) -> anyhow::Result<()> {
-    if credentials::thefts(node)?.is_some_and(|thefts| thefts.exposed) {
+    if node.get::<TheftsView>("/thefts")?.exposed {
         return Ok(());
     }
     complain!("after a theft, the certificates of clients can be renewed only after the switch");

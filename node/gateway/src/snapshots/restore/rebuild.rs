@@ -121,7 +121,7 @@ impl Rebuild {
             let mut copies = copies.lock();
             copies.all.push((original, directory.place));
             // An administrator's token that is restricted to a directory may not publish.
-            let may_publish = self.access().has_public_safeguards && self.access().caller.home.is_empty();
+            let may_publish = self.access().caller.home.is_empty();
             if may_publish && directory.other.is_none() {
                 copies.created.push((original, directory.place));
             }
@@ -421,7 +421,7 @@ impl Rebuild {
     /// Returns the operation that gives `to` the ETag and the headers that S3 showed for `wanted`.
     pub(crate) fn set_object(&self, wanted: &Attributes, to: InodeNumber) -> Option<Operation> {
         // S3 removes an implicit directory when it becomes empty, and its permissions with it.
-        let applies = self.commands.access.has_objects && !self.protection.is_customized(wanted);
+        let applies = !self.protection.is_customized(wanted);
         applies.then_some(Operation::SetObject {
             inode: Target::Inode(to),
             change: ObjectChange::Restore { from: wanted.inode },
@@ -555,10 +555,8 @@ impl RestoreCommands {
     pub(super) async fn keep_source(&self) -> Infallible {
         loop {
             tokio::time::sleep(ANNOUNCE_INTERVAL).await;
-            if self.access.has_space_level {
-                // The restore itself meets and reports any lasting error.
-                let _ = self.apply(Vec::new()).await;
-            }
+            // The restore itself meets and reports any lasting error.
+            let _ = self.apply(Vec::new()).await;
         }
     }
 
@@ -567,12 +565,10 @@ impl RestoreCommands {
         mut operations: Vec<Operation>,
         send: impl Fn(Vec<Operation>) -> Sending,
     ) -> Result<T, CallError> {
-        if self.access.has_space_level {
-            operations.push(Operation::Require(Condition::Restoring {
-                source: self.source,
-                overdraws_quotas: self.overdraws_quotas,
-            }));
-        }
+        operations.push(Operation::Require(Condition::Restoring {
+            source: self.source,
+            overdraws_quotas: self.overdraws_quotas,
+        }));
         let retry = Retry::every(RETRY_INTERVAL).within(RECOVERY_TIME);
         loop {
             let result = send(operations.clone()).await;

@@ -227,7 +227,7 @@ impl Inventory {
                 }
             }
         }
-        for mount in self.mounts.iter().filter(|mount| !self.is_upgraded(mount)) {
+        for mount in &self.mounts {
             let host = mount.host().unwrap_or(&mount.location);
             let machine = match &mount.machine {
                 Some(id) => list.known(id),
@@ -259,23 +259,6 @@ impl Inventory {
         list.0
             .sort_by_key(|machine| (machine.id.is_none(), machine.names.clone()));
         list.0
-    }
-
-    /// Whether `old` is the mount of an older program, which a mount with an ID has replaced.
-    pub(super) fn is_upgraded(&self, old: &MountView) -> bool {
-        let token_of = |mount: &MountView| mount.token.as_ref().map(|token| token.id.clone());
-        // A session outlasts its machine by a minute. The silence is rounded down.
-        let last_heard = match old.state {
-            MountState::Active => rfc3339(before(self.now, old.silent_s + 1)),
-            _ => old.opened.clone(),
-        };
-        let replaces = |new: &MountView| {
-            new.machine.is_some()
-                && new.opened > last_heard
-                && new.location == old.location
-                && token_of(new) == token_of(old)
-        };
-        old.machine.is_none() && self.mounts.iter().any(replaces)
     }
 
     fn uses_of(&self, held: Held) -> &[Use] {
