@@ -356,7 +356,7 @@ async fn check(
     if is_public(endpoint_of(request.uri())) {
         return Ok(next.run(request).await);
     }
-    if depends_on_token(&authorizer, &request) {
+    if request.headers().contains_key(AUTHORIZATION) && depends_on_token(&authorizer, &request) {
         authorizer.catch_up_for(request.headers()).await?;
     }
     authorizer.note_machine(&request);
@@ -387,10 +387,7 @@ async fn check(
     }
     // Parse paths and queries only after the client has authenticated.
     let required = |request: &Request| requirement_of(request.method(), request.uri(), request.headers());
-    let certificate = request.extensions().get::<Arc<ClientCertificate>>().cloned();
-    if let Some(shown) = &certificate
-        && shown.is_accepted()
-        && let role = role_of(&shown.certificate)
+    if let Some(role) = accepted_role(&request)
         && permission_of(role).covers(&required(&request)?)
     {
         if role == Role::Mount {
@@ -400,6 +397,7 @@ async fn check(
         return run_as_owner(&authorizer, request, next).await;
     }
     let Some(token) = request_token(request.headers())? else {
+        let certificate = request.extensions().get::<Arc<ClientCertificate>>();
         if let Some(shown) = certificate.filter(|shown| !shown.is_accepted()) {
             const DISTRUSTED: &str =
                 "the CA of this certificate is no longer trusted; get a new certificate with `quorumfs tls`";
@@ -437,15 +435,20 @@ async fn check(
     run_as_owner(&authorizer, request, next).await
 }
 
+/// Returns the role in the connection's certificate, if it has one that is still accepted.
+fn accepted_role(request: &Request) -> Option<Role> {
+    let shown = request.extensions().get::<Arc<ClientCertificate>>()?;
+    shown.is_accepted().then(|| role_of(&shown.certificate))
+}
+
 /// Whether a token can affect the outcome of `request`. Even one that is not required selects the owner of
 /// new files, or the directory of a backup job. Monitoring and administration must not wait for a majority
 /// because of a token that they do not need.
 fn depends_on_token(authorizer: &Authorizer, request: &Request) -> bool {
-    let certificate = request.extensions().get::<Arc<ClientCertificate>>();
-    let without_token = match certificate {
+    let without_token = match accepted_role(request) {
         _ if authorizer.is_open() => Permission::everywhere(TokenScope::Admin),
-        Some(shown) if shown.is_accepted() => permission_of(role_of(&shown.certificate)),
-        _ => return true,
+        Some(role) => permission_of(role),
+        None => return true,
     };
     match requirement_of(request.method(), request.uri(), request.headers()) {
         _ if matches!(endpoint_of(request.uri()), "backups" | "snapshots") => true,
