@@ -140,7 +140,7 @@ pub fn assess(mut facts: Facts) -> Assessment {
             .map(|text| with_hosts(text, &hosts))
             .collect(),
         may_fail: survives.nodes,
-        survives: Some(survives),
+        survives,
         removed,
     };
     Assessment {

@@ -174,9 +174,7 @@ pub struct ClusterHealth {
     /// Number of additional nodes that the cluster can lose, regardless of which ones fail.
     pub may_fail: usize,
     /// The failures of disks, nodes and zones that the cluster survives now.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Survival, required)]
-    pub survives: Option<Survival>,
+    pub survives: Survival,
     /// Whether this node was removed, in which case its view of the cluster is out of date.
     pub removed: bool,
     /// The reasons, and the other conditions about which an administrator is notified.

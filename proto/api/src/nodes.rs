@@ -75,7 +75,7 @@ pub struct NodeSummary {
     pub not_participating: Option<String>,
     /// One warning for each certificate of the node or its mounts that needs renewal.
     pub expiring_certificates: Vec<String>,
-    /// The node's leader priority; null if it runs an older release, which counts as the default.
+    /// The node's leader priority; null if it reports none, which counts as the default.
     pub leader_priority: Option<u32>,
     /// The node's round-trip time to the nearest majority of the voters, in microseconds; null if unknown, 0
     /// on loopback.

@@ -158,7 +158,7 @@ impl Status {
                     size(bytes)
                 )
             }));
-            lines.extend(summary.survives.as_ref().map(survival_line));
+            lines.push(survival_line(&summary.survives));
             lines.extend(
                 self.layout
                     .iter()

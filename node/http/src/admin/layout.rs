@@ -230,7 +230,7 @@ pub(super) fn hardware_report(node: &Node, parts: &Components) -> HardwareReport
             .iter()
             .filter(|member| member.maintenance_s.is_some())
             .count(),
-        survives: node.health().survives.unwrap_or_default(),
+        survives: node.health().survives,
         cluster_space: parts.space.figures(),
         rebalance: RebalanceFigures {
             groups_to_move: rebalance.groups_to_move,

@@ -241,7 +241,7 @@ fn a_lost_disk_is_named() {
     assert!(with_loss.reasons[0].contains("bring back"), "{with_loss:?}");
     let health = health_of(facts);
     assert_eq!(health.reasons, ["the disk /b of node 2 is missing: mount it"]);
-    assert_eq!(health.survives.unwrap().added_disks, Some(1));
+    assert_eq!(health.survives.added_disks, Some(1));
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn hung_draining_disk_does_not_count() {
             ..DiskStatus::default()
         }];
     }
-    assert_eq!(health_of(facts).survives.unwrap().nodes, 0);
+    assert_eq!(health_of(facts).survives.nodes, 0);
 }
 
 #[test]
