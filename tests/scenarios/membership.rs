@@ -100,7 +100,7 @@ fn grow_and_shrink(layout: &str) {
     for slot in [3, 4, 5] {
         let recovery = cluster.recovery_status(slot).expect("recovery status");
         assert!(
-            recovery.missing_chunks == 0 && recovery.held_chunks >= recovery.named_chunks,
+            recovery.missing_chunks == 0 && recovery.held_chunks >= recovery.referenced_chunks,
             "node {slot}: {recovery:?}"
         );
     }
@@ -261,7 +261,7 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     for slot in remain {
         let recovery = cluster.recovery_status(slot).expect("recovery status");
         assert!(
-            recovery.missing_chunks == 0 && recovery.held_chunks == recovery.named_chunks,
+            recovery.missing_chunks == 0 && recovery.held_chunks == recovery.referenced_chunks,
             "node {slot}: {recovery:?}"
         );
         assert_served(&cluster, slot, &files);

@@ -30,8 +30,8 @@ pub fn wait_replicas(cluster: &Cluster, copies: u64) -> Vec<u64> {
             .map(|slot| cluster.recovery_status(slot).expect("recovery status"))
             .collect();
         let held: Vec<u64> = all.iter().map(|status| status.held_chunks).collect();
-        if held.iter().sum::<u64>() == copies * all[0].named_chunks
-            && all.iter().all(|status| status.copies == copies)
+        if held.iter().sum::<u64>() == copies * all[0].referenced_chunks
+            && all.iter().all(|status| status.replica_count == copies)
         {
             return held;
         }
@@ -56,7 +56,10 @@ fn p7_three_of_five_hold_each_chunk() {
     let cluster = Cluster::builder(&sandbox).nodes(5).start();
     let mut files = upload(&cluster, 1, "first", lengths(), &mut random);
     let held = wait_replicas(&cluster, 3);
-    let named = cluster.recovery_status(1).expect("recovery status").named_chunks;
+    let named = cluster
+        .recovery_status(1)
+        .expect("recovery status")
+        .referenced_chunks;
     assert!(
         held.iter().all(|chunks| *chunks > named / 3 && *chunks < named),
         "each holds a part of {named}: {held:?}"

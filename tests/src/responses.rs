@@ -88,11 +88,11 @@ pub struct RecoveryStatus {
     /// Bytes of these chunks.
     pub held_bytes: u64,
     /// Chunks that the metadata references.
-    pub named_chunks: u64,
+    pub referenced_chunks: u64,
     /// Chunks fetched from others since the node started.
     pub fetched_chunks: u64,
     /// Excess replicas on this node.
-    pub surplus_chunks: u64,
+    pub excess_chunks: u64,
     /// Number of replicas per chunk.
-    pub copies: u64,
+    pub replica_count: u64,
 }

@@ -129,7 +129,7 @@ fn one_full_disk_stops_nobody() {
     cluster.wait_at_rest();
     let recovery = cluster.recovery_status(3).expect("recovery status");
     assert!(
-        recovery.held_chunks >= recovery.named_chunks && recovery.named_chunks > 0,
+        recovery.held_chunks >= recovery.referenced_chunks && recovery.referenced_chunks > 0,
         "{recovery:?}"
     );
     mount.unmount();
@@ -189,7 +189,7 @@ fn disk_full_of_small_files_recovers() {
         cluster.slots().all(|slot| {
             cluster
                 .recovery_status(slot)
-                .is_ok_and(|status| status.missing_chunks == 0 && status.named_chunks < LARGE_FILES * 8)
+                .is_ok_and(|status| status.missing_chunks == 0 && status.referenced_chunks < LARGE_FILES * 8)
         })
     });
     cluster.wait_at_rest();
@@ -206,7 +206,7 @@ fn disk_full_of_small_files_recovers() {
         assert_served(&cluster, slot, &kept);
     }
     let recovery = cluster.recovery_status(3).expect("recovery status");
-    assert!(recovery.held_chunks >= recovery.named_chunks, "{recovery:?}");
+    assert!(recovery.held_chunks >= recovery.referenced_chunks, "{recovery:?}");
     mount.unmount();
 }
 
@@ -313,7 +313,7 @@ fn node_repairs_unreadable_sectors_after_start() {
     assert!(!segment.exists());
     let recovery = cluster.recovery_status(SLOT).expect("recovery status");
     assert_eq!(recovery.missing_chunks, 0, "{recovery:?}");
-    assert!(recovery.held_chunks >= recovery.named_chunks, "{recovery:?}");
+    assert!(recovery.held_chunks >= recovery.referenced_chunks, "{recovery:?}");
     assert!(
         (1..=6).contains(&recovery.fetched_chunks),
         "only what could not be read was fetched: {recovery:?}"

@@ -28,10 +28,10 @@ fn p2_any_two_nodes_serve_everything() {
         eprintln!("node {slot}: {recovery:?}");
         assert_eq!(recovery.missing_chunks, 0, "node {slot}");
         assert!(
-            recovery.named_chunks > 0,
+            recovery.referenced_chunks > 0,
             "node {slot}: a tree of {bytes} bytes names chunks"
         );
-        assert!(recovery.held_chunks >= recovery.named_chunks, "node {slot}");
+        assert!(recovery.held_chunks >= recovery.referenced_chunks, "node {slot}");
     }
     let named: Vec<u64> = cluster
         .slots()
@@ -39,7 +39,7 @@ fn p2_any_two_nodes_serve_everything() {
             cluster
                 .recovery_status(slot)
                 .expect("recovery status")
-                .named_chunks
+                .referenced_chunks
         })
         .collect();
     assert!(

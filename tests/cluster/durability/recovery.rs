@@ -31,7 +31,7 @@ fn p7_deleted_chunks_return_without_rebuild() {
     wait_for("it is whole again", Duration::from_secs(60), || {
         cluster
             .recovery_status(hurt)
-            .is_ok_and(|status| status.missing_chunks == 0 && status.held_chunks == status.named_chunks)
+            .is_ok_and(|status| status.missing_chunks == 0 && status.held_chunks == status.referenced_chunks)
     });
     assert_eq!(cluster.incarnation(hurt), before);
     let gone = hurt % 3 + 1;
