@@ -135,9 +135,8 @@ impl ActivityRecorder {
         let inode = self.names.plain(inode);
         let program = process.and_then(|process| {
             // This is read for every call, because a process changes its name when it executes a program.
-            let name = std::fs::read(format!("/proc/{process}/comm")).ok()?;
             Some(Program {
-                name: String::from_utf8_lossy(name.strip_suffix(b"\n")?).into_owned(),
+                name: quorumfs_runtime::processes::name(process)?,
                 uid: request.uid(),
             })
         });

@@ -9,6 +9,7 @@
 use std::fs;
 
 use fuser::Request;
+use quorumfs_runtime::processes::status;
 
 use super::owner_map::OwnerMap;
 
@@ -43,12 +44,11 @@ impl Credentials {
         if unsafe { libc::syscall(libc::SYS_tgkill, self.thread, self.thread, 0) } == 0 {
             return self.thread;
         }
-        ids_in(&self.status(), "Tgid:").next().unwrap_or(0)
+        status(self.thread).map_or(0, |status| status.tgid.cast_unsigned())
     }
 
     pub fn is_root(self) -> bool {
-        // The fourth id is the one that applies to file access.
-        self.uid.or_else(|| ids_in(&self.status(), "Uid:").nth(3)) == Some(0)
+        self.uid.or_else(|| Some(status(self.thread)?.fuid)) == Some(0)
     }
 
     /// Whether the caller is root or the user who runs this mount.
@@ -59,8 +59,9 @@ impl Credentials {
     /// Whether the caller is a member of group `gid`. Unknown membership counts as false.
     pub fn is_in(self, gid: u32) -> bool {
         let gid = self.owners.groups.swap(gid);
-        self.gid
-            .is_some_and(|own| own == gid || ids_in(&self.status(), "Groups:").any(|group| group == gid))
+        self.gid.is_some_and(|own| {
+            own == gid || status(self.thread).is_some_and(|status| status.groups.contains(&gid))
+        })
     }
 
     /// Whether a file of group `gid` keeps its setgid bit when the caller modifies it.
@@ -72,29 +73,10 @@ impl Credentials {
     /// another user namespace do not count, because any user can obtain those.
     pub fn may_search_everywhere(self) -> bool {
         const OVERRIDING: u64 = 1 << 1 | 1 << 2;
-        let status = self.status();
-        let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-        let effective = effective.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
         let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/user")).ok();
-        effective.is_some_and(|set| set & OVERRIDING != 0)
+        status(self.thread).is_some_and(|status| status.capeff & OVERRIDING != 0)
             && namespace(&self.thread.to_string()) == namespace("self")
     }
-
-    /// Reads `/proc/PID/status`. Unlike `/proc/PID/stat`, it needs no lock that a blocked caller may hold, so
-    /// a thread that serves requests can read it.
-    fn status(self) -> String {
-        // The name of a thread need not be UTF-8.
-        let status = fs::read(format!("/proc/{}/status", self.thread)).unwrap_or_default();
-        String::from_utf8_lossy(&status).into_owned()
-    }
-}
-
-/// Returns the ids in one field of `/proc/PID/status`.
-fn ids_in<'a>(status: &'a str, field: &'a str) -> impl Iterator<Item = u32> {
-    let line = status.lines().find_map(|line| line.strip_prefix(field));
-    line.unwrap_or_default()
-        .split_whitespace()
-        .filter_map(|id| id.parse().ok())
 }
 
 #[cfg(test)]
@@ -118,14 +100,5 @@ mod tests {
             [process_of(own), other.join().unwrap(), process_of(0)],
             [own, own, 0]
         );
-    }
-
-    #[test]
-    fn the_groups_of_a_program_are_found() {
-        let status = "Name:\tsh\nGid:\t5\t5\t5\t5\nGroups:\t7 100 \nNStgid:\t8\n";
-        assert_eq!(ids_in(status, "Groups:").collect::<Vec<_>>(), [7, 100]);
-        assert_eq!(ids_in("Groups:\t\n", "Groups:").count(), 0);
-        let own = fs::read_to_string("/proc/self/status").unwrap();
-        assert!(own.contains("\nGroups:"), "{own}");
     }
 }

@@ -4,12 +4,11 @@
 //! milliseconds. FUSE has no event for this, so `/proc/TID` is polled. The thread does not block between
 //! waking and copying, so it has finished if it has run since the reply or is blocked on something else.
 
-use std::fs;
 use std::thread;
 use std::time::Duration;
 
 use quorumfs_fs::Reader;
-use quorumfs_runtime::Retry;
+use quorumfs_runtime::{Retry, processes};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
@@ -45,30 +44,16 @@ pub(super) fn wait_for_readers(readers: &[Reader]) {
 
 fn seen(Reader(thread): Reader) -> Seen {
     // Reading these files takes no lock that a thread holds while it waits for this mount.
-    let read = |file: &str| fs::read_to_string(format!("/proc/{thread}/{file}")).ok();
-    let ran_ns = read("schedstat").and_then(|text| text.split(' ').next()?.parse().ok());
-    match read("status").as_deref().and_then(state) {
-        Some('R') => Seen::Runnable { ran_ns },
+    let ran_ns = processes::cpu_ns(thread);
+    match processes::status(thread) {
+        Some(status) if status.state.starts_with('R') => Seen::Runnable { ran_ns },
         _ => Seen::NotRunnable,
     }
-}
-
-/// Returns the letter of a thread's state in `/proc/TID/status` (proc_pid_status(5)).
-fn state(status: &str) -> Option<char> {
-    let line = status.lines().find_map(|line| line.strip_prefix("State:"))?;
-    line.trim_start().chars().next()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_state_is_the_first_letter() {
-        let status = "Name:\tState: R\nUmask:\t0022\nState:\tS (sleeping)\nTgid:\t7\n";
-        assert_eq!(state(status), Some('S'));
-        assert_eq!(state("Name:\tcat\n"), None);
-    }
 
     #[test]
     fn idle_thread_is_not_awaited() {

@@ -105,8 +105,7 @@ async fn is_umount_probing(thread: u32) -> bool {
     let looking = quorumfs_runtime::blocking(move || {
         let is_unmounting =
             || matches!(system_call::of_thread(thread), Ok(Some(call)) if call.number == libc::SYS_umount2);
-        std::fs::read(format!("/proc/{thread}/comm")).is_ok_and(|name| name == b"umount\n")
-            && !is_unmounting()
+        quorumfs_runtime::processes::name(thread).is_some_and(|name| name == "umount") && !is_unmounting()
     });
     looking.await.unwrap_or(false)
 }

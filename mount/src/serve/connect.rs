@@ -198,8 +198,7 @@ fn start_heartbeat(filesystem: &Arc<Filesystem<Client>>, tasks: &Arc<Tasks>) {
 
 /// Returns the description of this mount that administrators see in the list of sessions.
 pub(super) fn description(mount_point: &MountPoint, identity: crate::identity::Identity) -> String {
-    let host = nix::sys::utsname::uname().map(|names| names.nodename().to_string_lossy().into_owned());
-    let host = host.unwrap_or_else(|_| "unknown host".to_owned());
+    let host = quorumfs_runtime::this_machine::host_name().unwrap_or_else(|_| "unknown host".to_owned());
     let location = format!("{host}:{}", mount_point.path().display());
     identity.mount.describe(
         &location,

@@ -12,6 +12,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use nix::errno::Errno;
 use nix::sys::statvfs::{FsFlags, Statvfs};
 use quorumfs_runtime::mount_table;
+use quorumfs_runtime::processes;
 use serde::Serialize;
 
 use crate::contact::{self, Contact};
@@ -162,10 +163,8 @@ pub fn is_client(file: &Path) -> bool {
 
 /// Whether a node is running. It may have all its settings on its command line.
 pub fn runs_node() -> bool {
-    let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.any(|process| {
-        std::fs::read(process.path().join("comm")).is_ok_and(|name| name == b"quorumfs-node\n")
-    })
+    let mut names = processes::all().into_iter().flatten().filter_map(processes::name);
+    names.any(|name| name == "quorumfs-node")
 }
 
 /// Returns the working mount that contains `path`, and the absolute path. A path that leads into no mount

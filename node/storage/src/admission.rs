@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use nix::sys::statfs::fstatfs;
 use quorumfs_proto::ClusterId;
+use quorumfs_runtime::mount_table::{self, Mount};
 
 use super::records::{self, MARKER_FILE, Marker};
 
@@ -177,29 +178,18 @@ pub(super) fn filesystem_of(path: &Path) -> io::Result<String> {
         if !POOLED_TYPES.contains(&kind) {
             return None;
         }
-        pool_of(
-            &path.canonicalize().ok()?,
-            &std::fs::read_to_string("/proc/self/mounts").ok()?,
-        )
+        pool_of(&path.canonicalize().ok()?, &mount_table::read().ok()?)
     };
     Ok(pool().unwrap_or_else(|| device.to_string()))
 }
 
-/// Returns the btrfs device or the ZFS pool of `path`, according to a table in the format of fstab(5).
-pub(super) fn pool_of(path: &Path, mounts: &str) -> Option<String> {
-    let above = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ');
-        let source = fields.next()?;
-        let at = fields.next()?.replace("\\040", " ");
-        let kind = fields.next()?;
-        let pool = if kind == "zfs" {
-            source.split('/').next()?
-        } else {
-            source
-        };
-        path.starts_with(&at).then_some((at.len(), pool))
-    });
-    above
-        .max_by_key(|(length, _)| *length)
-        .map(|(_, pool)| pool.to_string())
+/// Returns the btrfs device or the ZFS pool of `path`.
+pub(super) fn pool_of(path: &Path, mounts: &[Mount]) -> Option<String> {
+    let mount = path
+        .ancestors()
+        .find_map(|above| mount_table::topmost(mounts, above))?;
+    match mount.source.split_once('/') {
+        Some((pool, _dataset)) if mount.kind == "zfs" => Some(pool.into()),
+        _ => Some(mount.source.clone()),
+    }
 }

@@ -317,9 +317,13 @@ fn a_disk_is_accepted_only_by_its_node() {
 
 #[test]
 fn subvolumes_and_datasets_belong_to_their_pool() {
-    let mounts =
-        "/dev/sda / btrfs rw\n/dev/sda /var btrfs rw\ntank/a /mnt/a\\040b zfs rw\ntank /tank zfs rw\n";
+    let mounts = quorumfs_runtime::mount_table::parse_mounts(
+        b"1 0 0:1 / / rw - btrfs /dev/sda rw
+2 1 0:2 /var /var rw - btrfs /dev/sda rw
+3 1 0:3 / /mnt/a\\040b rw - zfs tank/a rw
+4 1 0:4 / /tank rw - zfs tank rw",
+    );
     let pools =
-        ["/tanker", "/var/lib", "/mnt/a b/c", "/tank"].map(|path| pool_of(Path::new(path), mounts).unwrap());
+        ["/tanker", "/var/lib", "/mnt/a b/c", "/tank"].map(|path| pool_of(Path::new(path), &mounts).unwrap());
     assert_eq!(pools, ["/dev/sda", "/dev/sda", "tank", "tank"]);
 }

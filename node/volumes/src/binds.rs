@@ -15,6 +15,7 @@ use anyhow::Context as _;
 use nix::errno::Errno;
 use quorumfs_local::joined_mounts::FILESYSTEM_TYPE;
 use quorumfs_runtime::mount_table::{self, Mount};
+use quorumfs_runtime::processes;
 use rustix::fs::{Mode, OFlags};
 
 pub struct Bind {
@@ -46,13 +47,10 @@ pub fn outside(state: &Path) -> anyhow::Result<Vec<Bind>> {
     let (state_device, state_path) =
         location(&own, &state.join("any")).context("the state directory is on no mount")?;
     let state_path = state_path.parent().unwrap_or(&state_path);
-    let processes = fs::read_dir("/proc")
-        .context("cannot list the processes")?
-        .flatten();
-    let processes = processes.filter(|entry| entry.file_name().as_encoded_bytes()[0].is_ascii_digit());
+    let processes = processes::all().context("cannot list the processes")?;
     let mut seen = HashSet::new();
     let mut binds = Vec::new();
-    for process in processes.map(|entry| entry.path()) {
+    for process in processes.map(|id| PathBuf::from(format!("/proc/{id}"))) {
         let namespace = fs::read_link(process.join("ns/mnt")).ok();
         if namespace
             .as_ref()

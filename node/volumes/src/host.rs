@@ -29,6 +29,7 @@ use quorumfs_local::programs::{mount_program, outside_service, run, run_within};
 use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY, PRIVATE};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table::{self, Mount};
+use quorumfs_runtime::processes;
 
 use super::binds;
 use super::cluster::Cluster;
@@ -170,17 +171,14 @@ impl Host {
     /// that only when the session expires, if the mount has ended during an outage or with the machine.
     pub fn has_exited(&self, name: &VolumeName, id: &str) -> bool {
         let option = self.token_option(name) + ",";
-        let is_mount = |process: fs::DirEntry| {
-            let read = |file| fs::read(process.path().join(file)).unwrap_or_default();
+        let is_mount = |process: u32| {
             // Reading an application's arguments can hang while it waits for a mapped file on another mount.
-            read("comm").starts_with(b"quorumfs")
-                && String::from_utf8_lossy(&read("cmdline"))
-                    .replace('\0', ",")
-                    .contains(&option)
+            processes::name(process).is_some_and(|name| name.starts_with("quorumfs"))
+                && (processes::arguments(process).join(",") + ",").contains(&option)
         };
         self.mount_string(name)
             .is_some_and(|string| token_id(&string.token) == Some(id))
-            && fs::read_dir("/proc").is_ok_and(|processes| !processes.flatten().any(is_mount))
+            && processes::all().is_ok_and(|mut all| !all.any(is_mount))
     }
 
     fn token_option(&self, name: &VolumeName) -> String {

@@ -10,6 +10,7 @@ pub mod invitation;
 pub mod mount_string;
 pub mod mount_table;
 pub mod pasted;
+pub mod processes;
 pub mod retry;
 mod tasks;
 pub mod this_machine;

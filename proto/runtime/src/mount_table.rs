@@ -1,4 +1,7 @@
 //! Reads the kernel's mount table. This never accesses a mounted filesystem, so it cannot hang on one.
+//!
+//! The parser is ours, because that of procfs leaves escapes such as `\040` in the paths, and rejects the
+//! whole table if one mount point is not UTF-8.
 
 use std::ffi::OsString;
 use std::io;
@@ -116,6 +119,12 @@ mod tests {
         assert_eq!(mounts[3].path, Path::new("/mnt/c\\d"));
         assert_eq!(topmost(&mounts, Path::new("/mnt/a b")).unwrap().device, "0:58");
         assert_eq!(topmost(&mounts, Path::new("/mnt")), None);
+    }
+
+    #[test]
+    fn mount_point_need_not_be_utf8() {
+        let mounts = parse_mounts(b"1 0 0:1 / /\xff rw - tmpfs tmpfs rw\n");
+        assert_eq!(mounts[0].path.as_os_str().as_encoded_bytes(), b"/\xff");
     }
 
     #[test]

@@ -5,12 +5,15 @@
 //! - Packages create no key, so the clones of a fresh image get different ones.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use nix::sys::utsname::uname;
 use quorumfs_proto::machine::{KEY_DIGITS, Machine};
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 
 use crate::atomic_file;
 
@@ -89,9 +92,7 @@ fn in_directory(directory: &Path) -> Option<ThisMachine> {
 
 /// Returns this machine's host name.
 pub fn host_name() -> io::Result<String> {
-    let name = fs::read_to_string("/proc/sys/kernel/hostname")
-        .map_err(|error| io::Error::new(error.kind(), format!("cannot read the host name: {error}")))?;
-    Ok(name.trim().to_string())
+    Ok(uname()?.nodename().to_string_lossy().into_owned())
 }
 
 fn read(path: &Path) -> Option<ThisMachine> {
@@ -124,7 +125,7 @@ fn create(directory: &Path, path: &Path) -> io::Result<()> {
 /// Asks the kernel, because the processes that a mount forks would inherit a generator that was seeded here.
 fn new_key() -> io::Result<String> {
     let mut bytes = [0; KEY_DIGITS / 2];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    SysRng.try_fill_bytes(&mut bytes).map_err(io::Error::other)?;
     Ok(format!("{:0KEY_DIGITS$x}\n", u128::from_be_bytes(bytes)))
 }
 

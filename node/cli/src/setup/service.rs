@@ -133,10 +133,9 @@ impl Service {
     /// Returns the background process, unless it has exited or its ID now belongs to another user's process.
     fn process(&self) -> Option<Pid> {
         let id: i32 = system::read(PID_FILE).ok()?.trim().parse().ok()?;
-        let status = system::read(format!("/proc/{id}/status")).ok()?;
-        let has_exited = status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n");
-        let is_ours = status.contains(&format!("\nUid:\t{}\t", self.user.uid));
-        (is_ours && !has_exited).then(|| Pid::from_raw(id))
+        let status = quorumfs_runtime::processes::status(id)?;
+        let has_exited = status.state.starts_with('Z') && status.threads == 1;
+        (status.ruid == self.user.uid.as_raw() && !has_exited).then(|| Pid::from_raw(id))
     }
 
     /// Returns the end of the node's log.

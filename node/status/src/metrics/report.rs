@@ -291,15 +291,8 @@ fn memory(consensus: &Consensus, content: &Disks) -> MemoryReport {
 
 /// Returns the resident bytes and the thread count of this process, or zeros if they are unavailable.
 fn of_process() -> (u64, u64) {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    (field(&status, "VmRSS:") << 10, field(&status, "Threads:"))
-}
-
-/// Returns the number after `name` in proc_pid_status(5), or 0 if the field is missing.
-fn field(status: &str, name: &str) -> u64 {
-    let value = status.lines().find_map(|line| line.strip_prefix(name));
-    let number = value.and_then(|value| value.split_whitespace().next());
-    number.and_then(|number| number.parse().ok()).unwrap_or_default()
+    let status = quorumfs_runtime::processes::status("self");
+    status.map_or((0, 0), |status| (status.vmrss.unwrap_or(0) << 10, status.threads))
 }
 
 #[cfg(test)]
@@ -312,6 +305,5 @@ mod tests {
         let (resident_bytes, threads) = of_process();
         assert!(resident_bytes > held.len() as u64, "{resident_bytes} bytes");
         assert!(threads >= 1);
-        assert_eq!(field("VmRSS:\t  12 kB\n", "Threads:"), 0);
     }
 }

@@ -7,6 +7,7 @@
 
 use axum::extract::connect_info::Connected;
 use axum::serve::IncomingStream;
+use quorumfs_runtime::processes;
 use tokio::net::UnixListener;
 
 /// The process that has sent a request.
@@ -18,9 +19,8 @@ pub struct Caller {
 impl Connected<IncomingStream<'_, UnixListener>> for Caller {
     fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Caller {
         let process = stream.io().peer_cred().ok().and_then(|peer| peer.pid());
-        let command =
-            process.and_then(|process| std::fs::read_to_string(format!("/proc/{process}/cmdline")).ok());
-        let words = Vec::from_iter(command.iter().flat_map(|command| command.split('\0')));
+        let command = process.map(processes::arguments).unwrap_or_default();
+        let words = Vec::from_iter(command.iter().map(String::as_str));
         let is_listing = |pair: &[&str]| {
             matches!(
                 pair,

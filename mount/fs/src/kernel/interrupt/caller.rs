@@ -4,7 +4,7 @@
 //! this process. `/proc/TID/status` can be read without that lock. `/proc/TID/stat` cannot, so it is read
 //! only for exiting threads that no longer have an address space.
 
-use std::fs;
+use quorumfs_runtime::processes::{self, Stat, Status};
 
 /// A set of signals as in `/proc`: signal N is bit N - 1.
 type SignalSet = u64;
@@ -26,7 +26,7 @@ const NON_TERMINATING: SignalSet = set(&[
 const TERMINATION_REQUESTS: SignalSet = set(&[libc::SIGINT, libc::SIGQUIT, libc::SIGTERM]);
 
 /// PF_EXITING of linux/sched.h.
-const EXITING: u64 = 0x4;
+const EXITING: u32 = 0x4;
 
 const fn set(signals: &[i32]) -> SignalSet {
     let mut set = 0;
@@ -59,84 +59,58 @@ pub(super) struct Thread {
 /// Returns `None` if `thread` does not exist or is not visible. The first thread of a process stays visible
 /// until the last one has exited.
 pub(super) fn observe(thread: u32) -> Option<Thread> {
-    // Both files contain the thread's name, which the kernel may have truncated in the middle of a character.
-    let read = |file: &str| {
-        let bytes = fs::read(format!("/proc/{thread}/{file}")).ok()?;
-        Some(String::from_utf8_lossy(&bytes).into_owned())
-    };
-    let status = read("status")?;
-    let process = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;
-    let signals = match parse_status(&status) {
-        Some(SignalState::None)
-            if !has_address_space(&status) && read("stat").is_some_and(|stat| is_being_killed(&stat)) =>
+    let status = processes::status(thread)?;
+    // An exiting thread releases its address space before it closes its files.
+    let is_exiting = status.vmsize.is_none();
+    let signals = match pending_signals(&status) {
+        SignalState::None
+            if is_exiting && processes::stat(thread).is_some_and(|stat| is_being_killed(&stat)) =>
         {
             SignalState::Fatal
         }
-        state => state.unwrap_or(SignalState::None),
+        state => state,
     };
-    Some(Thread {
-        // A thread that has just ended shows 0.
-        process: process.trim().parse().ok().filter(|process| *process != 0)?,
-        signals,
-    })
+    let process = status.tgid.cast_unsigned();
+    // A thread that has just ended shows 0.
+    (process != 0).then_some(Thread { process, signals })
 }
 
-/// Whether `/proc/TID/status` shows an address space. An exiting thread releases its address space before it
-/// closes its files.
-fn has_address_space(status: &str) -> bool {
-    status.lines().any(|line| line.starts_with("VmSize:"))
-}
-
-/// Parses the signal masks in `/proc/TID/status`. Returns `None` if fields are missing.
-fn parse_status(status: &str) -> Option<SignalState> {
-    let value = |name: &str| {
-        let mut lines = status.lines();
-        lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':').map(str::trim))
-    };
-    let signals = |name| SignalSet::from_str_radix(value(name)?, 16).ok();
-    let pending = signals("SigPnd")? | signals("ShdPnd")?;
+fn pending_signals(status: &Status) -> SignalState {
+    let pending = status.sigpnd | status.shdpnd;
     if pending & set(&[libc::SIGKILL]) != 0 {
-        return Some(SignalState::Fatal);
+        return SignalState::Fatal;
     }
     // The debugger decides what a signal does.
-    if value("TracerPid")? != "0" {
-        return Some(SignalState::None);
+    if status.tracerpid != 0 {
+        return SignalState::None;
     }
-    let open = !signals("SigBlk")? & !signals("SigIgn")?;
-    let delivered = pending & open;
-    let handled = signals("SigCgt")?;
-    Some(if delivered & !handled & !NON_TERMINATING != 0 {
+    let delivered = pending & !status.sigblk & !status.sigign;
+    let handled = status.sigcgt;
+    if delivered & !handled & !NON_TERMINATING != 0 {
         SignalState::Fatal
     } else if delivered & handled & TERMINATION_REQUESTS != 0 {
         SignalState::TerminationRequested
     } else {
         SignalState::None
-    })
+    }
 }
 
-/// Whether `/proc/TID/stat` shows a thread that exits because of a signal and is closing its files. (An
-/// application that exits by itself waits until its files are written, as close(2) does.)
-fn is_being_killed(stat: &str) -> bool {
-    // The name, in parentheses, may contain anything. Field 3 follows it.
-    let Some((_, fields)) = stat.rsplit_once(") ") else {
-        return false;
-    };
-    let field = |number: usize| fields.split_whitespace().nth(number - 3)?.parse::<u64>().ok();
+/// Whether the thread exits because of a signal and is closing its files. (An application that exits by
+/// itself waits until its files are written, as close(2) does.)
+fn is_being_killed(stat: &Stat) -> bool {
     // As in waitpid(2): the low seven bits are the signal.
-    let is_signalled = |exit_code: u64| exit_code & 0x7f != 0;
-    field(9).is_some_and(|flags| flags & EXITING != 0) && field(52).is_some_and(is_signalled)
+    stat.flags & EXITING != 0 && stat.exit_code.is_some_and(|code| code & 0x7f != 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn status(tracer: u32, sets: [SignalSet; 5]) -> Option<SignalState> {
-        let [pending, shared, blocked, ignored, handled] = sets;
-        parse_status(&format!(
-            "Name:\tSigPnd: 1\nState:\tD (disk sleep)\nTracerPid:\t{tracer}\nSigQ:\t1/31\nSigPnd:\t{pending:016x}\n\
-             ShdPnd:\t{shared:016x}\nSigBlk:\t{blocked:016x}\nSigIgn:\t{ignored:016x}\nSigCgt:\t{handled:016x}\n"
-        ))
+    fn status(tracer: i32, sets: [SignalSet; 5]) -> SignalState {
+        let mut own = processes::status("self").unwrap();
+        own.tracerpid = tracer;
+        [own.sigpnd, own.shdpnd, own.sigblk, own.sigign, own.sigcgt] = sets;
+        pending_signals(&own)
     }
 
     #[test]
@@ -144,35 +118,32 @@ mod tests {
         const NONE: SignalSet = 0;
         let int = set(&[libc::SIGINT]);
         let kill = set(&[libc::SIGKILL]);
-        assert_eq!(status(0, [NONE; 5]), Some(SignalState::None));
-        assert_eq!(
-            status(0, [kill, NONE, NONE, NONE, NONE]),
-            Some(SignalState::Fatal)
-        );
+        assert_eq!(status(0, [NONE; 5]), SignalState::None);
+        assert_eq!(status(0, [kill, NONE, NONE, NONE, NONE]), SignalState::Fatal);
         assert_eq!(
             status(7, [NONE, kill, NONE, NONE, NONE]),
-            Some(SignalState::Fatal),
+            SignalState::Fatal,
             "traced"
         );
-        assert_eq!(status(0, [NONE, int, NONE, NONE, NONE]), Some(SignalState::Fatal));
+        assert_eq!(status(0, [NONE, int, NONE, NONE, NONE]), SignalState::Fatal);
         assert_eq!(
             status(7, [NONE, int, NONE, NONE, NONE]),
-            Some(SignalState::None),
+            SignalState::None,
             "traced"
         );
         assert_eq!(
             status(0, [NONE, int, int, NONE, NONE]),
-            Some(SignalState::None),
+            SignalState::None,
             "blocked"
         );
         assert_eq!(
             status(0, [NONE, int, NONE, int, NONE]),
-            Some(SignalState::None),
+            SignalState::None,
             "ignored"
         );
         assert_eq!(
             status(0, [int, NONE, NONE, NONE, int]),
-            Some(SignalState::TerminationRequested)
+            SignalState::TerminationRequested
         );
         for signal in 1..=64 {
             let signals = set(&[signal]);
@@ -183,32 +154,32 @@ mod tests {
                 signal if requests.contains(&signal) => SignalState::TerminationRequested,
                 _ => SignalState::None,
             };
-            assert_eq!(handled, Some(expected), "handled {signal}");
+            assert_eq!(handled, expected, "handled {signal}");
         }
         for signal in [libc::SIGALRM, libc::SIGPROF, libc::SIGUSR1, 64] {
             let default = status(0, [set(&[signal]), NONE, NONE, NONE, NONE]);
-            assert_eq!(default, Some(SignalState::Fatal), "default {signal}");
+            assert_eq!(default, SignalState::Fatal, "default {signal}");
         }
         for signal in [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH] {
             let default = status(0, [set(&[signal]), NONE, NONE, NONE, NONE]);
-            assert_eq!(default, Some(SignalState::None), "default {signal}");
+            assert_eq!(default, SignalState::None, "default {signal}");
         }
         let stops = status(0, [set(&[libc::SIGTSTP]), NONE, NONE, NONE, NONE]);
-        assert_eq!(stops, Some(SignalState::None), "stopping is not fatal");
-        assert_eq!(parse_status("Name:\tkthread\n"), None);
+        assert_eq!(stops, SignalState::None, "stopping is not fatal");
     }
 
     #[test]
     fn a_killed_program_is_distinguished_from_one_that_exits() {
-        let stat = |flags: u64, exit_code: u64| {
-            let middle = ["0"; 42].join(" ");
-            format!("7 (a) b) D 1 7 7 0 -1 {flags} {middle} {exit_code}\n")
+        let stat = |flags, exit_code| {
+            let mut own = processes::stat("self").unwrap();
+            own.flags = flags;
+            own.exit_code = Some(exit_code);
+            own
         };
         assert!(is_being_killed(&stat(0x4, 9)));
         assert!(is_being_killed(&stat(0x40_0444, 0x80 | 3)), "with a core");
         assert!(!is_being_killed(&stat(0x4, 1 << 8)), "exit(1)");
         assert!(!is_being_killed(&stat(0x400, 9)), "not exiting");
-        assert!(!is_being_killed("7 (a"));
     }
 
     #[test]

@@ -1,12 +1,13 @@
 //! Checks whether the calling user can mount, either directly or through `fusermount3`.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::{Context as _, bail, ensure};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{AccessFlags, access};
+use quorumfs_runtime::processes;
 
 const CAP_SYS_ADMIN: u64 = 1 << 21;
 
@@ -19,16 +20,12 @@ pub fn check() -> anyhow::Result<&'static str> {
         }
         Err(error) => bail!("cannot open /dev/fuse: {error}; run `modprobe fuse` as root"),
     }
-    let status = fs::read_to_string("/proc/self/status")?;
-    let has = |field: &str, bit: u64| {
-        let value = status.lines().find_map(|line| line.strip_prefix(field));
-        u64::from_str_radix(value.unwrap_or("").trim(), 16).is_ok_and(|bits| bits & bit != 0)
-    };
-    if has("CapEff:", CAP_SYS_ADMIN) {
+    let status = processes::status("self").context("cannot read /proc/self/status")?;
+    if status.capeff & CAP_SYS_ADMIN != 0 {
         return Ok("this user can mount directly");
     }
     ensure!(
-        has("CapBnd:", CAP_SYS_ADMIN) && !has("NoNewPrivs:", 1),
+        status.capbnd.unwrap_or(0) & CAP_SYS_ADMIN != 0 && status.nonewprivs != Some(1),
         "this container or service forbids gaining CAP_SYS_ADMIN; grant it that capability"
     );
     let helper = std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())

@@ -1,11 +1,11 @@
 //! Checks the volume plugin of a worker, and that the kubelet has found it.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use quorumfs_local::output::option;
+use quorumfs_runtime::processes;
 use quorumfs_volumes::{
     CSI_SOCKET, Condition, DEFAULT_STATE, durable_location, mounted_volumes, problem_of_plugin,
 };
@@ -87,23 +87,16 @@ fn check_mounts(found: &mut Examination, state: &Path) {
 }
 
 fn kubelet_directory() -> Option<PathBuf> {
-    let processes = fs::read_dir("/proc").ok()?.flatten();
-    let mut commands =
-        processes.filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
-    let built_in = || {
-        BUILT_IN
-            .iter()
-            .map(PathBuf::from)
-            .find(|directory| directory.join("plugins_registry").exists())
-    };
+    let mut commands = processes::all().ok()?.map(processes::arguments);
+    let mut built_in = BUILT_IN.iter().map(PathBuf::from);
     commands
         .find_map(|command| root_dir_in(&command))
-        .or_else(built_in)
+        .or_else(|| built_in.find(|directory| directory.join("plugins_registry").exists()))
 }
 
-/// Returns the directory of a kubelet with these arguments, which are separated by NUL.
-fn root_dir_in(command: &str) -> Option<PathBuf> {
-    let mut words = command.split(['\0', '=']);
+/// Returns the directory of the kubelet, if `command` is one.
+fn root_dir_in(command: &[String]) -> Option<PathBuf> {
+    let mut words = command.iter().flat_map(|argument| argument.split('='));
     Path::new(words.next()?).ends_with("kubelet").then_some(())?;
     let directory = words.skip_while(|word| *word != "--root-dir").nth(1);
     Some(directory.unwrap_or(DEFAULT_KUBELET_DIRECTORY).into())
@@ -115,9 +108,10 @@ mod tests {
 
     #[test]
     fn kubelet_directory_comes_from_its_arguments() {
-        assert_eq!(root_dir_in("/bin/kubelet\0--root-dir=/k\0"), Some("/k".into()));
-        assert_eq!(root_dir_in("kubelet\0--v=2\0--root-dir\0/k\0"), Some("/k".into()));
-        assert_eq!(root_dir_in("kubelet\0"), Some(DEFAULT_KUBELET_DIRECTORY.into()));
-        assert_eq!(root_dir_in("less\0kubelet\0"), None);
+        let of = |command: &str| root_dir_in(&Vec::from_iter(command.split(' ').map(String::from)));
+        assert_eq!(of("/bin/kubelet --root-dir=/k"), Some("/k".into()));
+        assert_eq!(of("kubelet --v=2 --root-dir /k"), Some("/k".into()));
+        assert_eq!(of("kubelet"), Some(DEFAULT_KUBELET_DIRECTORY.into()));
+        assert_eq!(of("less kubelet"), None);
     }
 }

@@ -1,0 +1,89 @@
+//! Reads what `/proc` shows of processes and threads. An `id` is a number, or `self`.
+//!
+//! Invariants:
+//! - A name or an argument that is not UTF-8 hides no process. The kernel may truncate a name in the middle
+//!   of a character, so such bytes are replaced.
+//! - Only [`arguments`] and [`stat`] need the lock of the address space, which a process can hold while it
+//!   waits for a mount. The other functions cannot hang.
+
+use std::fmt::Display;
+use std::{fs, io};
+
+use procfs_core::FromRead;
+use procfs_core::process::Schedstat;
+pub use procfs_core::process::{Stat, Status};
+
+/// Returns the IDs of all visible processes.
+pub fn all() -> io::Result<impl Iterator<Item = u32>> {
+    let entries = fs::read_dir("/proc")?.flatten();
+    Ok(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+}
+
+/// Returns the name of a thread, which has at most 15 bytes.
+pub fn name(id: impl Display) -> Option<String> {
+    let mut name = text(id, "comm")?;
+    name.pop().map(|_newline| name)
+}
+
+/// Returns the command line, which is empty if the process has ended.
+pub fn arguments(id: impl Display) -> Vec<String> {
+    let line = text(id, "cmdline").unwrap_or_default();
+    line.split_terminator('\0').map(String::from).collect()
+}
+
+/// Returns proc_pid_status(5), unless the thread is gone or hidden.
+pub fn status(id: impl Display) -> Option<Status> {
+    parse(id, "status")
+}
+
+/// Returns proc_pid_stat(5), unless the thread is gone or hidden.
+pub fn stat(id: impl Display) -> Option<Stat> {
+    parse(id, "stat")
+}
+
+/// Returns the CPU time of a thread, if the kernel tracks that.
+pub fn cpu_ns(id: impl Display) -> Option<u64> {
+    parse(id, "schedstat").map(|times: Schedstat| times.sum_exec_runtime)
+}
+
+fn parse<T: FromRead>(id: impl Display, file: &str) -> Option<T> {
+    T::from_read(text(id, file)?.as_bytes()).ok()
+}
+
+fn text(id: impl Display, file: &str) -> Option<String> {
+    let bytes = fs::read(format!("/proc/{id}/{file}")).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+    use std::io::Read as _;
+    use std::os::unix::ffi::OsStrExt as _;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[test]
+    fn odd_names_and_arguments_hide_no_process() {
+        let mut child = Command::new("sh")
+            .args([
+                "-c",
+                r"printf 'a) b:\n\303' >/proc/$$/comm && echo && read -r line",
+            ])
+            .arg(OsStr::from_bytes(b"\xff"))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let id = child.id();
+        assert!(all().unwrap().any(|found| found == id));
+        assert_eq!(name(id).unwrap(), "a) b:\n\u{fffd}");
+        assert_eq!(arguments(id)[3..], ["\u{fffd}"]);
+        assert_eq!(status(id).unwrap().tgid.cast_unsigned(), id);
+        assert_eq!(stat(id).unwrap().pid.cast_unsigned(), id);
+        child.wait().unwrap();
+        assert!(status(id).is_none());
+    }
+}
