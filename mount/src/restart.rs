@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::mount::MsFlags;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use quorumfs_runtime::Backoff;
 use quorumfs_runtime::mount_table::{self, Mount, topmost};
 use quorumfs_text::quoted;
 
@@ -28,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 pub struct Restarts {
     repair_command: String,
     started: Instant,
-    pause: Duration,
+    pauses: Backoff,
 }
 
 impl Restarts {
@@ -37,7 +38,7 @@ impl Restarts {
         Restarts {
             repair_command: repair_command(mount_point.path()),
             started: Instant::now(),
-            pause: Duration::ZERO,
+            pauses: Backoff::new(PAUSE_MIN, PAUSE_MAX),
         }
     }
 
@@ -102,11 +103,11 @@ impl Restarts {
     /// Returns the end of the pause.
     fn begin_pause(&mut self) -> Instant {
         if self.started.elapsed() > PAUSE_MAX {
-            self.pause = Duration::ZERO;
+            self.pauses = Backoff::new(PAUSE_MIN, PAUSE_MAX);
         }
-        self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        tracing::warn!("restarting the mount in {} s", self.pause.as_secs());
-        self.started = Instant::now() + self.pause;
+        let pause = self.pauses.take();
+        tracing::warn!("restarting the mount in {} s", pause.as_secs());
+        self.started = Instant::now() + pause;
         self.started
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_metadata::{Freeing, LogBody, View};
-use quorumfs_runtime::{Step, StepResult};
+use quorumfs_runtime::{Backoff, Step, StepResult};
 use tracing::{info, warn};
 
 use super::compaction::{Compactor, Immovable};
@@ -50,6 +50,8 @@ struct Purge {
     trees_removed: Option<(u64, Instant)>,
     /// The start and the length of the pause after an attempt that left immovable chunks.
     pause: Option<(Instant, Duration)>,
+    /// The lengths of the following pauses.
+    pauses: Option<Backoff>,
     /// The time and the error of a failed attempt.
     failure: Option<(Instant, String)>,
 }
@@ -158,10 +160,10 @@ impl OmissionWorker {
         *self.obstacle.lock() = obstacle.clone().map(|text| (index, text));
         if let Some(obstacle) = obstacle {
             warn!("{obstacle}");
-            let pause = state
-                .pause
-                .map_or(RETRY_PAUSE, |(_, last)| (last * 2).min(RETRY_PAUSE_MAX));
-            state.pause = Some((Instant::now(), pause));
+            let pauses = state
+                .pauses
+                .get_or_insert_with(|| Backoff::new(RETRY_PAUSE, RETRY_PAUSE_MAX));
+            state.pause = Some((Instant::now(), pauses.take()));
         } else {
             *state = Purge::default();
         }

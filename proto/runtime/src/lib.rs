@@ -19,7 +19,7 @@ mod to_end;
 pub mod wall_clock;
 mod worker;
 
-pub use self::retry::Retry;
+pub use self::retry::{Backoff, Retry};
 pub use self::tasks::*;
 pub use self::to_end::ToEnd;
 pub use self::worker::{Leader, Step, StepFn, StepResult, Worker};

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::Instant;
 
 /// When to make the next attempt.
@@ -46,6 +47,23 @@ impl Retry {
 
     fn has_time(self) -> bool {
         self.deadline.is_none_or(|deadline| Instant::now() < deadline)
+    }
+}
+
+/// The pauses between attempts that keep failing.
+#[derive(Debug)]
+pub struct Backoff(ExponentialBackoff);
+
+impl Backoff {
+    /// The pauses double from `min` to `max`.
+    pub fn new(min: Duration, max: Duration) -> Self {
+        let pauses = ExponentialBuilder::new().with_min_delay(min).with_max_delay(max);
+        Self(pauses.without_max_times().build())
+    }
+
+    /// Returns the next pause.
+    pub fn take(&mut self) -> Duration {
+        self.0.next().expect("the number of pauses has no limit")
     }
 }
 

@@ -22,6 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
 
 use crate::attribution;
+use crate::retry::Backoff;
 use crate::wall_clock::unix_ms;
 
 pub use quorumfs_api::status::TaskState;
@@ -38,15 +39,9 @@ tokio::task_local! {
     static NAME: &'static str;
 }
 
-/// The pauses between attempts that keep failing.
-#[derive(Default)]
-pub(crate) struct Backoff(Duration);
-
-impl Backoff {
-    pub(crate) fn take(&mut self) -> Duration {
-        self.0 = (self.0 * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        self.0
-    }
+/// Returns the pauses of a task or a worker that keeps failing.
+pub(crate) fn pauses() -> Backoff {
+    Backoff::new(PAUSE_MIN, PAUSE_MAX)
 }
 
 /// Whether a task may return.
@@ -137,7 +132,7 @@ impl Tasks {
     }
 
     async fn run(self: Arc<Self>, name: &'static str, returns: Returns, make: Box<dyn Fn() -> Work + Send>) {
-        let mut backoff = Backoff::default();
+        let mut backoff = pauses();
         loop {
             let began = Instant::now();
             self.begins(name);
@@ -160,7 +155,7 @@ impl Tasks {
                 Err(panicked) => panicked.to_string(),
             };
             if began.elapsed() >= STEADY_AFTER {
-                backoff = Backoff::default();
+                backoff = pauses();
             }
             self.change(name, |report| {
                 report.state = TaskState::Waiting;

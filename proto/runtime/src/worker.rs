@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::tasks::{Backoff, Tasks};
+use crate::tasks::{Tasks, pauses};
 
 /// Deadlines are multiples of the interval, or of this time if the interval is a number of seconds.
 const GRID: Duration = Duration::from_secs(1);
@@ -208,7 +208,7 @@ impl Runner {
         }
         let leads_in = || self.leader.as_ref().map_or(Some(0), |leader| leader.leads_in());
         let term = leads_in();
-        let mut backoff = Backoff::default();
+        let mut backoff = pauses();
         if self.starts_idle {
             self.idle(self.next_turn(), self.subscribe()).await;
         }
@@ -217,7 +217,7 @@ impl Runner {
             let result = job.step().await;
             self.report(result.as_ref().err().map(|error| format!("{error:#}")));
             if result.is_ok() {
-                backoff = Backoff::default();
+                backoff = pauses();
             }
             let after = |time| Instant::now().checked_add(time);
             match result {

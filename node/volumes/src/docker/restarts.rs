@@ -18,6 +18,7 @@ use anyhow::Context as _;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::complain;
 use quorumfs_local::programs::{self, outside_service, run_within};
+use quorumfs_runtime::Backoff;
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use serde::{Deserialize, Serialize};
 
@@ -54,8 +55,8 @@ pub struct Restarts {
     file: PathBuf,
     /// The containers that are to be started, for each volume.
     pending: BTreeMap<VolumeName, BTreeSet<Container>>,
-    /// The time of each volume's last attempt, and the pause that follows it.
-    attempts: HashMap<VolumeName, (Instant, Duration)>,
+    /// The earliest time of each volume's next attempt, and the pauses after that.
+    attempts: HashMap<VolumeName, (Instant, Backoff)>,
     /// The outdated bind mounts of containers that are not restarted, so that the engines are not asked about
     /// them again.
     tolerated: HashMap<VolumeName, BTreeSet<(String, PathBuf)>>,
@@ -81,15 +82,18 @@ impl Restarts {
     ) -> anyhow::Result<()> {
         let mut outdated = host.outdated_binds()?;
         self.tolerated.retain(|name, _| outdated.contains_key(name));
-        self.attempts
-            .retain(|_, (time, pause)| time.elapsed() < *pause + PAUSE_MAX);
+        self.attempts.retain(|_, (due, _)| due.elapsed() < PAUSE_MAX);
         for name in self.pending.keys() {
             outdated.entry(name.clone()).or_default();
         }
         for (name, binds) in outdated {
-            let last = self.attempts.get(&name).copied();
             let is_tolerated = !self.pending.contains_key(&name) && self.tolerated.get(&name) == Some(&binds);
-            if is_tolerated || last.is_some_and(|(time, pause)| time.elapsed() < pause) {
+            if is_tolerated
+                || self
+                    .attempts
+                    .get(&name)
+                    .is_some_and(|(due, _)| Instant::now() < *due)
+            {
                 continue;
             }
             match self.restart(&name, &binds, || replace(&name)) {
@@ -100,8 +104,9 @@ impl Restarts {
                 Ok(count) => complain!("restarted the containers of the volume {name} ({count})"),
                 Err(error) => complain!("cannot restart the containers of the volume {name} yet: {error:#}"),
             }
-            let pause = last.map_or(PAUSE_MIN, |(_, pause)| (2 * pause).min(PAUSE_MAX));
-            self.attempts.insert(name, (Instant::now(), pause));
+            let first = (Instant::now(), Backoff::new(PAUSE_MIN, PAUSE_MAX));
+            let (due, pauses) = self.attempts.entry(name).or_insert(first);
+            *due = Instant::now() + pauses.take();
         }
         Ok(())
     }
