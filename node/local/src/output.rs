@@ -6,6 +6,8 @@ use std::borrow::Cow;
 use std::io::{ErrorKind, IsTerminal as _, Write as _};
 
 use bytesize::ByteSize;
+use comfy_table::presets::NOTHING;
+use comfy_table::{Cell, CellAlignment, ColumnConstraint, Table, Width};
 use console::{Alignment, measure_text_width, pad_str};
 
 use quorumfs_text::printable_message;
@@ -93,55 +95,49 @@ pub fn columns(names: &[String], width: usize) -> String {
     (0..rows).map(line).collect()
 }
 
-/// A column of a table: its heading and its width. A longer cell shifts the rest of its row.
+/// A column of a table: its heading and its minimum width.
 #[derive(Clone, Copy)]
 pub enum Column {
     /// Left-aligned.
-    Left(&'static str, usize),
+    Left(&'static str, u16),
     /// Right-aligned.
-    Right(&'static str, usize),
-    /// Left-aligned, and widened to the longest cell.
-    Fit(&'static str, usize),
+    Right(&'static str, u16),
 }
 
 /// Aligns `rows` below the headings of `columns`, with `gap` spaces between columns. Below headings, two
 /// spaces separate a right-aligned column from a left-aligned one. If all headings are empty, their line is
 /// omitted. All cells are made printable.
 pub fn table<const N: usize>(
-    gap: usize,
+    gap: u16,
     columns: [Column; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
-    use Column::{Fit, Left, Right};
+    use Column::{Left, Right};
 
-    let headings =
-        columns.map(|(Left(heading, _) | Right(heading, _) | Fit(heading, _))| heading.to_string());
-    let has_headings = !headings.iter().all(String::is_empty);
-    let mut cells = Vec::from_iter(has_headings.then_some(headings));
-    cells.extend(rows.into_iter().map(|row| row.map(|cell| printable(&cell))));
-    let mut lines = vec![String::new(); cells.len()];
-    for (at, column) in columns.into_iter().enumerate() {
-        let widths = cells.iter().map(|row| measure_text_width(&row[at]));
-        let (width, alignment, gap) = match (column, columns.get(at + 1)) {
-            (Right(_, width), Some(Left(..) | Fit(..))) if has_headings => (width, Alignment::Right, 2),
-            (Right(_, width), _) => (width, Alignment::Right, gap),
-            (Left(_, width), _) => (width, Alignment::Left, gap),
-            (Fit(_, width), _) => (widths.fold(width, usize::max), Alignment::Left, gap),
+    let headings = columns.map(|(Left(heading, _) | Right(heading, _))| heading);
+    let has_headings = headings != [""; N];
+    let mut table = Table::new();
+    table
+        .load_style(NOTHING)
+        .add_row_if(|_, _| has_headings, headings);
+    table.add_rows(rows.into_iter().map(|row| row.map(|cell| printable(&cell))));
+    for (at, column) in table.column_iter_mut().enumerate() {
+        let (width, alignment, gap) = match (columns[at], columns.get(at + 1)) {
+            (Right(_, width), Some(Left(..))) if has_headings => (width, CellAlignment::Right, 2),
+            (Right(_, width), _) => (width, CellAlignment::Right, gap),
+            (Left(_, width), _) => (width, CellAlignment::Left, gap),
         };
-        for (line, row) in lines.iter_mut().zip(&cells) {
-            // A line ends with its last cell, which may be a name that ends in a space.
-            let is_last = row[at + 1..].iter().all(String::is_empty);
-            if !is_last {
-                *line += &pad_str(&row[at], width, alignment, None);
-                *line += &" ".repeat(gap);
-            } else if alignment == Alignment::Right && !row[at].is_empty() {
-                *line += &pad_str(&row[at], width, alignment, None);
-            } else {
-                *line += &row[at];
-            }
-        }
+        column.set_padding((0, gap)).set_cell_alignment(alignment);
+        column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(width + gap)));
     }
-    lines.join("\n") + "\n"
+    // The padding goes, but the last cell may be a name that ends in a space.
+    let last_cells = table
+        .row_iter()
+        .map(|row| row.cell_iter().last().map(Cell::content).unwrap_or_default());
+    let lines = table.lines().zip(last_cells);
+    lines
+        .map(|(line, last)| format!("{}{}\n", line.trim_end(), &last[last.trim_end().len()..]))
+        .collect()
 }
 
 /// Formats a byte count in binary units, such as `1.5 GiB`.
@@ -155,11 +151,11 @@ mod tests {
 
     #[test]
     fn tables_pad_all_but_the_end() {
-        let columns = [Column::Fit("A", 0), Column::Right("B", 3), Column::Left("C", 5)];
+        let columns = [Column::Left("A", 0), Column::Right("B", 3), Column::Left("C", 5)];
         let rows = [["日本", "1", "x "], ["a", "1234", ""], ["b", "", ""]];
         assert_eq!(
             table(1, columns, rows.map(|row| row.map(String::from))),
-            "A      B  C\n日本   1  x \na    1234\nb\n"
+            "A       B  C\n日本    1  x \na    1234\nb\n"
         );
     }
 

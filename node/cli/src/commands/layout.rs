@@ -9,7 +9,7 @@ use quorumfs_api::membership::{
     EnableRequest, LayoutMember, LayoutView, MembershipView, RebalanceProgress, RebuildAfterRequest,
 };
 use quorumfs_api_client::{Node, decode, present};
-use quorumfs_local::output::Column::{Fit, Left, Right};
+use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{complain, print, say, table};
 use quorumfs_local::progress::poll;
 use serde_json::Value;
@@ -81,20 +81,15 @@ pub fn show(layout: LayoutView) {
         }
         return;
     }
-    let rows = Vec::from_iter(layout.members.iter().map(row));
-    let weight_width = rows
-        .iter()
-        .map(|row| row[3].len())
-        .fold("WEIGHT".len(), usize::max);
     let columns = [
         Left("NODE", 4),
-        Fit("ZONE", 0),
+        Left("ZONE", 0),
         Left("VOTER", 5),
-        Right("WEIGHT", weight_width),
+        Right("WEIGHT", 0),
         Right("SHARE", 5),
         Left("STATE", 0),
     ];
-    print(&table(2, columns, rows));
+    print(&table(2, columns, layout.members.iter().map(row)));
     let rebuild_after = layout.rebuild_after_s.map_or("never".to_string(), duration);
     say!(
         "\nreplicas: {}; rebuild a silent node's data after: {rebuild_after}",

@@ -7,8 +7,7 @@ use itertools::Itertools as _;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api_client::files::entries;
 use quorumfs_api_client::{Node, encoded, has_error_code};
-use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{columns, for_stdout, printable, size, table};
+use quorumfs_local::output::{columns, for_stdout, printable, size};
 use serde_json::Value;
 
 /// The arguments of `ls`.
@@ -35,23 +34,17 @@ fn line_of(entry: &FileEntry, name: &str, long: bool) -> String {
         return name;
     }
     // The widths are fixed, so that each line can be printed as it arrives.
-    let columns = [
-        Right("", 4),
-        Right("", 6),
-        Right("", 6),
-        Right("", 10),
-        Left("", 0),
-    ];
-    let cells = [
-        entry.mode.clone(),
-        entry.uid.to_string(),
-        entry.gid.to_string(),
-        size(entry.size),
-        format!("{} {name}", entry.mtime),
-    ];
-    let mut line = table(1, columns, [cells]);
-    line.pop();
-    line
+    let FileEntry {
+        mode,
+        uid,
+        gid,
+        mtime,
+        ..
+    } = entry;
+    printable(&format!(
+        "{mode:>4} {uid:>6} {gid:>6} {:>10} {mtime} {name}",
+        size(entry.size)
+    ))
 }
 
 /// Lists files. By default, a terminal gets one directory, and a pipe gets every path that starts with the

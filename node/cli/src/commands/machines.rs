@@ -14,7 +14,7 @@ use quorumfs_api::machines::{FenceReport, MachineView, select};
 use quorumfs_api_client::{Connection, Node, decode, encoded, json_of, present};
 use quorumfs_local::exit_codes::ATTENTION;
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::Column::Fit;
+use quorumfs_local::output::Column::Left;
 use quorumfs_local::output::{complain, confirm, print, printable, say, table};
 use quorumfs_runtime::this_machine;
 use reqwest::Method;
@@ -141,7 +141,7 @@ fn listing(machines: &[MachineView]) -> String {
     let headings = ["NAMES", "ID", "ROLES", "LAST CONTACT", "CREDENTIALS"];
     let mut text = table(
         2,
-        headings.map(|heading| Fit(heading, 0)),
+        headings.map(|heading| Left(heading, 0)),
         machines.iter().map(row),
     );
     for machine in machines {

@@ -5,7 +5,7 @@
 use clap::Subcommand;
 use quorumfs_api::access::{MountState, MountView};
 use quorumfs_api_client::{Node, encoded};
-use quorumfs_local::output::Column::Fit;
+use quorumfs_local::output::Column::Left;
 use quorumfs_local::output::{print, printable, say, size, table};
 use reqwest::Method;
 
@@ -106,7 +106,11 @@ fn listing(mounts: &[MountView]) -> String {
     let headings = [
         "SESSION", "MOUNT", "ADDRESS", "VERSION", "TOKEN", "SCOPE", "READ", "WRITTEN", "LOCKS",
     ];
-    let mut text = table(2, headings.map(|heading| Fit(heading, 0)), mounts.iter().map(row));
+    let mut text = table(
+        2,
+        headings.map(|heading| Left(heading, 0)),
+        mounts.iter().map(row),
+    );
     for mount in mounts {
         let seconds = mount.silent_s;
         let state = match mount.state {

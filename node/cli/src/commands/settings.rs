@@ -5,7 +5,7 @@
 use clap::Args;
 use quorumfs_api::settings::{ClusterSettingsChange, ClusterSettingsView};
 use quorumfs_api_client::Node;
-use quorumfs_local::output::Column::Fit;
+use quorumfs_local::output::Column::Left;
 use quorumfs_local::output::{print, say, table};
 use quorumfs_proto::settings::Setting;
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ pub fn run(node: &Node, changes: &[(String, Value)], json: bool) -> anyhow::Resu
         let value = value.as_str().map_or_else(|| value.to_string(), String::from);
         [name, value, meaning.to_string()]
     });
-    let columns = ["SETTING", "VALUE", "MEANING"].map(|heading| Fit(heading, 0));
+    let columns = ["SETTING", "VALUE", "MEANING"].map(|heading| Left(heading, 0));
     print(&table(2, columns, rows));
     Ok(())
 }

@@ -14,7 +14,7 @@ use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Node, decode};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::joined_mounts::JoinedMount;
-use quorumfs_local::output::Column::{Fit, Left, Right};
+use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{Column, print, printable, say, size, table};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ use super::public;
 const COLUMNS: [Column; 7] = [
     Left("NODE", 5),
     Left("ROLE", 11),
-    Fit("HTTP", 24),
+    Left("HTTP", 24),
     Right("DATA", 10),
     Right("FREE", 10),
     Right("OPS/S", 8),

@@ -12,7 +12,7 @@ use quorumfs_backup::job::local::{LocalJob, Store};
 use quorumfs_backup::job::marker::{Marker, locate};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::Column::{Fit, Left, Right};
+use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{complain, print, printable, say, table};
 use serde_json::json;
 
@@ -89,7 +89,7 @@ pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Resul
             "LAST VERIFIED",
             "REMARKS",
         ]
-        .map(|heading| Fit(heading, 0));
+        .map(|heading| Left(heading, 0));
         let rows = jobs.iter().map(|job| {
             let [success, verified] =
                 [&job.last_success, &job.last_verification].map(|time| time_or_never(time.as_ref()));
@@ -143,8 +143,8 @@ pub fn generations(store: &Store, backup: &Path, json: bool) -> anyhow::Result<(
         return Ok(());
     }
     let columns = [
-        Fit("GENERATION", 0),
-        Fit("SNAPSHOT TIME", 0),
+        Left("GENERATION", 0),
+        Left("SNAPSHOT TIME", 0),
         Right("FILES", 9),
         Right("SIZE", 10),
         Left("REMARKS", 0),

@@ -2,7 +2,7 @@
 
 use quorumfs_api::snapshots::{DetailedSnapshot, SnapshotSettingsView, SnapshotSpaceReport, SnapshotView};
 use quorumfs_local::local_time;
-use quorumfs_local::output::Column::{Fit, Left, Right};
+use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{print, printable, say, size, table};
 
 /// Prints one line per snapshot, with its space and state.
@@ -16,7 +16,7 @@ pub fn list(snapshots: &[DetailedSnapshot]) {
     let columns = [
         Left("CREATED", 19),
         Left("KIND", 14),
-        Fit("NAME", 0),
+        Left("NAME", 0),
         Right("UNIQUE", 10),
         Right("SHARED", 10),
         Left("STATE", 0),

@@ -14,7 +14,7 @@ use nix::unistd::User;
 use quorumfs_api::load::{ACTIVITY_ATTRIBUTE, ACTIVITY_IDLE_S_MAX, ACTIVITY_PERIOD_S_MIN, Activity, Work};
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, JoinedMount};
-use quorumfs_local::output::Column::{Fit, Left, Right};
+use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{printable, size, table};
 use quorumfs_proto::limits::XATTR_VALUE_BYTES_MAX;
 use quorumfs_runtime::mount_table;
@@ -189,9 +189,9 @@ fn describe(directory: &str, activity: &Activity) -> String {
         );
     }
     let columns = [
-        Fit("PROGRAM", 0),
-        Fit("PID", 0),
-        Fit("USER", 0),
+        Left("PROGRAM", 0),
+        Left("PID", 0),
+        Left("USER", 0),
         Right("REQUESTS/S", 10),
         Right("CALLS/S", 8),
         Right("WAITING", 8),
