@@ -2,7 +2,7 @@
 //! REST API.
 //!
 //! `arguments` lists the commands, and each has its file in `commands`. They rely only on the public HTTP API
-//! ([`quorumfs_api_client`]), not on a node's internals, and must also work with nodes of earlier releases.
+//! ([`quorumfs_api_client`]), not on a node's internals.
 
 #![deny(
     clippy::print_stdout,

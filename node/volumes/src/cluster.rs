@@ -67,7 +67,7 @@ impl Cluster {
 
     pub fn directions(&self) -> anyhow::Result<Directions> {
         let MembershipView { members, .. } = self.node.get("/membership")?;
-        // Older nodes and those without TLS report no CA.
+        // Nodes without TLS report no CA.
         let authority = self.node.get::<AuthorityView>("/authority").ok();
         Ok(Directions {
             addresses: members.into_iter().map(|member| member.grpc_address).collect(),

@@ -67,7 +67,7 @@ impl Driver {
         })
     }
 
-    /// Cleans up, in the background, after interrupted calls, older plugins and crashed mounts.
+    /// Cleans up, in the background, after interrupted calls and crashed mounts.
     pub fn start_sweep(&self) {
         let drafts = self.drafts.clone();
         let worker = self.worker.clone();

@@ -119,7 +119,7 @@ impl Plugin {
     pub fn refresh(self: &Arc<Self>, csi_host: Arc<Host>) -> bool {
         // `query` logs the start of an outage.
         let refreshed = self.query(Duration::ZERO, move |plugin, catalog| {
-            // An older node reports no CA and takes no key. The next query meets any other error too.
+            // The next refresh tries again, and the next request meets an outage too.
             let _ = plugin.contact.learn(&catalog.cluster.node);
             plugin.fetch_names(catalog)?;
             plugin.host.update_mount_strings(&catalog.cluster)?;
@@ -133,8 +133,7 @@ impl Plugin {
         refreshed.is_ok()
     }
 
-    /// Releases the single-worker volumes whose mounts have ended unnoticed or during an outage, and guards
-    /// the others.
+    /// Releases the single-worker volumes whose mounts have ended unnoticed or during an outage.
     fn review_holdings(&self, catalog: &Catalog) -> anyhow::Result<()> {
         let tokens = catalog.cluster.tokens()?;
         for (token, is_used) in &tokens {
@@ -147,12 +146,10 @@ impl Plugin {
                     if !is_used && !token.name.ends_with(&static_suffix(&token.directory)) {
                         catalog.cluster.revoke(token)?;
                     }
-                } else if self.host.mounted(&name)?.is_some()
-                    || (*is_used && !self.host.has_exited(&name, &token.id))
-                {
+                } else if self.host.mounted(&name)?.is_none()
                     // After a rename, the mount has another name.
-                    single.fence_intruders(&tokens)?;
-                } else {
+                    && (!is_used || self.host.has_exited(&name, &token.id))
+                {
                     single.release()?;
                 }
             }

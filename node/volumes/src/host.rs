@@ -39,7 +39,7 @@ use super::turns::Turns;
 
 const MOUNT_POINT: &str = "mount";
 const USERS: &str = "users";
-/// The mount string of a mount that version 0.3 has started.
+/// A file that version 0.3 has kept beside the mount point, and which must not block the clean-up.
 const OLD_TOKEN: &str = "token";
 /// The durable directories. No volume can have these names.
 const IDENTITIES: &str = ".identities";
@@ -127,18 +127,15 @@ impl Host {
     pub fn outdated_binds(&self) -> anyhow::Result<BTreeMap<VolumeName, BTreeSet<(String, PathBuf)>>> {
         let mut outdated = BTreeMap::<_, BTreeSet<_>>::new();
         for bind in binds::outside(&self.state)? {
-            // Version 0.3 used the bare name as the source, which any other mount may have too.
-            let own = Path::new(&bind.source).strip_prefix(&self.state).ok();
-            let name = own.map_or_else(|| bind.source.clone(), |name| name.to_string_lossy().into());
-            let Ok(name) = VolumeName::try_from(name) else {
+            let name = Path::new(&bind.source).strip_prefix(&self.state).ok();
+            let Some(name) = name.and_then(|name| VolumeName::try_from(name.to_str()?.to_string()).ok())
+            else {
                 continue;
             };
-            let is_replaced = self.mounted(&name)?.map(|mount| mount.device != bind.device);
-            let is_outdated = match (own, is_replaced) {
-                (Some(_), Some(true)) => true,
-                (None, None) => false,
-                _ => self.probes.is_dead(&bind.device, &bind.path()),
-            };
+            let is_outdated = self
+                .mounted(&name)?
+                .is_some_and(|mount| mount.device != bind.device)
+                || self.probes.is_dead(&bind.device, &bind.path());
             if is_outdated {
                 outdated
                     .entry(name)
@@ -150,8 +147,7 @@ impl Host {
     }
 
     pub fn mount_string(&self, name: &VolumeName) -> Option<MountString> {
-        let files = [self.path(name, OLD_TOKEN), self.durable_file(TOKENS, name)];
-        files.iter().find_map(|file| MountString::read(file).ok())
+        MountString::read(&self.durable_file(TOKENS, name)).ok()
     }
 
     /// Stores the mount string for the volume's next mount.
@@ -296,14 +292,11 @@ impl Host {
         Ok(Unmount::Done)
     }
 
-    /// Ends the mounts whose unmount was postponed, and makes the mount strings of older mounts durable.
+    /// Ends the mounts whose unmount was postponed.
     pub fn tidy(&self) {
         for name in names_in(&self.state) {
-            let keep = || {
-                MountString::read(&self.path(&name, OLD_TOKEN)).map_or(Ok(()), |old| self.store(&name, &old))
-            };
             if let Some(_turn) = self.turns.of(&name).try_lock()
-                && let Err(error) = keep().and(self.unmount_if_unused(&name))
+                && let Err(error) = self.unmount_if_unused(&name)
             {
                 complain!("cannot tidy up the volume {name} yet: {error:#}");
             }
@@ -335,20 +328,14 @@ impl Host {
     pub fn mount_below(&self, name: &VolumeName, below: &str, options: &str) -> anyhow::Result<()> {
         let path = self.path(name, MOUNT_POINT);
         fs::create_dir_all(&path).or_cannot("create", &path)?;
-        remove(&self.path(name, OLD_TOKEN))?;
         let mut command = outside_service(&self.program, &format!("QuorumFS volume {name}"), &MOUNT_ORDER);
         let further = self.mount_options.as_deref().unwrap_or("defaults");
-        let mut options = format!(
-            "nosuid,nodev,{further},{options},fsname={},{}",
+        let options = format!(
+            "nosuid,nodev,{further},{options},fsname={},{},identity-file={}",
             self.source(name).display(),
-            self.token_option(name)
+            self.token_option(name),
+            self.durable_file(IDENTITIES, name).display()
         );
-        // The program comes in another package, and may be older. The cluster then refuses to fence its
-        // mounts.
-        let help = Command::new(&self.program).arg("--help").env_clear().output();
-        if String::from_utf8_lossy(&help.or_cannot("run", &self.program)?.stdout).contains("identity-file=") {
-            options += &format!(",identity-file={}", self.durable_file(IDENTITIES, name).display());
-        }
         run(command
             .arg(format!("{name}:/{below}"))
             .arg(path)

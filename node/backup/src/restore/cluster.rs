@@ -6,7 +6,7 @@ use std::path::Path;
 use quorumfs_api::snapshots::{CreatedSnapshot, ExclusionsView, NewSnapshot};
 use quorumfs_api::status::ClusterSpace;
 use quorumfs_api_client::files::ATTACHMENTS;
-use quorumfs_api_client::{Node, decode, error_code};
+use quorumfs_api_client::{Node, decode};
 
 /// A cluster, with a mount of its root.
 pub struct Cluster<'a> {
@@ -37,18 +37,11 @@ impl Cluster<'_> {
 
     /// Takes a before-restore snapshot, and returns its name.
     pub(super) fn save(&self) -> anyhow::Result<String> {
-        let create = |before_restore: bool| {
-            let request = NewSnapshot {
-                name: None,
-                before_restore,
-            };
-            decode::<CreatedSnapshot>(&self.node.post("/snapshots", &request)?)
+        let request = NewSnapshot {
+            name: None,
+            before_restore: true,
         };
-        let created = match create(true) {
-            // A node of an earlier release rejects the field, and can take only a manual snapshot.
-            Err(error) if error_code(&error) == Some("invalid_json") => create(false),
-            created => created,
-        };
-        Ok(created?.snapshot.name)
+        let created: CreatedSnapshot = decode(&self.node.post("/snapshots", &request)?)?;
+        Ok(created.snapshot.name)
     }
 }

@@ -30,7 +30,6 @@ const REPORTS: [(&str, &str); 9] = [
     ("/repair/audit", "audit.json"),
     ("/metrics?format=json", "metrics.json"),
     ("/metrics/tradeoffs", "tradeoffs.json"),
-    // This comes last, because older nodes reject it.
     ("/layout", "layout.json"),
 ];
 

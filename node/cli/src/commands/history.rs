@@ -35,7 +35,7 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
 }
 
 fn show_history(node: &Node, path: &str, past: &VersionsView) {
-    // Older nodes and restricted tokens cannot list the exclusions.
+    // Restricted tokens cannot list the exclusions.
     if let Ok(Some(directory)) = exclusion_of(node, path) {
         complain!(
             "/{} is excluded from snapshots, so no new versions are saved",

@@ -52,8 +52,8 @@ pub struct InviteArgs {
     /// Time within which the invitation must be used, such as 30m, 12h or 7d [default: 1d].
     #[arg(long = "expires", value_name = "DURATION", value_parser = link_seconds, conflicts_with = "long")]
     pub seconds: Option<u64>,
-    /// Print the credentials themselves, which do not expire and work repeatedly. Older versions of `join`
-    /// need this. With --volumes, they last a day or until the first use.
+    /// Print the credentials themselves, which do not expire and work repeatedly. With --volumes, they last a
+    /// day or until the first use.
     #[arg(long)]
     pub long: bool,
     /// List the invitations.
@@ -354,14 +354,11 @@ fn make_directory(node: &Node, directory: &str, owner: Option<&str>) -> anyhow::
         if let Some((parent, _)) = path.rsplit_once('/') {
             files::make_directory(node, parent)?;
         }
-        let made = node.send_with(
+        node.send_with(
             &Method::from_bytes(b"MKCOL")?,
             &format!("/dav/{path}/"),
             |request| request.header(OWNER_HEADER, owner),
         )?;
-        if !made.headers().contains_key(OWNER_HEADER) {
-            complain!("the node is too old to set the owner; after mounting, run `chown {owner} DIRECTORY`");
-        }
     } else {
         files::make_directory(node, &path)?;
     }

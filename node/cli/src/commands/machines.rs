@@ -151,7 +151,7 @@ fn listing(machines: &[MachineView]) -> String {
         }
     }
     if machines.iter().any(|machine| machine.id.is_none()) {
-        text += "Unknown machines are matched by name: their programs are older or not QuorumFS's, or have not connected yet.\n";
+        text += "Unknown machines are matched by name: their programs are not QuorumFS's, or have not connected yet.\n";
     }
     text
 }

@@ -17,8 +17,8 @@ use quorumfs_local::output::{complain, confirm, print, say, table};
 use super::layout;
 use crate::values::{Setting, whole_seconds};
 
-const REVOCATION: &str = "a node's certificate is revoked with its removal, unless some nodes run an earlier release. A stolen node also \
-    knows the cluster's keys: run `quorumfs stolen HOST`";
+const REVOCATION: &str = "a node's certificate is revoked with its removal. A stolen node also knows the cluster's \
+    keys: run `quorumfs stolen HOST`";
 
 #[derive(Debug, Subcommand)]
 pub enum MembersAction {
@@ -122,8 +122,7 @@ pub fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
         failures_tolerated,
         ..
     } = node.get("/membership")?;
-    // An older release has neither this field nor `/layout`.
-    if failures_tolerated == 0 || members.iter().any(|member| member.awaits_vote.is_none()) {
+    if failures_tolerated == 0 {
         return Ok(());
     }
     let layout: LayoutView = node.get("/layout")?;
@@ -234,9 +233,8 @@ fn show(membership: MembershipView) {
     let rows = membership.members.into_iter().map(|member| {
         let votes = match (member.voter, member.awaits_vote) {
             (true, _) => "yes",
-            (false, Some(false)) => "no",
-            // In older releases, every learner awaits its vote.
-            (false, _) => "not yet",
+            (false, Some(true)) => "not yet",
+            (false, _) => "no",
         };
         [
             member.slot.to_string(),

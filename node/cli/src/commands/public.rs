@@ -30,7 +30,7 @@ pub fn run(node: &Node, action: Option<&PublicAction>, json: bool) -> anyhow::Re
         None | Some(PublicAction::List) => {
             let status = node.json("/status")?;
             let buckets = status.get("public_buckets").filter(|buckets| buckets.is_array());
-            let buckets = buckets.context("the node is still starting, or is too old for public buckets")?;
+            let buckets = buckets.context("the node is still starting")?;
             present(buckets, json, |buckets: Vec<StatusPublicBucket>| {
                 if buckets.is_empty() {
                     say!("No bucket is public; `quorumfs public add` publishes one.");

@@ -344,12 +344,8 @@ fn send(node: &Node, options: &SendArgs) -> anyhow::Result<ExitCode> {
             bytes_per_s: options.limit_rate,
             accepts_other_filesystem: options.accept_other_filesystem,
         };
-        match quorumfs_backup::pull_into(node, &pull, dir, removal(options.remove_first)) {
-            // A node of an earlier release can only stream.
-            Err(error) if has_error_code(&error, "no_such_endpoint") => {}
-            pulled if pulled.as_ref().is_ok_and(|outcome| outcome.skipped > 0) => return Ok(ATTENTION.into()),
-            pulled => return pulled.map(|_| ExitCode::SUCCESS),
-        }
+        let outcome = quorumfs_backup::pull_into(node, &pull, dir, removal(options.remove_first))?;
+        return Ok(ExitCode::from(if outcome.skipped > 0 { ATTENTION } else { 0 }));
     }
     stream(node, &options.name, options).map(|()| ExitCode::SUCCESS)
 }
@@ -389,7 +385,6 @@ fn stream(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
         .unwrap_or_default();
     let url = format!("{}/stream{query}", url_of(name));
     let transfer = |reuses: bool| {
-        // An older node ignores this header and sends complete files.
         let response = node.send_with(&Method::GET, &url, |request| {
             if reuses {
                 request.header("accept", "application/x-tar; format=2")

@@ -10,7 +10,7 @@ use quorumfs_api_client::tokens::create;
 use quorumfs_api_client::{Node, decode, encoded, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{complain, print, printable, say, table};
+use quorumfs_local::output::{print, printable, say, table};
 
 use crate::credentials::{self, access, owner_suffix};
 
@@ -152,9 +152,6 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 s3_keys::print(node, &keys, *format)?
             } else {
                 let NewToken { token, login_url, .. } = decode(&made)?;
-                if *link && login_url.is_none() {
-                    complain!("the node is too old for login links; paste this token into its login dialog");
-                }
                 say!("{}", login_url.filter(|_| *link).unwrap_or(token))
             }
         }

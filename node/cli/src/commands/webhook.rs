@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use anyhow::Context as _;
 use clap::Subcommand;
 use quorumfs_api::health::{WebhookRequest, WebhookTest, WebhookView};
-use quorumfs_api_client::{Node, has_error_code, json_of, present};
+use quorumfs_api_client::{Node, json_of, present};
 use quorumfs_local::output::{complain, printable, say};
 use reqwest::Method;
 
@@ -26,19 +26,11 @@ pub enum WebhookAction {
 }
 
 pub fn run(node: &Node, action: Option<&WebhookAction>, json: bool) -> anyhow::Result<()> {
-    let result = match action {
+    match action {
         None | Some(WebhookAction::Show) => show(node, json),
         Some(WebhookAction::Set { url }) => set(node, url.as_deref(), json),
         Some(WebhookAction::Test) => tested(node.send(&Method::POST, "/webhook/test")?, "", json),
         Some(WebhookAction::Remove) => node.delete("/webhook").and_then(|()| show(node, json)),
-    };
-    match result {
-        Err(error) if has_error_code(&error, "no_such_endpoint") => {
-            anyhow::bail!(
-                "this node is too old for a webhook in the cluster; upgrade all nodes, or give each the setting `webhook`"
-            )
-        }
-        result => result,
     }
 }
 

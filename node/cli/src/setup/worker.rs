@@ -7,7 +7,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::access::{NewToken, TokenRequest, TokenView};
-use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, users_of};
+use quorumfs_api::machines::{MachineView, WORKER_INVITATION, WORKER_TOKEN, users_of};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::{Identity, Node, decode, has_error_code, is_loopback, tokens};
 use quorumfs_client::enrollment::label_of;
@@ -20,7 +20,6 @@ use quorumfs_runtime::this_machine;
 
 use super::redeem::Record;
 use crate::commands::doctor;
-use crate::credentials::optional_list;
 
 const SETTINGS: &str = "/etc/quorumfs/volumes.env";
 const TOKEN: &str = "/etc/quorumfs/volumes.token";
@@ -129,7 +128,7 @@ fn rival(node: &Node, own: [&str; 2]) -> anyhow::Result<Option<TokenView>> {
     let Some(this) = this_machine::identify().map(|this| &this.machine) else {
         return Ok(None);
     };
-    let machines: Vec<MachineView> = optional_list(node, "/machines")?;
+    let machines: Vec<MachineView> = node.get("/machines")?;
     let tokens: Vec<TokenView> = node.get("/tokens")?;
     let is_namesake = |token: &&TokenView| {
         let users = users_of(&machines, "token", &token.id);
@@ -140,17 +139,8 @@ fn rival(node: &Node, own: [&str; 2]) -> anyhow::Result<Option<TokenView>> {
                 .filter(is_other)
                 .any(|user| user.hosts.contains(&this.host));
         }
-        // An older worker shows its host name only in the names of tokens.
-        let mut volumes = tokens
-            .iter()
-            .filter(|volume| volume.name.strip_prefix(VOLUME_TOKEN) == Some(&this.host));
+        // A worker that has not connected yet shows its host name only in the name of its token.
         token.name.strip_prefix(WORKER_TOKEN) == Some(&this.host)
-            || volumes.any(|volume| {
-                volume
-                    .created_by
-                    .last()
-                    .is_some_and(|creator| creator.id == token.id)
-            })
     };
     let is_worker = |token: &&TokenView| {
         token.name.starts_with(WORKER_TOKEN) && !token.invited && !own.contains(&token.id.as_str())

@@ -23,7 +23,7 @@ use super::drafts::{Draft, Drafts};
 use super::ids::{FILES, Handle, SNAPSHOTS, VOLUMES, VolumeId, directory_name};
 use super::store::{self, Description};
 use super::topology;
-use crate::cluster::{Cluster, QUORUM_TIMEOUT, SESSION_TIMEOUT, retry, unless};
+use crate::cluster::{Cluster, QUORUM_TIMEOUT, SESSION_TIMEOUT, retry};
 use crate::contact::Contact;
 use crate::request::VolumeName;
 use crate::turns::Turns;
@@ -329,16 +329,16 @@ impl Controller {
 /// Fails with NOT_FOUND if no machine can have the host name `worker`.
 fn require_worker(cluster: &Cluster, worker: &str) -> anyhow::Result<()> {
     let may_be = |machine: &MachineView| {
-        // An older plugin reports no host name, and may have the credentials of any of these roles.
-        let is_older = machine.id.is_none()
+        // A plugin without a machine key reports no host name, and may have any of these roles.
+        let is_unknown = machine.id.is_none()
             && ["worker", "node", "administrator"]
                 .iter()
                 .any(|role| machine.is(role));
-        is_older || machine.is_called(worker)
+        is_unknown || machine.is_called(worker)
     };
-    let machines: Option<Vec<MachineView>> = unless("no_such_endpoint", cluster.node.get("/machines"))?;
+    let machines: Vec<MachineView> = cluster.node.get("/machines")?;
     ensure!(
-        worker == host_name()? || machines.is_none_or(|machines| machines.iter().any(may_be)),
+        worker == host_name()? || machines.iter().any(may_be),
         Status::not_found(format!(
             "no worker has the host name {worker:?}; run `quorumfs join` there"
         ))

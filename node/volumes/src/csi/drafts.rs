@@ -98,7 +98,7 @@ impl Drafts {
         let Ok(cluster) = self.contact.connect(Duration::ZERO) else {
             return;
         };
-        // An older plugin may have created them.
+        // The call that has created them may have failed to exclude them.
         exclude_attachments(&cluster);
         for name in names_in(&cluster, DRAFTS).ok().flatten().unwrap_or_default() {
             let [time, owner, _] = Vec::from_iter(name.split('-'))[..] else {

@@ -22,7 +22,6 @@ use quorumfs_runtime::this_machine;
 use tonic::Response;
 use tonic::metadata::MetadataValue;
 
-use crate::cluster::unless;
 use crate::contact::Contact;
 
 /// The metadata of a response that says why the driver is not ready.
@@ -54,13 +53,7 @@ impl Readiness {
 
     fn check(&self) -> anyhow::Result<()> {
         let cluster = self.contact.connect(Duration::ZERO)?;
-        let machines = cluster
-            .node
-            .with_timeout(Some(TIMEOUT))
-            .get::<Vec<MachineView>>("/machines");
-        let Some(machines) = unless("no_such_endpoint", machines)? else {
-            return cluster.tokens().map(drop);
-        };
+        let machines: Vec<MachineView> = cluster.node.with_timeout(Some(TIMEOUT)).get("/machines")?;
         if let Some(id) = this_machine::identify().map(|this| this.machine.id.to_string()) {
             ensure!(
                 !machines

@@ -7,10 +7,7 @@
 //! record without a token thus protects nothing, so revoking the holder's token frees the volume.
 
 use anyhow::{Context as _, ensure};
-use quorumfs_api::access::TokenView;
-use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
 use quorumfs_api_client::files::ATTACHMENTS;
-use quorumfs_local::output::complain;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::this_machine::host_name;
 
@@ -99,7 +96,6 @@ impl<'a> Single<'a> {
             }
             return Err(error);
         }
-        self.fence_intruders(&self.cluster.tokens()?)?;
         MountString::decode(&created.token)
     }
 
@@ -125,25 +121,6 @@ impl<'a> Single<'a> {
              `quorumfs token revoke {}` on a node, which ends its writes, and start again",
             token.id
         );
-        Ok(())
-    }
-
-    /// Ends the mounts of older plugins, which take every volume for a shared one.
-    pub fn fence_intruders(&self, tokens: &[(TokenView, bool)]) -> anyhow::Result<()> {
-        for (token, is_used) in tokens {
-            let host = named_after(&token.name);
-            if *is_used
-                && !token.missing
-                && token.directory == self.path
-                && token.name.strip_prefix(VOLUME_TOKEN) == Some(host)
-            {
-                complain!(
-                    "ending the mount of /{} on {host}, which ignores access=single; upgrade that worker",
-                    self.path
-                );
-                self.cluster.revoke(token)?;
-            }
-        }
         Ok(())
     }
 

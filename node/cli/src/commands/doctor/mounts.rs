@@ -12,7 +12,6 @@ use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, JoinedMount};
 use quorumfs_local::output::quoted;
 use quorumfs_local::updatedb;
 use quorumfs_runtime::mount_table::{self, Mount};
-use rustix::io::Errno;
 
 use super::CheckResult::Notice;
 use super::Examination;
@@ -22,7 +21,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 const IS_OFF: &str = "that needs a mount by root without `nosync-listener`, Linux 6.18 or later, and /dev/loop-control \
     (`modprobe loop`). `journalctl -t quorumfs-mount` shows what is missing; fix it, and mount again";
-const IS_OLD: &str = "its mount process is too old; upgrade quorumfs-mount, and mount again";
 
 pub(super) fn check(found: &mut Examination) {
     let table = mount_table::read().unwrap_or_default();
@@ -34,15 +32,15 @@ pub(super) fn check(found: &mut Examination) {
     let replies = Vec::from_iter(writable(&table).into_iter().map(|path| {
         let root = path.to_owned();
         let (sender, reply) = mpsc::channel();
-        std::thread::spawn(move || sender.send(why_sync_is_ignored(&root)));
+        std::thread::spawn(move || sender.send(ignores_sync(&root)));
         (path, reply)
     }));
     let deadline = Instant::now() + REPLY_TIMEOUT;
     for (path, reply) in replies {
-        if let Ok(Some(cause)) = reply.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        if reply.recv_timeout(deadline.saturating_duration_since(Instant::now())) == Ok(true) {
             let path = path.to_string_lossy();
             let text = format!(
-                "plain `sync` commits nothing here: {cause}. Until then, use `sync {}`",
+                "plain `sync` commits nothing here: {IS_OFF}. Until then, use `sync {}`",
                 quoted(&*path)
             );
             found.note(Notice, &path, text);
@@ -62,13 +60,10 @@ fn writable(table: &[Mount]) -> Vec<&Path> {
         .collect()
 }
 
-fn why_sync_is_ignored(root: &Path) -> Option<&'static str> {
+fn ignores_sync(root: &Path) -> bool {
     let mut value = [0u8; 16];
-    match rustix::fs::getxattr(root, SYNC_LISTENER_ATTRIBUTE, &mut value[..]) {
-        Ok(length) => (value[..length] == *b"off").then_some(IS_OFF),
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => Some(IS_OLD),
-        Err(_) => None,
-    }
+    rustix::fs::getxattr(root, SYNC_LISTENER_ATTRIBUTE, &mut value[..])
+        .is_ok_and(|length| value[..length] == *b"off")
 }
 
 #[cfg(test)]

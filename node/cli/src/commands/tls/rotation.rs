@@ -230,7 +230,7 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
         mounts = node.get("/mounts")?;
     }
     let tokens: Vec<TokenView> = node.get("/tokens")?;
-    let machines: Vec<MachineView> = credentials::optional_list(&node, "/machines")?;
+    let machines: Vec<MachineView> = node.get("/machines")?;
     // A plugin passes the CA on to its volumes whenever it gets it.
     let is_followed = |mount: &MountView| {
         let mut workers = tokens.iter().filter(|token| follows(token, &machines));
@@ -246,7 +246,7 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     };
     let mounted = Vec::from_iter(mounts.iter().filter(|mount| !is_followed(mount)).filter_map(|mount| {
         let remedy = match (&mount.token, mount.authorities.contains(next)) {
-            _ if mount.authorities.is_empty() => "it is unreachable or needs an upgrade",
+            _ if mount.authorities.is_empty() => "it is unreachable",
             (None, false) => "copy the ca.pem of a node to it, and renew its certificate with `quorumfs tls mount NAME --renew`",
             (Some(_), false) => "it is unreachable, cannot rewrite its token file, or has a tls-ca that needs the ca.pem of a node",
             (None, true) if mount.certificate_authority.as_ref() != Some(next) => "renew its certificate with `quorumfs tls mount NAME --renew`",

@@ -131,14 +131,15 @@ impl Watcher {
 
 fn read(directory: &Path) -> anyhow::Result<Activity> {
     let mut value = vec![0; XATTR_VALUE_BYTES_MAX];
-    let length = rustix::fs::getxattr(directory, ACTIVITY_ATTRIBUTE, &mut value[..]).map_err(|errno| match errno {
-        Errno::PERM => anyhow!("only root and the user who mounted it may see its programs; repeat the command as root"),
-        Errno::ACCESS => anyhow!("access is denied; repeat the command as the user who mounted it"),
-        Errno::NODATA | Errno::OPNOTSUPP => {
-            anyhow!("it is no longer mounted, or its version is too old; upgrade quorumfs-mount, and mount it again")
-        }
-        errno => anyhow!("cannot read its activity: {errno}"),
-    })?;
+    let length =
+        rustix::fs::getxattr(directory, ACTIVITY_ATTRIBUTE, &mut value[..]).map_err(|errno| match errno {
+            Errno::PERM => anyhow!(
+                "only root and the user who mounted it may see its programs; repeat the command as root"
+            ),
+            Errno::ACCESS => anyhow!("access is denied; repeat the command as the user who mounted it"),
+            Errno::NODATA | Errno::OPNOTSUPP => anyhow!("it is no longer mounted"),
+            errno => anyhow!("cannot read its activity: {errno}"),
+        })?;
     serde_json::from_slice(&value[..length]).context("cannot parse its activity; upgrade this command")
 }
 
