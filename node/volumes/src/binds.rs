@@ -25,18 +25,18 @@ pub struct Bind {
     pub process: PathBuf,
     /// The mount point in that namespace.
     pub point: PathBuf,
-    /// Whether another filesystem is mounted on top, so that [`Bind::path`] leads to that one.
-    pub is_covered: bool,
+    /// Whether another filesystem is mounted on top.
+    is_covered: bool,
     root: Arc<OwnedFd>,
 }
 
 impl Bind {
-    /// The path by which this process reaches the mount, for as long as `self` lives.
-    pub fn path(&self) -> PathBuf {
+    /// The path by which this process reaches the mount, for as long as `self` lives. A covered mount has
+    /// none, because the path would lead to the upper filesystem.
+    pub fn path(&self) -> Option<PathBuf> {
         let below = self.point.strip_prefix("/").unwrap_or(&self.point);
-        Path::new("/proc/self/fd")
-            .join(self.root.as_raw_fd().to_string())
-            .join(below)
+        let root = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
+        (!self.is_covered).then(|| root.join(below))
     }
 }
 

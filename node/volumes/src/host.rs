@@ -135,7 +135,9 @@ impl Host {
             let is_outdated = self
                 .mounted(&name)?
                 .is_some_and(|mount| mount.device != bind.device)
-                || self.probes.is_dead(&bind.device, &bind.path());
+                || bind
+                    .path()
+                    .is_some_and(|path| self.probes.is_dead(&bind.device, &path));
             if is_outdated {
                 outdated
                     .entry(name)
@@ -228,7 +230,9 @@ impl Host {
         for bind in binds::outside(&self.state)? {
             ensure!(
                 Path::new(&bind.source) != self.source(name)
-                    || self.probes.condition(&bind.device, &bind.path()).is_broken(),
+                    || bind
+                        .path()
+                        .is_none_or(|path| self.probes.condition(&bind.device, &path).is_broken()),
                 "its earlier mount is still in use at {} in {}; stop that container first",
                 bind.point.display(),
                 bind.process.display()

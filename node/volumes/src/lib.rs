@@ -76,8 +76,7 @@ pub fn mounted_volumes(state: &Path) -> Vec<(String, Condition)> {
     let binds = binds::outside(state).unwrap_or_default();
     let bound = binds
         .iter()
-        .filter(|bind| !bind.is_covered)
-        .map(|bind| (Path::new(&bind.source), &bind.device, bind.path()))
+        .filter_map(|bind| Some((Path::new(&bind.source), &bind.device, bind.path()?)))
         .filter(|(source, ..)| source.starts_with(state));
     let probes = Probes::default();
     let mounts = current.chain(bound).unique_by(|(_, device, _)| *device);
