@@ -125,7 +125,10 @@ impl Plugin {
             plugin.host.update_mount_strings(&catalog.cluster)?;
             csi_host.update_mount_strings(&catalog.cluster)?;
             // A fenced worker may change nothing, but has no outage.
-            if let Err(error) = plugin.review_holdings(catalog).and(plugin.protect_asked(catalog)) {
+            if let Err(error) = plugin
+                .release_unused(catalog, None)
+                .and(plugin.protect_asked(catalog))
+            {
                 complain!("cannot release or protect a volume yet: {error:#}");
             }
             Ok(())
@@ -133,24 +136,28 @@ impl Plugin {
         refreshed.is_ok()
     }
 
-    /// Releases the single-worker volumes whose mounts have ended unnoticed or during an outage.
-    fn review_holdings(&self, catalog: &Catalog) -> anyhow::Result<()> {
-        let tokens = catalog.cluster.tokens()?;
-        for (token, is_used) in &tokens {
-            if let Some(name) = catalog.own_volume(token)
-                && let Some(_turn) = self.host.turns.of(&name).try_lock()
+    /// Releases the single-worker volumes whose mounts have ended, or only the one that was just `unmounted`.
+    /// The session and the process of that one may linger.
+    fn release_unused(&self, catalog: &Catalog, unmounted: Option<&VolumeName>) -> anyhow::Result<()> {
+        // The refresh may have that volume's turn, but must itself wait for none.
+        let timeout = unmounted.map_or(Duration::ZERO, |_| REPLY_TIMEOUT);
+        for (token, is_used) in catalog.cluster.tokens()? {
+            if let Some(name) = catalog.own_volume(&token)
+                && unmounted.is_none_or(|only| *only == name)
+                && let Some(_turn) = self.host.turns.of(&name).try_lock_for(timeout)
                 && let Some(single) = catalog.single(&name)?
             {
                 if single.own_token_name()? != token.name {
                     // A restore revives the token that the deleted directory had.
                     if !is_used && !token.name.ends_with(&static_suffix(&token.directory)) {
-                        catalog.cluster.revoke(token)?;
+                        catalog.cluster.revoke(&token)?;
                     }
-                } else if self.host.mounted(&name)?.is_none()
-                    // After a rename, the mount has another name.
-                    && (!is_used || self.host.has_exited(&name, &token.id))
-                {
-                    single.release()?;
+                } else if self.host.mounted(&name)?.is_none() {
+                    // After a rename, the token's mount has another name.
+                    let is_last = self.host.has_token(&name, &token.id);
+                    if !is_used || (is_last && (unmounted.is_some() || self.host.has_exited(&name))) {
+                        single.release()?;
+                    }
                 }
             }
         }
@@ -211,7 +218,10 @@ impl Plugin {
         let volume = self.describe(&request.name);
         drop(guard);
         if method == "/VolumeDriver.Unmount" {
-            self.release(request.name);
+            // After a failure, the refresh releases it.
+            let _ = self.query(Duration::ZERO, move |plugin, catalog| {
+                plugin.release_unused(catalog, Some(&request.name))
+            });
         }
         volume
     }
@@ -429,22 +439,5 @@ impl Plugin {
             complain!("the volume {name} stays mounted until the cluster has committed its changes");
         }
         Ok(())
-    }
-
-    /// Releases a single-worker volume that is not mounted. After a failure, the refresh does that.
-    fn release(self: &Arc<Self>, name: VolumeName) {
-        let _ = self.query(Duration::ZERO, move |plugin, catalog| {
-            // A query may outlast its request, and must not hit the next mount.
-            let turn = plugin.host.turns.of(&name);
-            let _turn = turn.lock();
-            if plugin.host.mounted(&name)?.is_none()
-                && let Some(string) = plugin.host.mount_string(&name)
-                && let TokenStatus::Valid = catalog.token_status(&name, &string)?
-                && let Some(single) = catalog.single(&name)?
-            {
-                single.release()?;
-            }
-            Ok(())
-        });
     }
 }

@@ -165,18 +165,22 @@ impl Host {
             .or_cannot("write", &file)
     }
 
-    /// Whether the volume's last mount had the token `id`, and its process has exited. The cluster learns
-    /// that only when the session expires, if the mount has ended during an outage or with the machine.
-    pub fn has_exited(&self, name: &VolumeName, id: &str) -> bool {
+    /// Whether the volume's last mount had the token `id`.
+    pub fn has_token(&self, name: &VolumeName, id: &str) -> bool {
+        self.mount_string(name)
+            .is_some_and(|string| token_id(&string.token) == Some(id))
+    }
+
+    /// Whether the process of the volume's last mount has exited. The cluster learns that only when the
+    /// session expires, if the mount has ended during an outage or with the machine.
+    pub fn has_exited(&self, name: &VolumeName) -> bool {
         let option = self.token_option(name) + ",";
         let is_mount = |process: u32| {
             // Reading an application's arguments can hang while it waits for a mapped file on another mount.
             processes::name(process).is_some_and(|name| name.starts_with("quorumfs"))
                 && (processes::arguments(process).join(",") + ",").contains(&option)
         };
-        self.mount_string(name)
-            .is_some_and(|string| token_id(&string.token) == Some(id))
-            && processes::all().is_ok_and(|mut all| !all.any(is_mount))
+        processes::all().is_ok_and(|mut all| !all.any(is_mount))
     }
 
     fn token_option(&self, name: &VolumeName) -> String {
