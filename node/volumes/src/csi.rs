@@ -67,18 +67,22 @@ impl Driver {
         })
     }
 
-    /// Cleans up, in the background, after interrupted calls and crashed mounts.
-    pub fn start_sweep(&self) {
-        let drafts = self.drafts.clone();
-        let worker = self.worker.clone();
-        let sweep = move || {
-            drafts.sweep();
-            if let Err(error) = worker.report_dead_mounts() {
+    /// Checks the readiness in the background. With `has_contact`, it also cleans up after interrupted calls
+    /// and crashed mounts.
+    pub fn start_review(&self, has_contact: bool) {
+        let driver = self.clone();
+        let review = move || {
+            driver.readiness.review();
+            if !has_contact {
+                return;
+            }
+            driver.drafts.sweep();
+            if let Err(error) = driver.worker.report_dead_mounts() {
                 complain!("cannot look for dead mounts: {error:#}");
             }
         };
         // The next refresh tries again.
-        let _ = std::thread::Builder::new().spawn(sweep);
+        let _ = std::thread::Builder::new().spawn(review);
     }
 
     pub async fn serve(self, listener: UnixListener) -> anyhow::Result<()> {
@@ -96,7 +100,7 @@ impl Driver {
             let served = tokio::spawn(server.serve_with_incoming_shutdown(incoming, stopped.map(drop)));
             tokio::select! {
                 ended = served => return Ok(ended??),
-                () = self.readiness.lost() => {}
+                () = self.readiness.lost.notified() => {}
             }
         }
     }

@@ -148,12 +148,10 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
     // Neither a slow cluster nor a slow engine may delay the other thread's work.
     let refreshed = plugin.clone();
     let repaired = plugin.clone();
-    let swept = driver.clone();
+    let reviewed = driver.clone();
     let refreshed_host = csi_host.clone();
     repeat(REFRESH_INTERVAL, move || {
-        if refreshed.refresh(refreshed_host.clone()) {
-            swept.start_sweep();
-        }
+        reviewed.start_review(refreshed.refresh(refreshed_host.clone()));
     })?;
     repeat(REFRESH_INTERVAL, move || {
         if let Some(restarts) = &mut restarts

@@ -8,7 +8,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -19,6 +19,7 @@ use quorumfs_csi::identity_client::IdentityClient;
 use quorumfs_csi::{BoolValue, Empty, ProbeResponse};
 use quorumfs_local::output::complain;
 use quorumfs_runtime::this_machine;
+use tokio::sync::Notify;
 use tonic::Response;
 use tonic::metadata::MetadataValue;
 
@@ -26,13 +27,14 @@ use crate::contact::Contact;
 
 /// The metadata of a response that says why the driver is not ready.
 const PROBLEM: &str = "quorumfs-problem-bin";
+const SILENT: &str = "the cluster does not respond; check `quorumfs status`";
 /// Each waiting sidecar probes every second, so they share an answer for this long.
 const FRESH: Duration = Duration::from_secs(2);
 /// Ends a check before the sidecars' own timeout.
 const TIMEOUT: Duration = Duration::from_secs(20);
-const INTERVAL: Duration = Duration::from_secs(10);
-/// An election or a node's restart must not restart the sidecars.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The refreshes in a row that must find a problem. An election or a node's restart must not restart the
+/// sidecars.
+const FAILURES_MAX: u32 = 3;
 
 pub struct Readiness {
     contact: Arc<Contact>,
@@ -40,6 +42,9 @@ pub struct Readiness {
     last: Mutex<Option<(Instant, Option<String>)>>,
     /// Whether a sidecar may have passed its probe.
     was_ready: AtomicBool,
+    failures: AtomicU32,
+    /// Signals that the sidecars should give way to those of another worker.
+    pub lost: Notify,
 }
 
 impl Readiness {
@@ -48,6 +53,8 @@ impl Readiness {
             contact,
             last: Mutex::default(),
             was_ready: AtomicBool::new(false),
+            failures: AtomicU32::new(0),
+            lost: Notify::new(),
         }
     }
 
@@ -65,32 +72,31 @@ impl Readiness {
         Ok(())
     }
 
-    async fn problem(self: &Arc<Self>) -> Option<String> {
-        let this = self.clone();
-        let ask = tokio::task::spawn_blocking(move || {
-            let mut last = this.last.try_lock_for(TIMEOUT)?;
-            if last.as_ref().is_none_or(|(time, _)| time.elapsed() > FRESH) {
-                let problem = this
-                    .check()
-                    .err()
-                    .map(|error| match has_error_code(&error, "token_refused") {
-                        true => "the cluster refuses its token; join again with a new invitation".into(),
-                        false => format!("{error:#}"),
-                    });
-                *last = Some((Instant::now(), problem));
-            }
-            last.clone()
-        });
-        let problem = match tokio::time::timeout(TIMEOUT, ask).await {
-            Ok(Ok(Some((_, problem)))) => problem,
-            _ => Some("the cluster does not respond; check `quorumfs status`".into()),
+    fn problem(&self) -> Option<String> {
+        let Some(mut last) = self.last.try_lock_for(TIMEOUT) else {
+            return Some(SILENT.into());
         };
-        self.was_ready.fetch_or(problem.is_none(), Ordering::Relaxed);
-        problem
+        if last.as_ref().is_none_or(|(time, _)| time.elapsed() > FRESH) {
+            let problem = match self.check() {
+                Ok(()) => None,
+                Err(error) if has_error_code(&error, "token_refused") => {
+                    Some("the cluster refuses its token; join again with a new invitation".into())
+                }
+                Err(error) => Some(format!("{error:#}")),
+            };
+            *last = Some((Instant::now(), problem));
+        }
+        last.clone()?.1
     }
 
     pub async fn probe(self: &Arc<Self>) -> Response<ProbeResponse> {
-        let problem = self.problem().await;
+        let this = self.clone();
+        let ask = tokio::task::spawn_blocking(move || this.problem());
+        let problem = match tokio::time::timeout(TIMEOUT, ask).await {
+            Ok(Ok(problem)) => problem,
+            _ => Some(SILENT.into()),
+        };
+        self.was_ready.fetch_or(problem.is_none(), Ordering::Relaxed);
         let ready = Some(BoolValue {
             value: problem.is_none(),
         });
@@ -103,22 +109,21 @@ impl Readiness {
         response
     }
 
-    /// Returns once the sidecars should give way to those of another worker.
-    pub async fn lost(self: &Arc<Self>) {
-        let mut failing_since = None;
-        loop {
-            tokio::time::sleep(INTERVAL).await;
-            // A worker without sidecars asks nothing.
-            if self.was_ready.load(Ordering::Relaxed)
-                && let Some(problem) = self.problem().await
+    /// Signals [`Readiness::lost`] if a problem has lasted. Each refresh of the plugin calls this.
+    pub fn review(&self) {
+        // A worker without sidecars asks nothing.
+        if self.was_ready.load(Ordering::Relaxed)
+            && let Some(problem) = self.problem()
+        {
+            if self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX
+                && self.was_ready.swap(false, Ordering::Relaxed)
             {
-                if failing_since.get_or_insert_with(Instant::now).elapsed() >= PATIENCE {
-                    complain!("dropping the connections of the CSI sidecars: {problem}");
-                    return self.was_ready.store(false, Ordering::Relaxed);
-                }
-            } else {
-                failing_since = None;
+                complain!("dropping the connections of the CSI sidecars: {problem}");
+                self.failures.store(0, Ordering::Relaxed);
+                self.lost.notify_one();
             }
+        } else {
+            self.failures.store(0, Ordering::Relaxed);
         }
     }
 }
