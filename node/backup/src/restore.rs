@@ -150,10 +150,10 @@ fn run(
             complain!("{excluded}");
         }
     }
-    if let Some(guard) = target.lost_guard(source) {
+    if let Some(private) = target.missing_private_ancestor(source) {
         complain!(
             "in the backup, {} keeps other users out, but it is not part of the copy; check who can reach {}",
-            shown(guard),
+            shown(private),
             target.shown(&target.to)
         );
     }

@@ -69,7 +69,7 @@ pub(super) fn keeping_block(saved: &Details, live: &Details) -> Details {
 }
 
 /// Gives `directory` the public access block of `saved`, if that is on, before any file arrives in it.
-pub(super) fn block_early(directory: &Entry, saved: &Details) -> io::Result<()> {
+pub(super) fn block_public_access(directory: &Entry, saved: &Details) -> io::Result<()> {
     if let Some(block) = active_block(saved)
         && active_block(&crate::metadata::read(directory)?).is_none()
     {

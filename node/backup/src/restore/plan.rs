@@ -13,6 +13,9 @@ use quorumfs_api::transfer::Details;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_local::tree::{Directory, Draft, Entry, Place, split};
 
+use self::Action::{Add, Replace, Update};
+use self::Outcome::{Added, Equal, Failed, Kept, Own, Replaced, Skipped};
+use self::State::{Done, Planned};
 use super::sharing::{Origins, Space};
 use super::source::Source;
 use super::target::Target;
@@ -27,14 +30,25 @@ use crate::omissions::{Omissions, rest_of};
 pub(super) const HAS_ENTRIES: &str =
     "a directory with entries exists there; move it away first, or use --delete";
 
+/// A selected entry has an action until the plan or the writer knows its outcome.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
+    Planned(Action),
+    Done(Outcome),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
     /// The target has no such entry.
     Add,
     /// The target has a different entry, of any kind.
     Replace,
     /// The target has the directory, with other metadata.
     Update,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
     Added,
     Replaced,
     Equal,
@@ -46,8 +60,9 @@ pub(super) enum State {
 }
 
 impl State {
+    /// Whether the entry has yet to be created.
     pub(super) fn is_pending(self) -> bool {
-        matches!(self, State::Add | State::Replace)
+        matches!(self, Planned(Add | Replace))
     }
 }
 
@@ -151,7 +166,7 @@ impl<'a> Plan<'a> {
                     Ok(found) => live = found,
                     Err(error) => {
                         inherited = Some(plan.fail(target, &group.path, &error.into()));
-                        group.own.iter_mut().for_each(|own| own.state = State::Failed);
+                        group.own.iter_mut().for_each(|own| own.state = Done(Failed));
                     }
                 }
             }
@@ -160,10 +175,10 @@ impl<'a> Plan<'a> {
                 let record = source.record(offset)?;
                 let state = match (inherited, &live) {
                     (None, Some(live)) => plan.compare(source, target, live, &record),
-                    (state, _) => Ok(state.unwrap_or(State::Add)),
+                    (state, _) => Ok(state.unwrap_or(Planned(Add))),
                 };
                 let state = state.and_then(|state| {
-                    let old = live.as_ref().filter(|_| state == State::Replace);
+                    let old = live.as_ref().filter(|_| state == Planned(Replace));
                     let old = old.map(|live| live.find(split(&target.path_of(&record.path)).1));
                     let old = old.transpose()?.flatten().map(|(_, old)| old);
                     if state.is_pending() {
@@ -227,7 +242,7 @@ impl<'a> Plan<'a> {
     /// Names a failure.
     pub(super) fn fail(&self, target: &Target, path: &[u8], error: &anyhow::Error) -> State {
         self.progress.warn(&format!("{}: {error:#}", target.shown(path)));
-        State::Failed
+        Done(Failed)
     }
 
     fn group(&self, path: &[u8]) -> Option<&Group> {
@@ -245,12 +260,12 @@ impl<'a> Plan<'a> {
         let parent = self.group(split(path).0).and_then(|parent| parent.own.as_ref());
         match parent.and_then(|parent| inherited_from(parent.state)) {
             // The attachments of volumes count as excluded even before they exist.
-            None | Some(State::Add) if target.is_excluded(path) => return Ok(self.skip(target, path)),
+            None | Some(Planned(Add)) if target.is_excluded(path) => return Ok(self.skip(target, path)),
             Some(state) => return Ok(state),
             None => {}
         }
         let Some((place, found)) = target.root.find(path)? else {
-            return Ok(State::Add);
+            return Ok(Planned(Add));
         };
         if !found.is_dir() {
             return Ok(self.differs(target, path));
@@ -271,14 +286,14 @@ impl<'a> Plan<'a> {
         }
         let is_unfinished = !is_same && access::is_unfinished(&live, &record.details);
         if is_unfinished || (path.is_empty() && self.claims_root) {
-            return Ok(State::Update);
+            return Ok(Planned(Update));
         }
         if is_same {
-            return Ok(State::Equal);
+            return Ok(Done(Equal));
         }
         if self.options.overwrite {
             group.live = Some(Box::new(live));
-            return Ok(State::Update);
+            return Ok(Planned(Update));
         }
         let risk = if access::is_wider(&live, &record.details) {
             ", and may admit more users than in the backup"
@@ -289,7 +304,7 @@ impl<'a> Plan<'a> {
             "{}: the existing directory keeps its owner, mode and attributes{risk}; --overwrite restores them",
             target.shown(path)
         ));
-        Ok(State::Own)
+        Ok(Done(Own))
     }
 
     fn skip(&mut self, target: &Target, path: &[u8]) -> State {
@@ -301,18 +316,18 @@ impl<'a> Plan<'a> {
         self.progress
             .warn(&format!("skipped {}, which {reason}", target.shown(path)));
         self.skipped.push(path.to_vec());
-        State::Skipped
+        Done(Skipped)
     }
 
     fn differs(&self, target: &Target, path: &[u8]) -> State {
         if self.options.overwrite {
-            return State::Replace;
+            return Planned(Replace);
         }
         self.progress.warn(&format!(
             "{}: a different entry exists there, or cannot be read; --overwrite replaces it",
             target.shown(path)
         ));
-        State::Kept
+        Done(Kept)
     }
 
     /// Opens the directory of `group`, which is `path` in the backup, and notes its extra entries.
@@ -371,7 +386,7 @@ impl<'a> Plan<'a> {
     ) -> anyhow::Result<State> {
         let path = target.path_of(&record.path);
         let Some((place, found)) = live.find(split(&path).1)? else {
-            return Ok(State::Add);
+            return Ok(Planned(Add));
         };
         if found.is_dir() && target.is_excluded(&path) {
             return Ok(self.skip(target, &path));
@@ -382,7 +397,7 @@ impl<'a> Plan<'a> {
         }
         let link = self.origins.link_for(record).map(|origin| origin.is(&found));
         if link == Some(true) {
-            return Ok(State::Equal);
+            return Ok(Done(Equal));
         }
         let entry = Entry::open(&place)?;
         if !self.has_content(source, record, &place, &entry)? {
@@ -397,9 +412,9 @@ impl<'a> Plan<'a> {
             self.origins.add_data(record, &path, &found);
         }
         Ok(if is_exact || !self.options.overwrite {
-            State::Equal
+            Done(Equal)
         } else {
-            State::Replace
+            Planned(Replace)
         })
     }
 
@@ -458,10 +473,7 @@ impl<'a> Plan<'a> {
     /// Whether `--delete` applies. It must not remove what may be the only good copy of a missing file, or
     /// the log of a database that stays.
     pub(super) fn may_delete(&self) -> bool {
-        self.options.delete
-            && !self
-                .items()
-                .any(|item| matches!(item.state, State::Kept | State::Failed))
+        self.options.delete && !self.items().any(|item| matches!(item.state, Done(Kept | Failed)))
     }
 
     pub(super) fn unwanted(&self) -> impl Iterator<Item = &Vec<u8>> {
@@ -472,12 +484,12 @@ impl<'a> Plan<'a> {
     pub(super) fn replaces_anything(&self) -> bool {
         let is_updated = self.groups.iter().any(|group| group.live.is_some());
         is_updated
-            || self.items().any(|item| item.state == State::Replace)
+            || self.items().any(|item| item.state == Planned(Replace))
             || (self.may_delete() && self.unwanted().next().is_some())
     }
 
     pub(super) fn changes_anything(&self) -> bool {
-        self.replaces_anything() || self.items().any(|item| item.state == State::Add)
+        self.replaces_anything() || self.items().any(|item| item.state == Planned(Add))
     }
 }
 
@@ -505,9 +517,9 @@ impl Item {
 /// Returns the state of everything in a directory with the `state`, unless each entry must be compared.
 fn inherited_from(state: State) -> Option<State> {
     match state {
-        State::Add | State::Replace => Some(State::Add),
-        State::Kept | State::Skipped | State::Failed => Some(state),
-        State::Update | State::Added | State::Replaced | State::Equal | State::Own => None,
+        Planned(Add | Replace) => Some(Planned(Add)),
+        Done(Kept | Skipped | Failed) => Some(state),
+        Planned(Update) | Done(Added | Replaced | Equal | Own) => None,
     }
 }
 

@@ -116,7 +116,7 @@ pub(super) struct Space {
     shared: HashMap<Digest, u64>,
     linked: HashSet<u64>,
     other_bytes: u64,
-    /// The sum and the maximum of the local files that are replaced. In a cluster, the snapshot keeps them.
+    /// The sum and the maximum of the replaced files that give their space back.
     freed_bytes: u64,
     freed_bytes_max: u64,
     pub(super) written_bytes: u64,
@@ -140,11 +140,11 @@ impl Space {
         let (_, found) = found.filter(|(_, found)| found.is_file()).context(MISSING)?;
         let stored = |found: &fs::Metadata| found.len().min(found.blocks().saturating_mul(512));
         self.written_bytes = self.written_bytes.saturating_add(record.version.size);
-        if let Some(old) = old.filter(|_| target.cluster.is_none()) {
+        if let Some(old) = old.filter(|_| target.storage.frees_replaced_files()) {
             self.freed_bytes += stored(old);
             self.freed_bytes_max = self.freed_bytes_max.max(stored(old));
         }
-        match shared_digest(record).filter(|_| target.cluster.is_some()) {
+        match shared_digest(record).filter(|_| target.storage.shares_data()) {
             Some(digest) => drop(self.shared.insert(digest, stored(&found))),
             None if record.version.is_linked && !self.linked.insert(record.version.inode) => {}
             None => self.other_bytes += stored(&found),

@@ -5,7 +5,10 @@ use std::collections::HashSet;
 use quorumfs_local::output::say;
 use quorumfs_local::tree::split;
 
-use super::plan::{Extra, Group, Plan, State};
+use super::plan::Action::{Add, Replace, Update};
+use super::plan::Outcome::{Added, Equal, Failed, Kept, Own, Replaced, Skipped};
+use super::plan::State::{Done, Planned};
+use super::plan::{Extra, Group, Plan};
 use super::source::Source;
 use super::target::Target;
 use super::{Mode, Restored};
@@ -19,8 +22,8 @@ impl Plan<'_> {
     pub(super) fn show(&self, source: &Source, target: &Target) -> anyhow::Result<()> {
         for item in self.items() {
             let action = match item.state {
-                State::Add => "add",
-                State::Replace | State::Update => "replace",
+                Planned(Add) => "add",
+                Planned(Replace | Update) => "replace",
                 _ => continue,
             };
             say!(
@@ -43,7 +46,7 @@ impl Plan<'_> {
         }
         let incomplete = self.groups.iter().filter(|group| {
             let mut items = group.own.iter().chain(&group.entries);
-            items.any(|item| item.state == State::Failed)
+            items.any(|item| item.state == Done(Failed))
         });
         let mut result = Restored {
             failed: self.faults,
@@ -63,23 +66,21 @@ impl Plan<'_> {
         for item in self.items() {
             let counts = &mut result.entries;
             *match item.state {
-                State::Add | State::Replace | State::Update | State::Added | State::Replaced => {
-                    &mut counts.restored
-                }
-                State::Equal => &mut counts.equal,
-                State::Own | State::Kept => &mut counts.kept,
-                State::Skipped => &mut counts.skipped,
-                State::Failed => &mut counts.failed,
+                Planned(_) | Done(Added | Replaced) => &mut counts.restored,
+                Done(Equal) => &mut counts.equal,
+                Done(Own | Kept) => &mut counts.kept,
+                Done(Skipped) => &mut counts.skipped,
+                Done(Failed) => &mut counts.failed,
             } += 1;
-            result.failed += u64::from(matches!(item.state, State::Kept | State::Failed));
+            result.failed += u64::from(matches!(item.state, Done(Kept | Failed)));
         }
         for item in self.groups.iter().flat_map(|group| &group.entries) {
-            if !matches!(item.state, State::Kept | State::Skipped | State::Failed) {
+            if !matches!(item.state, Done(Kept | Skipped | Failed)) {
                 result.files += 1;
                 // The backup's disk may have gone, which must not cost the rest of the summary.
                 let size = source.record(item.offset).map_or(0, |record| record.version.size);
                 result.bytes = result.bytes.saturating_add(size);
-                if item.state != State::Equal {
+                if item.state != Done(Equal) {
                     result.written_files += 1;
                     result.written_bytes = result.written_bytes.saturating_add(size);
                 }
@@ -91,7 +92,7 @@ impl Plan<'_> {
 
     /// Names the extra entries in and below the directories in which a file was replaced.
     fn name_extras(&self, target: &Target) {
-        let has_replaced = |group: &&Group| group.entries.iter().any(|item| item.state == State::Replaced);
+        let has_replaced = |group: &&Group| group.entries.iter().any(|item| item.state == Done(Replaced));
         let touched = HashSet::<&[u8]>::from_iter(
             self.groups
                 .iter()

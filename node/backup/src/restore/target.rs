@@ -4,7 +4,8 @@
 
 use std::cell::RefCell;
 use std::collections::HashSet;
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -15,30 +16,72 @@ use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::{complain, printable};
 use quorumfs_local::tree::{Directory, relative, split};
 
+use super::access;
 use super::cluster::Cluster;
 use super::source::Source;
 use crate::description::is_in_generation;
 use crate::generations::Generation;
-use crate::local::{child, is_root};
+use crate::local::{child, is_root, sync};
 use crate::metadata::mtime_of;
 use crate::omissions::rest_of;
+use crate::settings;
 
 pub(super) struct Target<'a> {
     pub(super) root: Directory,
     /// The path of the copy.
     pub(super) to: Vec<u8>,
-    pub(super) cluster: Option<&'a Cluster<'a>>,
     /// How messages name the root.
     root_name: PathBuf,
     /// The length of the selected path in the backup.
     top_bytes: usize,
-    /// In a cluster, the directory that the backup mirrors.
-    mirrored: Option<Vec<u8>>,
+    pub(super) storage: Storage<'a>,
+}
+
+/// What holds the target, and thus what a restore can rely on.
+pub(super) enum Storage<'a> {
+    Local,
+    Cluster(InCluster<'a>),
+}
+
+pub(super) struct InCluster<'a> {
+    cluster: &'a Cluster<'a>,
+    /// The directory that the backup mirrors.
+    mirrored: Vec<u8>,
     excluded: HashSet<String>,
     /// The root of the before-restore snapshot.
     saved: Option<Directory>,
     /// The inodes to which this restore has added a name.
     linked: RefCell<HashSet<u64>>,
+}
+
+impl Storage<'_> {
+    /// Whether a copy of a file in the target takes no space, and reads no data.
+    pub(super) fn shares_data(&self) -> bool {
+        matches!(self, Storage::Cluster(_))
+    }
+
+    /// Whether a replaced file gives its space back. In a cluster, the snapshot keeps it.
+    pub(super) fn frees_replaced_files(&self) -> bool {
+        matches!(self, Storage::Local)
+    }
+
+    /// Whether any mode, owner and time can be stored, also for a symbolic link.
+    pub(super) fn stores_any_status(&self) -> bool {
+        matches!(self, Storage::Cluster(_))
+    }
+
+    /// Makes `file` a reflink of the backup's file `saved`. Returns `false` if that is impossible.
+    pub(super) fn clone_file(&self, saved: &File, file: &File) -> bool {
+        matches!(self, Storage::Local) && rustix::fs::ioctl_ficlone(file, saved).is_ok()
+    }
+
+    /// Returns where a cluster's `path` is in the backup, if the backup mirrors it.
+    fn in_backup<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
+        match self {
+            Storage::Local => None,
+            Storage::Cluster(state) => rest_of(path, &state.mirrored).map(without_slash),
+        }
+    }
 }
 
 impl<'a> Target<'a> {
@@ -60,13 +103,9 @@ impl<'a> Target<'a> {
         Ok(Target {
             root: Directory::open(&root_name).or_cannot("open", &root_name)?,
             to: rest.to_vec(),
-            cluster: None,
             root_name,
             top_bytes: source.top.len(),
-            mirrored: None,
-            excluded: HashSet::new(),
-            saved: None,
-            linked: RefCell::default(),
+            storage: Storage::Local,
         })
     }
 
@@ -93,13 +132,15 @@ impl<'a> Target<'a> {
         Ok(Target {
             root,
             to,
-            cluster: Some(cluster),
             root_name: "/".into(),
             top_bytes: source.top.len(),
-            mirrored: Some(mirrored),
-            excluded: cluster.exclusions()?,
-            saved: None,
-            linked: RefCell::default(),
+            storage: Storage::Cluster(InCluster {
+                cluster,
+                mirrored,
+                excluded: cluster.exclusions()?,
+                saved: None,
+                linked: RefCell::default(),
+            }),
         })
     }
 
@@ -124,18 +165,15 @@ impl<'a> Target<'a> {
 
     /// Returns the metadata that the backup has for the cluster's directory `path`.
     pub(super) fn saved_ancestor(&self, source: &Source, path: &[u8]) -> Option<Details> {
-        source.directory(without_slash(rest_of(path, self.mirrored.as_ref()?)?))
+        source.directory(self.storage.in_backup(path)?)
     }
 
     /// Returns a directory above the selection that keeps users out in the backup, and is not above the copy.
-    pub(super) fn lost_guard<'s>(&self, source: &'s Source) -> Option<&'s [u8]> {
-        let is_above_copy = |path: &[u8]| {
-            let inside = self.mirrored.as_ref().and_then(|top| rest_of(&self.to, top));
-            inside.is_some_and(|to| rest_of(without_slash(to), path).is_some())
-        };
+    pub(super) fn missing_private_ancestor<'s>(&self, source: &'s Source) -> Option<&'s [u8]> {
+        let copy = self.storage.in_backup(&self.to);
         let mut above = ancestors_of(&source.top).into_iter();
         above.rfind(|path| {
-            !is_above_copy(path)
+            copy.is_none_or(|copy| rest_of(copy, path).is_none())
                 && source
                     .directory(path)
                     .is_some_and(|saved| saved.mode & 0o001 == 0)
@@ -144,13 +182,13 @@ impl<'a> Target<'a> {
 
     /// Whether the directory `path` is itself excluded from snapshots.
     pub(super) fn is_excluded(&self, path: &[u8]) -> bool {
-        !self.excluded.is_empty() && self.excluded.contains(&*String::from_utf8_lossy(path))
+        matches!(&self.storage, Storage::Cluster(state) if state.excluded.contains(&*String::from_utf8_lossy(path)))
     }
 
     /// Returns `None` if the free space is unknown, or says nothing.
     pub(super) fn free_bytes(&self, source: &Source) -> Option<u64> {
-        if let Some(cluster) = self.cluster {
-            return cluster.free_bytes();
+        if let Storage::Cluster(state) = &self.storage {
+            return state.cluster.free_bytes();
         }
         let device = |directory: &Directory| Some(directory.entry().file().metadata().ok()?.dev());
         let found = rustix::fs::statvfs(self.root.entry().path()).ok()?;
@@ -162,10 +200,10 @@ impl<'a> Target<'a> {
 
     /// Has a cluster take a snapshot, and returns its name. A restore that only adds can do without.
     pub(super) fn save(&mut self, is_required: bool) -> anyhow::Result<Option<String>> {
-        let Some(cluster) = self.cluster else {
+        let Storage::Cluster(state) = &mut self.storage else {
             return Ok(None);
         };
-        let name = match cluster.save() {
+        let name = match state.cluster.save() {
             Err(error) if !is_required => {
                 complain!("cannot take a snapshot, so the restore only adds files: {error:#}");
                 return Ok(None);
@@ -174,8 +212,8 @@ impl<'a> Target<'a> {
                 "cannot take the snapshot that keeps what the restore replaces; nothing was changed",
             )?,
         };
-        let path = child(cluster.snapshots_name.as_bytes(), name.as_bytes());
-        self.saved = Some(
+        let path = child(state.cluster.snapshots_name.as_bytes(), name.as_bytes());
+        state.saved = Some(
             self.root
                 .below(&path)
                 .context("cannot open the before-restore snapshot")?,
@@ -185,31 +223,60 @@ impl<'a> Target<'a> {
 
     /// Notes that the restore has added a name to the file `found`, which explains its new change time.
     pub(super) fn note_link(&self, found: &fs::Metadata) {
-        if self.cluster.is_some() {
-            self.linked.borrow_mut().insert(found.ino());
+        if let Storage::Cluster(state) = &self.storage {
+            state.linked.borrow_mut().insert(found.ino());
         }
     }
 
     /// Fails unless the entry `live` at `path` can be brought back after it has been destroyed. A local
     /// directory makes no such promise.
     pub(super) fn require_saved(&self, path: &[u8], live: &fs::Metadata) -> anyhow::Result<()> {
-        if self.cluster.is_none() {
+        let Storage::Cluster(state) = &self.storage else {
             return Ok(());
-        }
-        let saved = self.saved.as_ref().map(|root| root.find(path)).transpose()?;
+        };
+        let saved = state.saved.as_ref().map(|root| root.find(path)).transpose()?;
         let changed = |found: &fs::Metadata| (found.ctime(), found.ctime_nsec());
         let is_saved = saved.flatten().is_some_and(|(_, saved)| {
             // Adding or replacing one name of a file sets the change time that its other names show.
             let is_same = (saved.len(), mtime_of(&saved)) == (live.len(), mtime_of(live))
                 && (changed(&saved) == changed(live)
                     || saved.nlink() > live.nlink()
-                    || self.linked.borrow().contains(&live.ino()));
+                    || state.linked.borrow().contains(&live.ino()));
             saved.file_type() == live.file_type() && (live.is_dir() || is_same)
         });
         ensure!(
             is_saved,
             "it has changed since the before-restore snapshot, so it stays; stop the application that writes it, and repeat the restore"
         );
+        Ok(())
+    }
+
+    /// Gives a cluster's directory the public access block of `saved`, before any file arrives in it.
+    pub(super) fn block_public_access(&self, path: &[u8], saved: &Details) -> io::Result<()> {
+        match self.storage {
+            Storage::Cluster(_) if !saved.xattrs.is_empty() => {
+                access::block_public_access(self.root.below(path)?.entry(), saved)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Raises a cluster's quotas to those that `generation` has for its part `only`.
+    pub(super) fn raise_quotas(&self, generation: &Generation, only: &Path) {
+        if let Storage::Cluster(state) = &self.storage {
+            settings::raise_quotas(state.cluster.node, generation, only, &self.to);
+        }
+    }
+
+    /// Makes a local copy durable. The owner of a cluster's mount commits that.
+    pub(super) fn sync(&self) -> anyhow::Result<()> {
+        if let Storage::Local = self.storage {
+            match File::open(self.root.entry().path()) {
+                Ok(root) => sync(&root).context("cannot write the restored files")?,
+                // A directory that this user cannot read gives no descriptor for its filesystem.
+                Err(_) => rustix::fs::sync(),
+            }
+        }
         Ok(())
     }
 }

@@ -8,7 +8,7 @@
 mod files;
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileTypeExt as _;
 
@@ -18,15 +18,18 @@ use quorumfs_local::file_errors::if_exists;
 use quorumfs_local::tree::Draft;
 
 use super::access;
+use super::plan::Action::{Replace, Update};
+use super::plan::Outcome::{Added, Equal, Failed, Kept, Own, Replaced};
+use super::plan::State::{Done, Planned};
 use super::plan::{Extra, Group, Item, Plan, State};
 use super::source::Source;
 use super::target::Target;
 use crate::connection::Progress;
 use crate::generations::Generation;
-use crate::local::{child, is_root, sync};
+use crate::local::{child, is_root};
 use crate::manifest::Record;
+use crate::metadata;
 use crate::omissions::rest_of;
-use crate::{metadata, settings};
 
 /// An error that another attempt cannot cure.
 #[derive(Debug, derive_more::Display)]
@@ -42,7 +45,7 @@ pub(super) struct Writer<'a, 'b> {
     /// The paths and errors of the entries that the current pass has left pending.
     errors: Vec<(Vec<u8>, String)>,
     /// Whether one of them has a cause that no deletion removes.
-    is_hindered: bool,
+    has_lasting_error: bool,
     /// The error after which nothing more can be written.
     fatal: Option<anyhow::Error>,
 }
@@ -61,7 +64,7 @@ impl<'a, 'b> Writer<'a, 'b> {
             target,
             plan,
             errors: Vec::new(),
-            is_hindered: false,
+            has_lasting_error: false,
             fatal: None,
         }
     }
@@ -70,34 +73,16 @@ impl<'a, 'b> Writer<'a, 'b> {
         self.prepare()?;
         self.pass(Pass::First);
         let mut has_deleted = self.delete_extras();
-        if let Some(cluster) = self.target.cluster
-            && self.plan.options.overwrite
-            && self.plan.items().any(|item| item.is_over_quota)
-        {
+        if self.plan.options.overwrite && self.plan.items().any(|item| item.is_over_quota) {
             // The saved quotas may be larger than the present ones.
-            settings::raise_quotas(
-                cluster.node,
-                self.generation,
-                &self.plan.options.only,
-                &self.target.to,
-            );
+            self.target.raise_quotas(self.generation, &self.plan.options.only);
         }
         while self.fatal.is_none() && !self.errors.is_empty() && self.pass(Pass::Later) {
             has_deleted = has_deleted || self.delete_extras();
         }
         let unrestored = self.give_up()?;
         self.finish_directories(&unrestored);
-        if self.target.cluster.is_none() {
-            let synced = File::open(self.target.root.entry().path()).map(|root| sync(&root));
-            // A directory that this user cannot read gives no descriptor for its filesystem.
-            synced
-                .unwrap_or_else(|_| {
-                    rustix::fs::sync();
-                    Ok(())
-                })
-                .context("cannot write the restored files")?;
-        }
-        Ok(())
+        self.target.sync()
     }
 
     /// Creates the ancestors, and closes the existing directories that admit more users than they will.
@@ -112,7 +97,11 @@ impl<'a, 'b> Writer<'a, 'b> {
                 None => crate::local::create_private_dirs(&place),
             });
             unless_exists(created)
-                .and_then(|()| saved.iter().try_for_each(|saved| self.block_early(path, saved)))
+                .and_then(|()| {
+                    saved
+                        .iter()
+                        .try_for_each(|saved| self.target.block_public_access(path, saved))
+                })
                 .with_context(|| format!("cannot create {}", self.target.shown(path)))?;
         }
         for path in &self.plan.drafts {
@@ -120,11 +109,13 @@ impl<'a, 'b> Writer<'a, 'b> {
         }
         let extras = BTreeSet::from_iter(self.plan.extras.keys().chain(&self.plan.skipped).cloned());
         for group in &self.plan.groups {
-            if let Some(own) = group.own.as_ref().filter(|own| own.state == State::Update) {
+            if let Some(own) = group.own.as_ref().filter(|own| own.state == Planned(Update)) {
                 let saved = self.source.record(own.offset)?.details;
-                self.block_early(&group.path, &saved).with_context(|| {
-                    format!("cannot block public access to {}", self.target.shown(&group.path))
-                })?;
+                self.target
+                    .block_public_access(&group.path, &saved)
+                    .with_context(|| {
+                        format!("cannot block public access to {}", self.target.shown(&group.path))
+                    })?;
                 // Closing forgets the present permissions, which the directory may have to keep.
                 if let Some(live) = &group.live
                     && access::is_wider(live, &saved)
@@ -139,13 +130,6 @@ impl<'a, 'b> Writer<'a, 'b> {
         Ok(())
     }
 
-    fn block_early(&self, path: &[u8], saved: &Details) -> io::Result<()> {
-        if self.target.cluster.is_none() || saved.xattrs.is_empty() {
-            return Ok(());
-        }
-        access::block_early(self.target.root.below(path)?.entry(), saved)
-    }
-
     /// Tries all pending entries, and returns whether any of them is no longer pending.
     fn pass(&mut self, pass: Pass) -> bool {
         let mut groups = std::mem::take(&mut self.plan.groups);
@@ -157,13 +141,13 @@ impl<'a, 'b> Writer<'a, 'b> {
         };
         let before = pending(&groups);
         self.errors.clear();
-        self.is_hindered = false;
+        self.has_lasting_error = false;
         for group in &mut groups {
             if let Some(own) = &mut group.own {
                 self.attempt(own, |writer, own, record| {
                     let state = writer.create_directory(&group.path, own.state)?;
-                    if state == State::Update {
-                        writer.block_early(&group.path, &record.details)?;
+                    if state == Planned(Update) {
+                        writer.target.block_public_access(&group.path, &record.details)?;
                     }
                     Ok(state)
                 });
@@ -182,7 +166,7 @@ impl<'a, 'b> Writer<'a, 'b> {
                         let is_link = writer.plan.origins.link_for(record).is_some();
                         item.state = match writer.plan.compare(writer.source, writer.target, live, record)? {
                             // Its file was written in place, through another name.
-                            State::Equal if is_link && item.state == State::Replace => State::Replaced,
+                            Done(Equal) if is_link && item.state == Planned(Replace) => Done(Replaced),
                             state => state,
                         };
                     }
@@ -235,7 +219,7 @@ impl<'a, 'b> Writer<'a, 'b> {
                     ErrorKind::NotFound,
                     ErrorKind::NotADirectory,
                 ];
-                self.is_hindered |= !kind.is_some_and(|kind| waits.contains(&kind));
+                self.has_lasting_error |= !kind.is_some_and(|kind| waits.contains(&kind));
                 self.errors.push((path, format!("{error:#}")));
             }
         }
@@ -256,9 +240,9 @@ impl<'a, 'b> Writer<'a, 'b> {
         for group in &mut self.plan.groups {
             for item in group.own.iter_mut().chain(&mut group.entries) {
                 if item.state.is_pending() {
-                    item.state = State::Failed;
+                    item.state = Done(Failed);
                 }
-                if item.state == State::Failed
+                if item.state == Done(Failed)
                     && let Ok(record) = self.source.record(item.offset)
                     && let path = self.target.path_of(&record.path)
                     && self.fatal.is_none()
@@ -273,7 +257,7 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     fn create_directory(&self, path: &[u8], state: State) -> anyhow::Result<State> {
         let place = self.target.root.place(path)?;
-        if state == State::Replace
+        if state == Planned(Replace)
             && let Some(found) = if_exists(place.symlink_metadata())?.filter(|found| !found.is_dir())
         {
             self.target.require_saved(path, &found)?;
@@ -284,18 +268,18 @@ impl<'a, 'b> Writer<'a, 'b> {
                 // Somebody has created it since the plan. It keeps its metadata, unless that was a restore.
                 let live = metadata::read(self.target.root.below(path)?.entry())?;
                 Ok(if access::is_unfinished(&live, &live) {
-                    State::Update
+                    Planned(Update)
                 } else {
-                    State::Own
+                    Done(Own)
                 })
             }
-            created => Ok(created.map(|()| State::Update)?),
+            created => Ok(created.map(|()| Planned(Update))?),
         }
     }
 
     /// Returns `false` without deleting while an entry may yet stay as it is.
     fn delete_extras(&mut self) -> bool {
-        if self.fatal.is_some() || self.is_hindered || !self.plan.may_delete() {
+        if self.fatal.is_some() || self.has_lasting_error || !self.plan.may_delete() {
             return false;
         }
         for path in Vec::from_iter(self.plan.unwanted().cloned()) {
@@ -357,7 +341,7 @@ impl<'a, 'b> Writer<'a, 'b> {
             };
             let state = self.finish(group, own, unrestored);
             let state = state.unwrap_or_else(|error| match self.fatal {
-                Some(_) => State::Failed,
+                Some(_) => Done(Failed),
                 None => self.plan.fail(self.target, &group.path, &error),
             });
             group.own.iter_mut().for_each(|own| own.state = state);
@@ -372,11 +356,11 @@ impl<'a, 'b> Writer<'a, 'b> {
     }
 
     fn finish(&mut self, group: &Group, own: &Item, unrestored: &BTreeSet<Vec<u8>>) -> anyhow::Result<State> {
-        if !matches!(own.state, State::Update | State::Equal) {
+        if !matches!(own.state, Planned(Update) | Done(Equal)) {
             return Ok(own.state);
         }
         let saved = self.source.record(own.offset)?.details;
-        if own.state == State::Equal {
+        if own.state == Done(Equal) {
             // Writing has changed its time, which is right for a directory that has other entries.
             if self.plan.options.overwrite || !has_entry_below(unrestored, &group.path) {
                 let _ = self.target.root.below(&group.path).and_then(|found| {
@@ -386,7 +370,7 @@ impl<'a, 'b> Writer<'a, 'b> {
                         .transpose()
                 });
             }
-            return Ok(State::Equal);
+            return Ok(Done(Equal));
         }
         if let Some(live) = &group.live
             && exposes(&saved, live, &group.path, unrestored)
@@ -396,10 +380,10 @@ impl<'a, 'b> Writer<'a, 'b> {
                  from the backup; move these away or use --delete, and repeat the restore",
                 self.target.shown(&group.path)
             ));
-            return Ok(State::Kept);
+            return Ok(Done(Kept));
         }
         self.set_directory(&group.path, &saved)?;
-        Ok(State::Added)
+        Ok(Done(Added))
     }
 
     fn set_directory(&mut self, path: &[u8], saved: &Details) -> anyhow::Result<()> {

@@ -18,6 +18,9 @@ use crate::local::{
     BLOCK_BYTES, copy_ranges, create_private, create_special, data_from, is_root, is_zero, open_own,
 };
 use crate::manifest::Record;
+use crate::restore::plan::Action::{Add, Replace};
+use crate::restore::plan::Outcome::{Added, Replaced};
+use crate::restore::plan::State::{Done, Planned};
 use crate::restore::plan::{HAS_ENTRIES, Item, State};
 use crate::restore::sharing::{Origin, may_be_origin};
 use crate::restore::source::MISSING;
@@ -31,24 +34,27 @@ impl Writer<'_, '_> {
     pub(super) fn write(&mut self, live: &Directory, record: &Record, item: &Item) -> anyhow::Result<State> {
         let path = self.target.path_of(&record.path);
         let place = live.place(split(&path).1)?;
-        if item.is_over_quota && item.state == State::Replace && self.write_in_place(&place, &path, record)? {
-            return Ok(State::Replaced);
+        if item.is_over_quota
+            && item.state == Planned(Replace)
+            && self.write_in_place(&place, &path, record)?
+        {
+            return Ok(Done(Replaced));
         }
         let draft = live.draft()?;
         let (entry, is_intact) = self.create(live, &draft, record)?;
         ensure!(
-            is_intact || item.state == State::Add,
+            is_intact || item.state == Planned(Add),
             Final("it is corrupt in the backup, so the existing entry stays; try another generation".into())
         );
-        // On a mount, each status costs a request. A cluster can store any mode, owner and time.
-        let is_plain = self.target.cluster.is_some() && record.details.xattrs.is_empty();
+        // On a mount, each status costs a request.
+        let is_plain = self.target.storage.stores_any_status() && record.details.xattrs.is_empty();
         let is_stored = is_plain || !is_root() || metadata::is_stored(&record.details, &entry)?;
         let found = may_be_origin(record)
             .then(|| entry.file().metadata())
             .transpose()?;
         entry.close()?;
         let old = match item.state {
-            State::Replace => if_exists(place.symlink_metadata())?,
+            Planned(Replace) => if_exists(place.symlink_metadata())?,
             _ => None,
         };
         match &old {
@@ -76,9 +82,9 @@ impl Writer<'_, '_> {
             Final("it was restored, but this filesystem cannot store all its metadata".into())
         );
         Ok(if old.is_some() {
-            State::Replaced
+            Done(Replaced)
         } else {
-            State::Added
+            Done(Added)
         })
     }
 
@@ -126,7 +132,7 @@ impl Writer<'_, '_> {
             (entry, true)
         };
         let is_settable = record.version.kind != FileKind::Symlink
-            || self.target.cluster.is_some()
+            || self.target.storage.stores_any_status()
             || metadata::sets_links(live.draft()?.place());
         if is_settable {
             metadata::set(&record.details, &entry)?;
@@ -142,14 +148,10 @@ impl Writer<'_, '_> {
 
     /// Writes the data of `record` to the empty `file`, and returns whether it is intact.
     fn fill(&self, file: &File, record: &Record) -> anyhow::Result<bool> {
-        if let Some(origin) = self
-            .plan
-            .origins
-            .data_for(record)
-            .filter(|_| self.target.cluster.is_some())
+        if self.target.storage.shares_data()
+            && let Some(origin) = self.plan.origins.data_for(record)
             && let Some(entry) = self.open(origin)
         {
-            // The cluster shares the data, and reads none of it.
             let shared =
                 File::open(entry.path()).and_then(|from| copy_data(&from, file, record.version.size));
             if shared.is_ok() && origin.is(&entry.file().metadata()?) {
@@ -169,7 +171,7 @@ impl Writer<'_, '_> {
             .and_then(|place| open_own(&place));
         let saved = saved.map_err(unreadable)?;
         let size = saved.metadata().map_err(unreadable)?.len();
-        let is_cloned = self.target.cluster.is_none() && rustix::fs::ioctl_ficlone(file, &saved).is_ok();
+        let is_cloned = self.target.storage.clone_file(&saved, file);
         let mut write_error = None;
         let mut end = 0;
         let found = digest::while_reading(&saved, |offset, block| {
@@ -201,7 +203,7 @@ impl Writer<'_, '_> {
         let origins = &self.plan.origins;
         let is_own_file =
             old.is_file() && origins.replaces_all_names(record, &old) && origins.link_for(record).is_none();
-        if self.target.cluster.is_none() || !is_own_file || record.version.kind != FileKind::File {
+        if !self.target.storage.shares_data() || !is_own_file || record.version.kind != FileKind::File {
             return Ok(false);
         }
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
