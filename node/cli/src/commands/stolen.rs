@@ -116,7 +116,8 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         }
     }
     if has_work {
-        for name in plan.other_names() {
+        // A repetition finds the machine by its ID, after its credentials and their names are gone.
+        for name in plan.machines.iter().filter_map(|own| own.id.clone()) {
             let by_id = TheftRequest {
                 name,
                 slot: None,

@@ -1,7 +1,7 @@
 //! Finds what a stolen machine has: its membership, its certificates and its tokens.
 //!
-//! The cluster's list of machines decides. The name that the user gives also matches directly, which is all
-//! that a cluster with older nodes permits.
+//! The cluster's list of machines decides. The name that the user gives also matches directly, because only
+//! QuorumFS's own programs report their machine.
 //!
 //! Invariant: a credential that is known to be on the machine is in the plan, even if other machines use it
 //! too.
@@ -60,8 +60,6 @@ pub struct Plan {
     pub warnings: Vec<String>,
     /// The ways in which the machine may keep its access, although the plan is carried out.
     pub doubts: Vec<String>,
-    /// The IDs of other machines that have used one of these credentials, and may be the stolen one.
-    suspects: Vec<String>,
 }
 
 impl Inventory {
@@ -168,7 +166,6 @@ impl Inventory {
                 doubts: Vec::from_iter(slots.iter().skip(1).map(|other| {
                     format!("it also has the key of node {other}; run `quorumfs stolen {other}`")
                 })),
-                suspects: Vec::new(),
                 machines: chosen.into_iter().cloned().collect(),
             };
         self.warn_of_others(&mut plan, &mounts);
@@ -241,7 +238,7 @@ impl Inventory {
             .filter(|mount| mount.machine.is_none() && plan.machines.iter().any(|own| own.id.is_some()));
         plan.warnings.extend(guessed.map(|mount| {
             format!(
-                "the older mount {} is matched only by its host name",
+                "the mount {} has no machine ID, and is matched only by its host name",
                 mount.location
             )
         }));
@@ -295,15 +292,9 @@ impl Inventory {
                     && other.credentials.iter().any(|held| plan.revokes(held))
             };
             let has_more = |other: &&MachineView| !other.credentials.iter().all(|held| plan.revokes(held));
-            let earlier = self.open_suspicions(plan);
-            let is_suspect = |other: &&MachineView| {
-                is_user(other) || other.id.as_deref().is_some_and(|id| earlier.contains(&id))
-            };
-            let users = Vec::from_iter(self.machines.iter().filter(is_suspect).filter(has_more));
-            let current = users.iter().copied().filter(is_user);
-            plan.suspects = Vec::from_iter(current.filter_map(|other| other.id.clone()));
+            let users = Vec::from_iter(self.machines.iter().filter(is_user).filter(has_more));
             plan.doubts.extend(users.iter().map(|other| {
-                format!("{} has used its credential and has other credentials; if that is the stolen machine, give its ID", other.title())
+                format!("{} has used its credential and has other credentials; if that is the stolen machine, give its ID. This is not shown again", other.title())
             }));
         }
         let has_token = |prefix: &str| {
@@ -318,7 +309,7 @@ impl Inventory {
                     && users_of(&self.machines, "token", &token.id).is_empty()
             });
             plan.doubts.extend(unknown.map(|token| {
-                format!("it has volumes, and may be the older worker with the token {:?}: `quorumfs token revoke {}`", token.name, token.id)
+                format!("it has volumes, and may be the unidentified worker with the token {:?}: `quorumfs token revoke {}`", token.name, token.id)
             }));
         }
         if plan.is_node {
@@ -360,42 +351,9 @@ impl Inventory {
             .filter(|found| is_same_host(&found.name, machine));
         Ok(named.into_iter().find_map(|found| found.slot))
     }
-
-    /// Returns the IDs that were suspected under the name of `plan`, unless a suspect of the same theft has
-    /// been reported since. A repetition relies on these records, because a revoked credential is gone.
-    fn open_suspicions(&self, plan: &Plan) -> Vec<&str> {
-        let by_credential = self.thefts.iter().filter_map(|(name, time)| {
-            let rest = name.strip_prefix(&plan.name)?.strip_prefix(" (perhaps ")?;
-            let (id, credential) = rest.split_once(", with ")?;
-            Some((credential, (id, time)))
-        });
-        let is_reported = |(id, suspected): &(&str, &String)| self.thefts.get(*id) >= Some(*suspected);
-        let thefts = by_credential.into_group_map().into_values();
-        let open = thefts.filter(|suspects| !suspects.iter().any(is_reported));
-        open.flatten().map(|(id, _)| id).collect()
-    }
 }
 
 impl Plan {
-    /// Returns the further names under which the theft is recorded, so that a repetition comes to the same
-    /// result after the credentials are gone.
-    pub fn other_names(&self) -> impl Iterator<Item = String> {
-        let ids = self.machines.iter().filter_map(|own| own.id.clone());
-        ids.chain(self.suspects.iter().map(|id| self.suspicion(id)))
-    }
-
-    /// A name can be used again, so a credential tells its thefts apart.
-    fn suspicion(&self, id: &str) -> String {
-        let tokens = self.tokens.iter().map(|token| token.id.as_str());
-        let valid = self.certificates.iter().filter(|found| !found.revoked);
-        let credential = tokens.chain(valid.map(|found| found.key.as_str())).next();
-        format!(
-            "{} (perhaps {id}, with {:.16})",
-            self.name,
-            credential.unwrap_or_default()
-        )
-    }
-
     fn revokes(&self, held: &CredentialView) -> bool {
         self.tokens.iter().any(|token| token.id == held.id)
             || self.certificates.iter().any(|found| found.key == held.id)
@@ -479,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn doubt_outlasts_revoked_token() {
+    fn other_users_of_a_credential_are_suspected() {
         let machine = |id: &str, tokens: &[&str]| MachineView {
             id: Some(id.into()),
             credentials: Vec::from_iter(tokens.iter().map(|id| CredentialView {
@@ -498,40 +456,18 @@ mod tests {
             tokens: vec![token("shared")],
             ..Inventory::default()
         };
-        let plan = first.plan("photos").unwrap();
-        assert_eq!(plan.doubts.len(), 2);
-        let at = |hour: u8| format!("2027-01-01T{hour:02}:00:00Z");
-        let mut later = Inventory {
+        assert_eq!(first.plan("photos").unwrap().doubts.len(), 2);
+
+        // Release 0.5.0 has recorded each suspicion as a theft.
+        let names = ["photos", "photos (perhaps a, with shared)"];
+        let later = Inventory {
             machines: vec![machine("a", &["1"]), machine("b", &["2"])],
-            thefts: plan.other_names().map(|name| (name, at(2))).collect(),
+            thefts: names
+                .map(|name| (name.into(), "2027-01-01T00:00:00Z".into()))
+                .into(),
             ..Inventory::default()
         };
-        assert_eq!(later.plan("photos").unwrap().doubts, plan.doubts);
-        later.thefts.insert("a".into(), at(1));
-        assert_eq!(
-            later.plan("photos").unwrap().doubts,
-            plan.doubts,
-            "an older theft"
-        );
-
-        later.tokens.push(token("new"));
-        later.machines.push(machine("c", &["new", "3"]));
-        let second = later.plan("photos").unwrap();
-        later
-            .thefts
-            .extend(second.other_names().map(|name| (name, at(3))));
-        later.tokens.clear();
-        assert_eq!(later.plan("photos").unwrap().doubts.len(), 3, "a second theft");
-        later.thefts.insert("c".into(), at(4));
-        later.machines.pop();
-        assert_eq!(
-            later.plan("photos").unwrap().doubts,
-            plan.doubts,
-            "only that is settled"
-        );
-
-        later.thefts.insert("a".into(), at(5));
-        later.machines.remove(0);
-        assert!(later.plan("photos").unwrap().doubts.is_empty());
+        let plan = later.plan("photos").unwrap();
+        assert!(plan.doubts.is_empty() && plan.machines.is_empty());
     }
 }
