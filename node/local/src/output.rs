@@ -140,6 +140,14 @@ pub fn table<const N: usize>(
         .collect()
 }
 
+/// Returns a [`table`] whose columns are left-aligned, and as wide as their cells.
+pub fn text_table<const N: usize>(
+    headings: [&'static str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    table(2, headings.map(|heading| Column::Left(heading, 0)), rows)
+}
+
 /// Formats a byte count in binary units, such as `1.5 GiB`.
 pub fn size(bytes: u64) -> String {
     ByteSize(bytes).to_string()

@@ -19,8 +19,7 @@ use quorumfs_api::identities::{
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node, decode, encoded, files, has_error_code, present, tokens};
 use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
-use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{complain, print, say, table};
+use quorumfs_local::output::{complain, print, say, text_table};
 use quorumfs_local::settings::CA_DIRECTORY;
 use quorumfs_local::system;
 use quorumfs_runtime::invitation::Invitation;
@@ -201,15 +200,8 @@ fn list(invitations: Vec<InvitationView>, workers: Vec<(TokenView, String)>) {
             token.scope,
         ]
     }));
-    let columns = [
-        Left("ID", 17),
-        Left("KIND", 8),
-        Left("STATE", 8),
-        Left("EXPIRES", 17),
-        Left("NAME", 20),
-        Left("ACCESS", 0),
-    ];
-    print(&table(1, columns, rows));
+    let headings = ["ID", "KIND", "STATE", "EXPIRES", "NAME", "ACCESS"];
+    print(&text_table(headings, rows));
 }
 
 /// Revokes the invitation with the ID or name `which`. A name means an unused one, so that a working mount

@@ -14,8 +14,7 @@ use quorumfs_api::machines::{FenceReport, MachineView, select};
 use quorumfs_api_client::{Connection, Node, decode, encoded, json_of, present};
 use quorumfs_local::exit_codes::ATTENTION;
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{complain, confirm, print, printable, say, table};
+use quorumfs_local::output::{complain, confirm, print, printable, say, text_table};
 use quorumfs_runtime::this_machine;
 use reqwest::Method;
 
@@ -139,11 +138,7 @@ fn listing(machines: &[MachineView]) -> String {
         ]
     };
     let headings = ["NAMES", "ID", "ROLES", "LAST CONTACT", "CREDENTIALS"];
-    let mut text = table(
-        2,
-        headings.map(|heading| Left(heading, 0)),
-        machines.iter().map(row),
-    );
+    let mut text = text_table(headings, machines.iter().map(row));
     for machine in machines {
         if let Some(since) = &machine.fenced {
             text += &printable(&format!("{}: fenced since {}", machine.title(), shown(since)));

@@ -11,8 +11,7 @@ use quorumfs_api::membership::{
     SetMemberRequest, TransferRequest, TransferView,
 };
 use quorumfs_api_client::{Node, present};
-use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{complain, confirm, print, say, table};
+use quorumfs_local::output::{complain, confirm, print, say, text_table};
 
 use super::layout;
 use crate::values::{Setting, whole_seconds};
@@ -243,13 +242,8 @@ fn show(membership: MembershipView) {
             member.http_address,
         ]
     });
-    let columns = [
-        Left("NODE", 5),
-        Left("VOTER", 8),
-        Left("GRPC", 28),
-        Left("HTTP", 0),
-    ];
-    print(&table(1, columns, rows));
+    let headings = ["NODE", "VOTER", "GRPC", "HTTP"];
+    print(&text_table(headings, rows));
     say!(
         "Node failures tolerated: {}; replicas of file data: {}",
         membership.failures_tolerated,

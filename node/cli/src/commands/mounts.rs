@@ -5,8 +5,7 @@
 use clap::Subcommand;
 use quorumfs_api::access::{MountState, MountView};
 use quorumfs_api_client::{Node, encoded};
-use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{print, printable, say, size, table};
+use quorumfs_local::output::{print, printable, say, size, text_table};
 use reqwest::Method;
 
 use crate::credentials;
@@ -106,11 +105,7 @@ fn listing(mounts: &[MountView]) -> String {
     let headings = [
         "SESSION", "MOUNT", "ADDRESS", "VERSION", "TOKEN", "SCOPE", "READ", "WRITTEN", "LOCKS",
     ];
-    let mut text = table(
-        2,
-        headings.map(|heading| Left(heading, 0)),
-        mounts.iter().map(row),
-    );
+    let mut text = text_table(headings, mounts.iter().map(row));
     for mount in mounts {
         let seconds = mount.silent_s;
         let state = match mount.state {

@@ -9,8 +9,7 @@ use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api_client::tokens::create;
 use quorumfs_api_client::{Node, decode, encoded, present};
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{print, printable, say, table};
+use quorumfs_local::output::{print, printable, say, text_table};
 
 use crate::credentials::{self, access, owner_suffix};
 
@@ -233,12 +232,6 @@ fn list(tokens: Vec<TokenView>) {
             label(token),
         ]
     });
-    let columns = [
-        Left("ID", 17),
-        Left("SCOPE", 6),
-        Left("EXPIRES", 21),
-        Left("DIRECTORY", 20),
-        Left("NAME", 0),
-    ];
-    print(&table(1, columns, rows));
+    let headings = ["ID", "SCOPE", "EXPIRES", "DIRECTORY", "NAME"];
+    print(&text_table(headings, rows));
 }

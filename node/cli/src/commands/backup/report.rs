@@ -13,7 +13,7 @@ use quorumfs_backup::job::marker::{Marker, locate};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{complain, print, printable, say, table};
+use quorumfs_local::output::{complain, print, printable, say, table, text_table};
 use serde_json::json;
 
 use super::GenerationArgs;
@@ -81,15 +81,14 @@ pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Resul
     if json {
         say!("{}", json!(jobs));
     } else if !jobs.is_empty() {
-        let columns = [
+        let headings = [
             "NAME",
             "DIRECTORY",
             "EVERY",
             "LAST SUCCESS",
             "LAST VERIFIED",
             "REMARKS",
-        ]
-        .map(|heading| Left(heading, 0));
+        ];
         let rows = jobs.iter().map(|job| {
             let [success, verified] =
                 [&job.last_success, &job.last_verification].map(|time| time_or_never(time.as_ref()));
@@ -102,7 +101,7 @@ pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Resul
                 remarks(job).join("; "),
             ]
         });
-        print(&table(2, columns, rows));
+        print(&text_table(headings, rows));
     } else if !has_failed {
         say!("There are no backup jobs; `quorumfs backup add NAME` adds one.");
     }

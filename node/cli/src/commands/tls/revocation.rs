@@ -7,8 +7,7 @@ use itertools::Itertools as _;
 use quorumfs_api::identities::{CertificateView, RevokeRequest};
 use quorumfs_api_client::Node;
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{print, table};
+use quorumfs_local::output::{print, text_table};
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::issue::Subject;
 use serde_json::Value;
@@ -37,7 +36,7 @@ pub fn list(certificates: Vec<CertificateView>) {
         .map(String::from)
     });
     let headings = ["KEY", "NAME", "ROLE", "STATE", "EXPIRES", "ISSUED THROUGH"];
-    print(&table(2, headings.map(|heading| Left(heading, 0)), rows));
+    print(&text_table(headings, rows));
 }
 
 /// Revokes the certificate in `file`, or else the one with that name. Returns the state of the CA.
